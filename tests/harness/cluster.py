@@ -17,7 +17,7 @@ from tests.harness.virtual_cluster import VirtualCluster
 from tests.harness.virtual_loop import running_loop
 from tests.harness.world import Weather
 from wheelsched.cluster.replication.settings import ReplicaSettings
-from wheelsched.cluster.transport.inbound_rpc import check_answer
+from wheelsched.cluster.transport.inbound_rpc import check_response
 from wheelsched.cron import ZoneData
 from wheelsched.node.node import Node
 from wheelsched.raft import RaftConfig
@@ -39,9 +39,9 @@ class TestCluster(VirtualCluster):
         made = make_settings({"cluster": {"group_count": GROUP_COUNT}, **settings})
         super().__init__(seed, running_loop(), made, ReplicaSettings(tick_ms=TICK_MS, raft=RaftConfig()), weather, read_zones=read_zones)
 
-    def check_answer(self, method: str, answer: bytes) -> None:
+    def check_response(self, method: str, answer: bytes) -> None:
         """Of one that is too large the caller is told, as by the transport."""
-        check_answer(method, answer)
+        check_response(method, answer)
 
     def others(self, node_id: int) -> list[int]:
         return [other for other in self.nodes if other != node_id]

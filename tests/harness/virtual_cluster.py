@@ -144,7 +144,7 @@ class CallNetwork(Network):
 
     async def _handle(self, node: Node, sender: int, method: str, body: bytes) -> bytes:
         answer = await node.leaders.answer(sender, method, body)
-        self._cluster.check_answer(method, answer)
+        self._cluster.check_response(method, answer)
         return answer
 
     def _answered(self, sender: int, node: VirtualNode, life: int, answer: asyncio.Future[bytes], task: asyncio.Task[bytes]) -> None:
@@ -416,7 +416,7 @@ class VirtualCluster(World[VirtualNode]):
         if type(message).__name__ in ("Append", "Heartbeat", "InstallSnapshot"):
             self.watcher.on_speaks_as_leader(message.sender, message.group, message.term)
 
-    def check_answer(self, method: str, answer: bytes) -> None:
+    def check_response(self, method: str, answer: bytes) -> None:
         ensure(len(answer) < BODY_BYTES_MAX, "an_answer_fits_its_frame", method=method, bytes=len(answer))
 
     def true_ms(self) -> int:

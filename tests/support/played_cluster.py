@@ -91,7 +91,7 @@ class PlayedGroup:
             replicas,
         )
 
-    def order(self, order: GroupStep) -> None:
+    def start_step(self, order: GroupStep) -> None:
         if order.kind is GroupStepKind.TRANSFER:
             assert self.configuration.is_voter(order.node)
             self.transferee = order.node
@@ -120,7 +120,7 @@ class PlayedLocal:
         led = tuple(group.report() for group in self.world.groups.values() if group.is_led() and group.leader == self.node)
         return NodeReport(self.node, "test", self.world.clock.mono_ms() - self.since_ms, led, faults=tuple(self.faults.items()))
 
-    def order(self, order: GroupStep) -> None:
+    def start_step(self, order: GroupStep) -> None:
         group = self.world.groups[order.group]
         if not group.is_led() or group.leader != self.node:
             raise NotLeader("not the leader")
@@ -161,7 +161,7 @@ class PlayedNode:
         if method == REPORT:
             return msgspec.msgpack.encode(other.local.report())
         assert method == ORDER
-        other.local.order(msgspec.msgpack.decode(body, type=GroupStep))
+        other.local.start_step(msgspec.msgpack.decode(body, type=GroupStep))
         return b""
 
 
@@ -262,7 +262,7 @@ class PlayedCluster:
             self.replicate()
             for node in list(self.up.values()):
                 try:
-                    await node.driver.turn()
+                    await node.driver.run_once()
                 except Unavailable:
                     pass
                 except NodeRemoved:

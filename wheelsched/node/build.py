@@ -15,7 +15,7 @@ import structlog
 
 from wheelsched import __version__
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
-from wheelsched.cluster.membership.identity import LocalIdentity, check_alone
+from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
 from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.cluster.membership.service import MembershipService, use_members
 from wheelsched.cluster.membership.table import MemberTable
@@ -86,7 +86,7 @@ async def open_alone(
     metrics = Metrics(version=__version__)
     opened = store or open_store(settings, metrics)
     try:
-        check_alone(opened)
+        check_single_node(opened)
         _check_format(opened, settings)
         clock, rng = clock or _open_clock(settings, opened), rng or random.Random(secrets.randbits(256))
         groups = _groups(settings)
@@ -130,8 +130,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
     try:
         _check_format(store, settings)
         identity = LocalIdentity.open(store, settings, rng)
-        if identity.was_alone:
-            await identity.found(InitialCluster.of(settings, alone=True))
+        if identity.was_single_node:
+            await identity.found(InitialCluster.of(settings, single_node=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
         peer_handler = PeerHandler(BootstrapHandler(identity, settings))
         handlers = Handlers(

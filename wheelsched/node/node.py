@@ -212,7 +212,7 @@ class Node(Components):
         """Apply new limits to all later requests."""
         self.settings = replace(self.settings, limits=limits)
         if self.membership is not None:
-            self.membership.tell_settings(self.settings)
+            self.membership.set_shared_settings(self.settings)
 
     # Health.
 

@@ -206,7 +206,7 @@ async def test_whoever_is_behind_a_slow_link_lets_others_lead(monkeypatch: pytes
         with monkeypatch.context() as patch:
             patch.setattr(Transport, "send", send_slowly)
             for node in others:
-                patch.setattr(node.membership.driver, "_ask", partial(ask_slowly, node.replicas._peers))
+                patch.setattr(node.membership.reconciler, "_ask", partial(ask_slowly, node.replicas._peers))
             await asyncio.sleep(3)
             for _ in range(20):  # and it is not handed any back
                 assert slow.replicas.node_id not in map(others[0].replicas.leader_of, range(GROUPS))

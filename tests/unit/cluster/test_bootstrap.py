@@ -12,7 +12,7 @@ import structlog
 
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
 from wheelsched.cluster.membership.bootstrap import BootstrapRequest, BootstrapResponse, StartRefused
-from wheelsched.cluster.membership.identity import LocalIdentity, check_alone
+from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
 from wheelsched.cluster.membership.placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.settings import Settings, raft_ids
@@ -152,9 +152,9 @@ async def test_the_data_of_a_node_that_was_alone_makes_a_cluster_of_one() -> Non
         store = MemoryStore()
         RaftLog(store, [0, META_GROUP])
         identity = LocalIdentity.open(store, settings_of(name), random.Random(1))
-        assert identity.was_alone
-        await identity.found(InitialCluster.of(settings_of(name), alone=True))
-        assert not identity.was_alone and identity.first_configuration(0).voters == (identity.raft_id,)
+        assert identity.was_single_node
+        await identity.found(InitialCluster.of(settings_of(name), single_node=True))
+        assert not identity.was_single_node and identity.first_configuration(0).voters == (identity.raft_id,)
         clusters.add(identity.cluster_id)
     assert len(clusters | {InitialCluster.of(settings_of("n1")).cluster_id}) == 3
 
@@ -163,7 +163,7 @@ async def test_the_data_of_a_node_of_several_is_not_run_alone() -> None:
     [n1, *_] = await founded()
     with pytest.raises(StoreRefused, match=r"the data of n1 belongs to cluster [0-9a-f]{32}, but cluster\.nodes is empty"):
         await open_alone(Settings(), store=n1.store.crash())
-    check_alone(MeetingNode("n1").store)
+    check_single_node(MeetingNode("n1").store)
 
 
 # ---- joining

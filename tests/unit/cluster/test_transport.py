@@ -40,9 +40,9 @@ from wheelsched.cluster.transport.frames import (
 )
 from wheelsched.cluster.transport.handshake import find_refusal, make_hello, proof_of
 from wheelsched.cluster.transport.inbound_rpc import REQUEST_BODY_BYTES_MAX
-from wheelsched.cluster.transport.peer import Peer, PendingCall, message_bytes
+from wheelsched.cluster.transport.peer import Peer, PendingRequest, message_bytes
 from wheelsched.cluster.transport.setup import follow_tls, make_transport, read_secret, read_tls
-from wheelsched.cluster.transport.snapshot_stream import RECEIVER_PATIENCE_MS, SENDER_PATIENCE_MS, WINDOW, Throttle
+from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW, Throttle
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.invariants import InvariantBroken, invariant
@@ -531,7 +531,7 @@ async def test_shared_settings_that_differ_are_told_and_do_not_separate() -> Non
 async def test_settings_that_were_reloaded_are_told_with_the_next_greeting() -> None:
     one, two = Node(1, settings={"limits.payload_bytes": "1"}), Node(2, settings={"limits.payload_bytes": "2"})
     async with running(one, two):
-        one.transport.tell_settings({"limits.payload_bytes": "2"})
+        one.transport.set_shared_settings({"limits.payload_bytes": "2"})
         for wire in list(one.transport._links):
             wire.abort("greet again")
         async with asyncio.timeout(20):
@@ -726,7 +726,7 @@ async def test_a_greeting_is_not_kept_beyond_its_length() -> None:
 
 async def test_who_says_nothing_is_sent_away_and_keeps_nobody_out() -> None:
     clock = VirtualClock(START_MS)
-    two = Node(2, clock=clock, options=TransportOptions(greetings_max=1))
+    two = Node(2, clock=clock, options=TransportOptions(handshakes_max=1))
     async with running(two, meet=False):
         first, first_writer = await asyncio.open_connection("127.0.0.1", two.transport.port)
         second, second_writer = await asyncio.open_connection("127.0.0.1", two.transport.port)
@@ -909,7 +909,7 @@ async def test_a_request_whose_connection_ends_has_an_unknown_outcome_once_it_wa
 async def test_a_request_that_was_still_queued_was_not_sent() -> None:
     one, two = Node(1), Node(2)
     async with running(one, two):
-        wire = one.transport._peers[2].wire
+        wire = one.transport._peers[2].connection
         assert wire is not None
         asked = asyncio.create_task(one.transport.request(2, "create", b"", 60_000))
         await asyncio.sleep(0)  # it is queued; the turn's write is still to come
@@ -995,7 +995,7 @@ async def test_a_handler_is_cancelled_when_its_time_is_over_even_if_the_caller_s
 
 
 async def test_too_many_and_too_large_requests_are_refused_and_nothing_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    one, two = Node(1), Node(2, options=replace(QUICK, calls_max=1))
+    one, two = Node(1), Node(2, options=replace(QUICK, requests_max=1))
     arrived, go = asyncio.Event(), asyncio.Event()
 
     async def answer(_sender: int, _method: str, body: bytes) -> bytes:
@@ -1009,7 +1009,7 @@ async def test_too_many_and_too_large_requests_are_refused_and_nothing_is_done(m
         await arrived.wait()
         with pytest.raises(Busy, match="n2: 1 requests from one node are already in progress"):
             await one.transport.request(2, "create", b"b", 5_000)
-        monkeypatch.setattr(peer_module, "CALLS_MAX", 1)
+        monkeypatch.setattr(peer_module, "REQUESTS_MAX", 1)
         with pytest.raises(Busy, match="too much data is queued for n2"):
             await one.transport.request(2, "create", b"c", 5_000)
         with pytest.raises(PayloadTooLarge, match="split the request"):
@@ -1021,7 +1021,7 @@ async def test_too_many_and_too_large_requests_are_refused_and_nothing_is_done(m
 
 async def test_a_request_that_is_cancelled_before_it_began_leaves_its_place_free() -> None:
     """Both come with one read of the socket, as after a stall of the receiver: no line of what should answer it ever runs."""
-    two = Node(2, options=replace(QUICK, calls_max=1))
+    two = Node(2, options=replace(QUICK, requests_max=1))
     async with running(two, meet=False):
         two.peers[1] = PeerAddress("n1", "127.0.0.1", 1)
         two.transport.set_peers(two.peers)
@@ -1042,9 +1042,9 @@ async def test_the_queue_of_requests_is_bounded_in_bytes(monkeypatch: pytest.Mon
     monkeypatch.setattr(peer_module, "REQUESTS_BYTES_MAX", 100)
     peer = Peer(2, PeerAddress("n2", "127.0.0.1", 1))
     loop = asyncio.get_running_loop()
-    assert peer.add_request(PendingCall(1, "m", 0, loop.create_future(), bytes(90)))
-    assert not peer.add_request(PendingCall(2, "m", 0, loop.create_future(), bytes(90)))
-    assert set(peer.calls) == {1}
+    assert peer.add_request(PendingRequest(1, "m", 0, loop.create_future(), bytes(90)))
+    assert not peer.add_request(PendingRequest(2, "m", 0, loop.create_future(), bytes(90)))
+    assert set(peer.pending_requests) == {1}
 
 
 # ---- what breaks stops the node
@@ -1200,8 +1200,8 @@ async def test_pieces_that_were_taken_but_not_acknowledged_are_not_taken_again()
         await one.unreachable.get()
         proxy.mend()
         await one.transport.wait_connected(2)
-        before = transfer.wire
-        while transfer.wire is before:  # noqa: ASYNC110 - until the first piece comes again
+        before = transfer.connection
+        while transfer.connection is before:  # noqa: ASYNC110 - until the first piece comes again
             await asyncio.sleep(0)
         go.set()
         assert await result
@@ -1352,10 +1352,10 @@ async def test_a_sender_gives_up_where_nothing_is_acknowledged_and_a_receiver_wh
     async with running(one, two):
         result = one.transport.send_snapshot(2, 5, 77, pieces_of(b"a"))
         await two.pieces.get()
-        clock.advance(ms=SENDER_PATIENCE_MS + 1_000)
+        clock.advance(ms=SENDER_TIMEOUT_MS + 1_000)
         assert await result is False
         while two.lost.empty():
-            clock.advance(ms=RECEIVER_PATIENCE_MS // 2)
+            clock.advance(ms=RECEIVER_TIMEOUT_MS // 2)
             await asyncio.sleep(0)
         assert two.lost.get_nowait() == (1, 5, 77)
 

@@ -51,7 +51,7 @@ class Node:
     counting what ran there."""
 
     number: int
-    life: int
+    run_id: int
     view: dict[int, int] = field(default_factory=dict)
     lost: dict[int, int] = field(default_factory=dict)
     epoch: int = 0
@@ -152,7 +152,7 @@ class World:
         led = sorted(node.view.items()) if node.reported_epoch != node.epoch else None
         node.count += 1
         entry = QueueReport("t", "q", node.allowance, running, reserved, self.ready(node))
-        node.asked = UsageReport(node.token, node.life, node.count, node.epoch, led, [entry])
+        node.asked = UsageReport(node.token, node.run_id, node.count, node.epoch, led, [entry])
         self.reports.append((node.number, node.asked))
 
     def deliver(self, place: int) -> None:
@@ -284,10 +284,10 @@ def test_never_do_more_run_than_the_cap_and_all_run_in_the_end(seed: int, cap: i
 
 
 def forgets_what_was_lost(
-    ledger: _Ledger, node: int, life: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
+    ledger: _Ledger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
 ) -> _Allotment | None:
     ledger.allotments.pop(node, None)
-    return begin(ledger, node, life, epoch, led, entry, None)
+    return begin(ledger, node, run_id, epoch, led, entry, None)
 
 
 begin = _Ledger._begin
@@ -323,9 +323,9 @@ def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: typ
 
 
 def report(
-    coordinator: Coordinator, number: int, *entries: QueueReport, led: list[tuple[int, int]] | None = None, epoch: int = 1, life: int = 1
+    coordinator: Coordinator, number: int, *entries: QueueReport, led: list[tuple[int, int]] | None = None, epoch: int = 1, run_id: int = 1
 ) -> UsageReport:
-    return UsageReport(coordinator.token, life, number, epoch, led, list(entries))
+    return UsageReport(coordinator.token, run_id, number, epoch, led, list(entries))
 
 
 def entry(allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int = 0, tokens: int = 0, returned: int = 0) -> QueueReport:
@@ -410,8 +410,8 @@ def test_a_node_that_starts_anew_leaves_what_its_last_life_may_have_begun() -> N
     coordinator = a_coordinator(cap=2)
     all_reported(coordinator)
     assert given_to(coordinator.on_report(1, report(coordinator, 2, entry(ready=9)), 0)) == 2
-    assert coordinator.on_report(1, report(coordinator, 1, entry(ready=9), life=2), 10).result == REPORT_ALL
-    coordinator.on_report(1, report(coordinator, 2, entry(ready=9), led=[], life=2), 10)
+    assert coordinator.on_report(1, report(coordinator, 1, entry(ready=9), run_id=2), 10).result == REPORT_ALL
+    coordinator.on_report(1, report(coordinator, 2, entry(ready=9), led=[], run_id=2), 10)
     assert coordinator.bound("t", "q") == 2
     assert given_to(coordinator.on_report(3, report(coordinator, 2, entry(ready=9)), 20)) == 0
     coordinator.on_report(2, report(coordinator, 2, entry(0, 1), led=[(0, 2), (1, 1)], epoch=2), 30)
@@ -421,12 +421,12 @@ def test_a_node_that_starts_anew_leaves_what_its_last_life_may_have_begun() -> N
 def test_a_report_of_an_earlier_life_that_comes_late_takes_nothing_off() -> None:
     coordinator = a_coordinator(cap=2)
     all_reported(coordinator)
-    coordinator.on_report(1, report(coordinator, 1, entry(), led=[(0, 5)], life=2), 0)
-    assert given_to(coordinator.on_report(1, report(coordinator, 2, entry(ready=9), life=2), 0)) == 2
+    coordinator.on_report(1, report(coordinator, 1, entry(), led=[(0, 5)], run_id=2), 0)
+    assert given_to(coordinator.on_report(1, report(coordinator, 2, entry(ready=9), run_id=2), 0)) == 2
     coordinator.on_report(1, report(coordinator, 2, entry(), led=[(0, 2)]), 10)
     assert coordinator.bound("t", "q") == 2
-    coordinator.on_report(1, report(coordinator, 3, entry(2, 1), life=2), 20)
-    coordinator.on_report(1, report(coordinator, 4, entry(2, 1), led=[(0, 5)], life=2), 30)
+    coordinator.on_report(1, report(coordinator, 3, entry(2, 1), run_id=2), 20)
+    coordinator.on_report(1, report(coordinator, 4, entry(2, 1), led=[(0, 5)], run_id=2), 30)
     assert coordinator.bound("t", "q") == 2
 
 

@@ -125,14 +125,14 @@ class ClusterAdmin:
 
     async def transfer(self, group: str, name: str) -> None:
         """Hand the leadership of a group to a node; begun on return, and it may fail silently."""
-        picture = await self._picture()
+        state = await self._plan_input()
         member = self._table.named(name)
-        found = next((row for row in picture.groups.values() if group_name(row.group) == group), None)
+        found = next((row for row in state.groups.values() if group_name(row.group) == group), None)
         if found is None:
-            raise NotFound(f"group {group} not found; the groups are 0 to {len(picture.groups) - 2}, and meta")
-        if found.group not in picture.leaders:
+            raise NotFound(f"group {group} not found; the groups are 0 to {len(state.groups) - 2}, and meta")
+        if found.group not in state.leaders:
             raise Unavailable(f"group {group} has no leader right now; retry in a second", retry_after_s=1)
-        leader, seen = picture.leaders[found.group]
+        leader, seen = state.leaders[found.group]
         if member.raft_id not in seen.voters:
             voters = ", ".join(self._table.name_of(node) for node in seen.voters)
             raise InvalidRequest(f"{name} is not a voter in group {group}; choose one of {voters}")
@@ -143,20 +143,20 @@ class ClusterAdmin:
 
     async def view(self) -> ClusterView:
         """All nodes are asked, and waited for a second at most."""
-        picture = await self._picture()
+        state = await self._plan_input()
         cluster = self._table.cluster
         assert cluster is not None
-        faults = {group: fault for report in picture.reports.values() for group, fault in report.faults}
-        rows = sorted(picture.groups.values(), key=lambda row: row.group)
+        faults = {group: fault for report in state.reports.values() for group, fault in report.faults}
+        rows = sorted(state.groups.values(), key=lambda row: row.group)
         return ClusterView(
             cluster.cluster_id,
             cluster.version,
             cluster.replication_factor,
-            tuple(self._member(row, picture) for row in picture.members.values() if state_name(row) != "removed"),
-            tuple(self._group(row, picture, faults.get(row.group, "")) for row in rows),
+            tuple(self._member(row, state) for row in state.members.values() if state_name(row) != "removed"),
+            tuple(self._group(row, state, faults.get(row.group, "")) for row in rows),
         )
 
-    async def _picture(self) -> PlanInput:
+    async def _plan_input(self) -> PlanInput:
         table = self._table
         table.refresh()
         if table.cluster is None:
@@ -164,12 +164,12 @@ class ClusterAdmin:
         reports = await self._membership.reports()
         return PlanInput(table.members, table.groups, table.replication_factor, reports)
 
-    def _member(self, row: MemberRow, picture: PlanInput | None) -> MemberView:
-        report = picture.reports.get(row.raft_id) if picture is not None else None
+    def _member(self, row: MemberRow, state: PlanInput | None) -> MemberView:
+        report = state.reports.get(row.raft_id) if state is not None else None
         name, leads = row.name, 0
-        if picture is not None:
+        if state is not None:
             name = self._table.name_of(row.raft_id)
-            leads = sum(leader == row.raft_id and group_name(group) != "meta" for group, (leader, _) in picture.leaders.items())
+            leads = sum(leader == row.raft_id and group_name(group) != "meta" for group, (leader, _) in state.leaders.items())
         return MemberView(
             name,
             row.raft_id,
@@ -189,9 +189,9 @@ class ClusterAdmin:
             report.format_max if report is not None else None,
         )
 
-    def _group(self, row: GroupRow, picture: PlanInput, fault: str) -> GroupView:
+    def _group(self, row: GroupRow, state: PlanInput, fault: str) -> GroupView:
         name_of = self._table.name_of
-        leader, seen = picture.leaders.get(row.group, (0, None))
+        leader, seen = state.leaders.get(row.group, (0, None))
         change = row.change
         return GroupView(
             group_name(row.group),
@@ -200,7 +200,7 @@ class ClusterAdmin:
             seen.term if seen is not None else 0,
             seen.commit if seen is not None else 0,
             seen.log_bytes if seen is not None else 0,
-            self._replicas(row, seen, picture),
+            self._replicas(row, seen, state),
             None
             if change is None
             else ChangeView(name_of(change.enter) if change.enter else None, name_of(change.leave) if change.leave else None, fault),
@@ -208,7 +208,7 @@ class ClusterAdmin:
             seen.format if seen is not None else None,
         )
 
-    def _replicas(self, row: GroupRow, seen: GroupReport | None, picture: PlanInput) -> tuple[ReplicaView, ...]:
+    def _replicas(self, row: GroupRow, seen: GroupReport | None, state: PlanInput) -> tuple[ReplicaView, ...]:
         """As the leader sees them; as recorded, where there is none."""
         voters = {*seen.voters, *seen.outgoing} if seen is not None else set(row.voters)
         members = seen.members() if seen is not None else {*row.voters, *row.learners}
@@ -218,7 +218,7 @@ class ClusterAdmin:
                 self._table.name_of(node),
                 "voter" if node in voters else "learner",
                 states.get(node, "unknown"),
-                node in picture.reports,
+                node in state.reports,
                 seen.lag(node) if seen is not None else None,
             )
             for node in members
@@ -280,20 +280,20 @@ class SingleNodeAdmin:
         )
 
     async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
-        self._refuse()
+        self._reject()
 
     async def replace(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
-        self._refuse()
+        self._reject()
 
     async def drain(self, name: str, *, author: Author = NOBODY) -> MemberView:
-        self._refuse()
+        self._reject()
 
     async def remove(self, name: str, *, force: bool = False, author: Author = NOBODY) -> MemberView:
-        self._refuse()
+        self._reject()
 
     async def transfer(self, group: str, name: str) -> None:
-        self._refuse()
+        self._reject()
 
     @staticmethod
-    def _refuse() -> NoReturn:
+    def _reject() -> NoReturn:
         raise InvalidRequest(_REMEDY)

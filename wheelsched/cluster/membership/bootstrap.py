@@ -30,9 +30,9 @@ from wheelsched.store import StoreRefused
 log = structlog.get_logger(__name__)
 
 ASK, JOIN = "bootstrap", "join"
-ASK_MS, AGAIN_MS, REPORT_MS = 2_000, 100, 5_000
+REQUEST_TIMEOUT_MS, RETRY_MS, REPORT_MS = 2_000, 100, 5_000
 # A place that an operator gave a moment ago is known to all nodes a turn of their drivers later.
-PATIENCE_MS: Final = 3_000
+RETRY_FOR_MS: Final = 3_000
 
 
 class StartRefused(StoreRefused):
@@ -117,33 +117,33 @@ class BootstrapHandler:
 
         `catch_up()` returns once this node's table is current, or raises `Unavailable`."""
         try:
-            question = msgspec.msgpack.decode(body, type=BootstrapRequest)
+            request = msgspec.msgpack.decode(body, type=BootstrapRequest)
         except msgspec.DecodeError as error:
             raise InvalidRequest(f"the request {method} cannot be decoded: {error}") from error
         if method == JOIN:
-            return msgspec.msgpack.encode(await self._join(question))
+            return msgspec.msgpack.encode(await self._join(request))
         identity, table = self._identity, self.table
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
-        if not identity.is_blank and question.raft_id not in founders:
+        if not identity.is_blank and request.raft_id not in founders:
             # The asker may have been added, and a "no" would make it exit. Only a node with the current table may say no.
             if table is None:
                 raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
-            if catch_up is not None and not table.awaits(question.name, question.raft_id, question.incarnation):
+            if catch_up is not None and not table.awaits(request.name, request.raft_id, request.incarnation):
                 await catch_up()
         return msgspec.msgpack.encode(
             BootstrapResponse(
                 identity.name,
                 identity.cluster_id,
-                identity.known(question.raft_id),
+                identity.known(request.raft_id),
                 self._wanted if identity.is_blank else identity.founding,
-                table is not None and table.awaits(question.name, question.raft_id, question.incarnation),
+                table is not None and table.awaits(request.name, request.raft_id, request.incarnation),
             )
         )
 
-    async def _join(self, question: BootstrapRequest) -> JoinResponse:
+    async def _join(self, request: BootstrapRequest) -> JoinResponse:
         if self.table is None or self._identity.is_blank:
             raise Unavailable(f"{self._identity.name} has no member list yet", retry_after_s=1)
-        refusal = await self.table.bind(question.name, question.raft_id, question.incarnation)
+        refusal = await self.table.bind(request.name, request.raft_id, request.incarnation)
         return JoinResponse(self._identity.cluster_id, refusal, tuple(self.table.rows()))
 
 
@@ -155,7 +155,7 @@ async def bootstrap(
     *,
     without: Collection[str] = (),
     report_ms: int = REPORT_MS,
-    patience_ms: int = PATIENCE_MS,
+    patience_ms: int = RETRY_FOR_MS,
 ) -> None:
     """Return when this node belongs to its cluster; at once where it does already.
 
@@ -198,7 +198,7 @@ class _Bootstrap:
         try:
             async with asyncio.TaskGroup() as tasks:
                 helpers = [
-                    tasks.create_task(self._ask_until_answered(node, name), name=f"bootstrap {name}")
+                    tasks.create_task(self._query_until_accepted(node, name), name=f"bootstrap {name}")
                     for node, name in self._missing.items()
                 ]
                 helpers.append(tasks.create_task(self._report(), name="bootstrap report"))
@@ -213,24 +213,24 @@ class _Bootstrap:
             log.info("cluster_founded", cluster_id=self._founding.cluster_id.hex(), nodes=[node.name for node in self._founding.nodes])
         self._transport.adopt(self._identity.cluster_id)
 
-    async def _ask_until_answered(self, node: int, name: str) -> None:
+    async def _query_until_accepted(self, node: int, name: str) -> None:
         refused_mono_ms: int | None = None
         while True:
             try:
                 await self._transport.wait_connected(node)
-                answer = await self._ask(node)
-                if not self._is_founder_with(answer) and not await self._join(node, answer):
+                response = await self._ask(node)
+                if not self._is_founder_with(response) and not await self._join(node, response):
                     return  # another answer was first
             except StartRefused:
                 now_ms = self._clock.mono_ms()
                 refused_mono_ms = now_ms if refused_mono_ms is None else refused_mono_ms
                 if now_ms - refused_mono_ms >= self._patience_ms:
                     raise
-                await self._clock.sleep_until(now_ms + AGAIN_MS)
+                await self._clock.sleep_until(now_ms + RETRY_MS)
                 continue
             except (Unavailable, OutcomeUnknown):
-                # It went, or it is not ready to answer: asking changes nothing, so it may be asked again.
-                await self._clock.sleep_until(self._clock.mono_ms() + AGAIN_MS)
+                # It went, or it is not ready to response: asking changes nothing, so it may be asked again.
+                await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
                 continue
             self._missing.pop(node, None)
             if not self._missing:
@@ -238,53 +238,53 @@ class _Bootstrap:
             return
 
     async def _ask(self, node: int) -> BootstrapResponse:
-        body = await self._transport.request(node, ASK, self._question(), ASK_MS)
+        body = await self._transport.request(node, ASK, self._request_body(), REQUEST_TIMEOUT_MS)
         try:
             return msgspec.msgpack.decode(body, type=BootstrapResponse)
         except msgspec.DecodeError as error:
             raise Unavailable(f"the response cannot be decoded: {error}") from error
 
-    def _question(self) -> bytes:
+    def _request_body(self) -> bytes:
         identity = self._identity
         return msgspec.msgpack.encode(BootstrapRequest(identity.name, identity.raft_id, identity.incarnation))
 
-    def _is_founder_with(self, answer: BootstrapResponse) -> bool:
+    def _is_founder_with(self, response: BootstrapResponse) -> bool:
         """Whether this node may make the cluster that the answering one makes or belongs to; False: it may have to join it.
 
         Raises `StartRefused`."""
         identity = self._identity
-        if answer.recorded not in (b"", identity.incarnation):
-            raise StartRefused(lost_data(identity.name, recorder=answer.name, recorder_is_blank=not answer.cluster_id))
+        if response.recorded not in (b"", identity.incarnation):
+            raise StartRefused(lost_data(identity.name, recorder=response.name, recorder_is_blank=not response.cluster_id))
         if identity.raft_id not in {node.raft_id for node in self._founding.nodes}:
             return False  # its place is that of a node which was replaced, and which may have voted
-        if answer.cluster_id:
+        if response.cluster_id:
             # It waited for all, this node among them; or for all but this one, which it meets for the first time.
-            return answer.cluster_id == self._founding.cluster_id
-        differences = self._founding.differences(answer.founding) if answer.founding is not None else ["its list of nodes is unknown"]
+            return response.cluster_id == self._founding.cluster_id
+        differences = self._founding.differences(response.founding) if response.founding is not None else ["its list of nodes is unknown"]
         if differences:
             raise StartRefused(
-                f"{identity.name} and {answer.name} cannot form a cluster because they differ in: {'; '.join(differences)}. Give both "
+                f"{identity.name} and {response.name} cannot form a cluster because they differ in: {'; '.join(differences)}. Give both "
                 "the same settings"
             )
         return True
 
-    async def _join(self, node: int, answer: BootstrapResponse) -> bool:
+    async def _join(self, node: int, response: BootstrapResponse) -> bool:
         """Take the place that was made for this node in a cluster that exists."""
         identity = self._identity
-        if identity.restored is not None and answer.cluster_id:
+        if identity.restored is not None and response.cluster_id:
             raise StartRefused(
-                f"{identity.name} was restored from a backup, but {answer.name} already belongs to a cluster, which {identity.name} "
-                f"can only join with an empty data directory. Check that {answer.name} was restored from the same backup and still has "
+                f"{identity.name} was restored from a backup, but {response.name} already belongs to a cluster, which {identity.name} "
+                f"can only join with an empty data directory. Check that {response.name} was restored from the same backup and still has "
                 "its data"
             )
-        if not answer.cluster_id:
-            raise Unavailable(f"{answer.name} does not belong to a cluster yet")
-        if not answer.is_member:
+        if not response.cluster_id:
+            raise Unavailable(f"{response.name} does not belong to a cluster yet")
+        if not response.is_member:
             raise StartRefused(
-                f"{answer.name} belongs to a cluster that does not include this copy of {identity.name}; add it with `wheelsched "
+                f"{response.name} belongs to a cluster that does not include this copy of {identity.name}; add it with `wheelsched "
                 f"cluster add {identity.name}`, or run `wheelsched cluster replace` if it lost its data"
             )
-        body = await self._transport.request(node, JOIN, self._question(), ASK_MS)
+        body = await self._transport.request(node, JOIN, self._request_body(), REQUEST_TIMEOUT_MS)
         joined = msgspec.msgpack.decode(body, type=JoinResponse)
         if joined.refusal:
             raise StartRefused(joined.refusal)
@@ -293,14 +293,14 @@ class _Bootstrap:
             # The list in the settings may be of another time, and name nodes that were replaced.
             others = (row for row in joined.members if row.raft_id != identity.raft_id)
             self._transport.set_peers({row.raft_id: PeerAddress(row.name, *split_address(row.peer)) for row in others})
-            log.info("cluster_joined", cluster_id=joined.cluster_id.hex(), by=answer.name)
+            log.info("cluster_joined", cluster_id=joined.cluster_id.hex(), by=response.name)
             self._done.set()
         return False
 
     async def _take_offers(self) -> None:
         """A name whose node was replaced stands for another raft id. Who was told so by mistake is not bound to it, and asks on."""
         while True:
-            await self._clock.sleep_until(self._clock.mono_ms() + AGAIN_MS)
+            await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
             offered = self._transport.offered_raft_id
             if offered and self._identity.is_blank:
                 log.info("raft_id_offered", node=self._identity.name, raft_id=offered)

@@ -130,7 +130,7 @@ class LocalIdentity:
         return not self._row.cluster_id
 
     @property
-    def was_alone(self) -> bool:
+    def was_single_node(self) -> bool:
         """Whether it has the data of a node that was alone until now: others can join that, and it can join nobody."""
         return self.is_blank and self.restored is None and bool(self._store.scan(RAFT_META, b"H", b"I", 1))
 
@@ -209,7 +209,7 @@ class LocalIdentity:
         self._store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode(row)}})
 
 
-def check_alone(store: Store) -> None:
+def check_single_node(store: Store) -> None:
     """Raise `StoreRefused` where the data is that of a node of several: alone it would change what the others go on to change."""
     identity = LocalIdentity.load(store)
     if identity is not None and not identity.is_blank:

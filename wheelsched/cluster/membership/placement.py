@@ -44,22 +44,22 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
     origin: str = ""
 
     @classmethod
-    def of(cls, settings: Settings, *, origin: str = "", alone: bool = False) -> InitialCluster:
-        """By the list of the settings; `alone`: of this one node, which the others of the list may join later."""
+    def of(cls, settings: Settings, *, origin: str = "", single_node: bool = False) -> InitialCluster:
+        """By the list of the settings; `single_node`: of this one node, which the others of the list may join later."""
         cluster = settings.cluster
         ids = raft_ids(node.id for node in cluster.nodes)
         nodes = sorted((InitialNode(node.id, ids[node.id], node.http, node.peer) for node in cluster.nodes), key=lambda node: node.name)
-        if alone:
+        if single_node:
             nodes = [node for node in nodes if node.name == settings.node.id]
         return cls(cluster.name, cluster.group_count, PARTITION_COUNT, cluster.replication_factor, tuple(nodes), origin)
 
     @property
     def cluster_id(self) -> bytes:
         """16 bytes that nodes which were told the same agree on without talking."""
-        told = msgspec.structs.astuple(self)
+        fields = msgspec.structs.astuple(self)
         if not self.origin:
-            told = told[:-1]  # as it was before there were restored clusters
-        return hashlib.blake2b(msgspec.msgpack.encode(told), digest_size=16, person=b"ws-cluster-id").digest()
+            fields = fields[:-1]  # as it was before there were restored clusters
+        return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=16, person=b"ws-cluster-id").digest()
 
     def voters(self, group: int) -> tuple[int, ...]:
         """Raft ids of a group's first voters; the first of them is the one that should lead it."""
@@ -90,20 +90,20 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
         here, there = ({node.name: node for node in founding.nodes} for founding in (self, other))
         for name in sorted({*here, *there}):
             if here.get(name) != there.get(name):
-                found.append(f"cluster.nodes {_shown(name, here.get(name))} and {_shown(name, there.get(name))}")
+                found.append(f"cluster.nodes {_format_node(name, here.get(name))} and {_format_node(name, there.get(name))}")
         if self.origin != other.origin:
-            found.append(f"data {_origin_shown(self.origin)} and {_origin_shown(other.origin)}")
+            found.append(f"data {_format_origin(self.origin)} and {_format_origin(other.origin)}")
         return found
 
 
 _FIELD: Final = {"name": "cluster_name"}
 
 
-def _shown(name: str, node: InitialNode | None) -> str:
+def _format_node(name: str, node: InitialNode | None) -> str:
     return f"without {name}" if node is None else f"{name} at {node.peer} (http {node.http})"
 
 
-def _origin_shown(origin: str) -> str:
+def _format_origin(origin: str) -> str:
     return f"restored from {origin}" if origin else "not restored"
 
 

@@ -20,7 +20,7 @@ from wheelsched.model.keys import META_GROUP
 
 CHANGES_MAX: Final = 4  # groups under way at a time: two snapshots may come in and two leave at any node
 # Who takes over is to need a moment, not a minute: while it catches up the group takes nothing.
-LEVEL_ENTRIES: Final = 100
+TRANSFER_LAG_ENTRIES_MAX: Final = 100
 YOUNG_MS: Final = 60_000  # one that just came may go again
 
 
@@ -45,7 +45,7 @@ class PlanInput:
         row = self.members.get(node)
         return row is not None and row.state == MemberState.ACTIVE and not row.leaves
 
-    def has_to_go(self, node: int) -> bool:
+    def must_leave(self, node: int) -> bool:
         """Whether no group should count on the node."""
         row = self.members.get(node)
         return row is None or row.state in (MemberState.DRAINING, MemberState.REMOVED)
@@ -53,7 +53,7 @@ class PlanInput:
     def may_lead(self, node: int) -> bool:
         """Whether the node would keep what it is handed: one whose clock is off hands it on."""
         report = self.reports.get(node)
-        return not self.has_to_go(node) and (report is None or not report.is_clock_off)
+        return not self.must_leave(node) and (report is None or not report.is_clock_off)
 
     def has_broken_link(self, node: int) -> bool:
         """Return whether the node cannot reach another node that is up. Groups that it led would be out of that node's reach."""
@@ -67,17 +67,17 @@ class PlanInput:
     def active(self) -> list[int]:
         return [node for node in sorted(self.members) if self.is_active(node)]
 
-    def takers(self) -> list[int]:
+    def candidates(self) -> list[int]:
         """Who may be given something: active, and heard just now."""
         return [node for node in self.active() if node in self.reports]
 
-    def coming(self) -> int:
+    def expected_count(self) -> int:
         """How many nodes there are to hold groups, with those that were added and have not come yet, and those that drain and may be taken
         back."""
         return sum(row.state != MemberState.REMOVED and not row.leaves for row in self.members.values())
 
 
-def after(row: GroupRow) -> set[int]:
+def voters_after(row: GroupRow) -> set[int]:
     """Voters once the change under way is behind."""
     voters = set(row.voters)
     if row.change is not None:
@@ -87,12 +87,12 @@ def after(row: GroupRow) -> set[int]:
     return voters
 
 
-def loads(picture: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
+def loads(state: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
     """Data groups that each node that may be given some holds, or will hold."""
-    found = dict.fromkeys(picture.takers(), 0)
+    found = dict.fromkeys(state.candidates(), 0)
     for row in rows:
         if row.group != META_GROUP:
-            for node in after(row):
+            for node in voters_after(row):
                 if node in found:
                     found[node] += 1
     return found
@@ -101,9 +101,9 @@ def loads(picture: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
 # ---- which groups change
 
 
-def plan_changes(picture: PlanInput, *, slots: int) -> list[GroupRow]:
+def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
     """Rows with the changes to begin now, at most `slots`: what has to leave first, then what is short of replicas, then balance."""
-    rows = dict(picture.groups)
+    rows = dict(state.groups)
     planned: list[GroupRow] = []
 
     def begin(change: GroupChange | None, row: GroupRow) -> None:
@@ -111,33 +111,33 @@ def plan_changes(picture: PlanInput, *, slots: int) -> list[GroupRow]:
             rows[row.group] = replace(row, change=change)
             planned.append(rows[row.group])
 
-    for row in sorted(picture.groups.values(), key=lambda row: (row.group != META_GROUP, row.group)):
+    for row in sorted(state.groups.values(), key=lambda row: (row.group != META_GROUP, row.group)):
         if len(planned) >= slots:
             return planned
         if row.change is None:
-            begin(_meta_change(picture, row) if row.group == META_GROUP else _needed_change(picture, row, rows.values()), row)
+            begin(_meta_change(state, row) if row.group == META_GROUP else _needed_change(state, row, rows.values()), row)
     # Balance is a luxury: it waits until nothing else is under way.
     while len(planned) < slots and all(row.change is None or row in planned for row in rows.values()):
-        better = _balancing_change(picture, rows)
+        better = _balancing_change(state, rows)
         if better is None:
             break
         begin(*better)
     return planned
 
 
-def _needed_change(picture: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) -> GroupChange | None:
-    wanted = min(picture.replication_factor, max(1, len(picture.active())))
-    free = _least_loaded(picture, rows, but=row.voters)
+def _needed_change(state: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) -> GroupChange | None:
+    wanted = min(state.replication_factor, max(1, len(state.active())))
+    free = _least_loaded(state, rows, but=row.voters)
     # Those that will never be heard again first: with each of them one less may fail.
-    for node in sorted(row.voters, key=lambda node: (not picture.is_gone(node), node)):
-        if not picture.has_to_go(node):
+    for node in sorted(row.voters, key=lambda node: (not state.is_gone(node), node)):
+        if not state.must_leave(node):
             continue
         if free:
             return GroupChange(free, node)
         # Both take `force`: a node that was given up, and the last node but one leaving.
-        is_last_but_one = picture.coming() == 1 and node in picture.members and picture.members[node].leaves
-        is_last_resort = (picture.is_gone(node) or is_last_but_one) and picture.coming() < picture.replication_factor
-        if len(row.voters) > 1 and (len(row.voters) > picture.replication_factor or is_last_resort):
+        is_last_but_one = state.expected_count() == 1 and node in state.members and state.members[node].leaves
+        is_last_resort = (state.is_gone(node) or is_last_but_one) and state.expected_count() < state.replication_factor
+        if len(row.voters) > 1 and (len(row.voters) > state.replication_factor or is_last_resort):
             return GroupChange(0, node, force=is_last_resort)
     if len(row.voters) < wanted and free:
         return GroupChange(free)
@@ -146,74 +146,74 @@ def _needed_change(picture: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) 
     return None
 
 
-def _least_loaded(picture: PlanInput, rows: Iterable[GroupRow], *, but: Collection[int]) -> int:
-    candidates = [(load, node) for node, load in loads(picture, rows).items() if node not in but]
+def _least_loaded(state: PlanInput, rows: Iterable[GroupRow], *, but: Collection[int]) -> int:
+    candidates = [(load, node) for node, load in loads(state, rows).items() if node not in but]
     return min(candidates)[1] if candidates else 0
 
 
-def _meta_change(picture: PlanInput, row: GroupRow) -> GroupChange | None:
+def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
     """All nodes hold the meta group; some of them vote."""
-    takers = picture.takers()
-    spare = [node for node in row.learners if node in takers]
-    for node in sorted((*row.voters, *row.learners), key=lambda node: (not picture.is_gone(node), node)):
-        member = picture.members.get(node)
+    candidates = state.candidates()
+    spare = [node for node in row.learners if node in candidates]
+    for node in sorted((*row.voters, *row.learners), key=lambda node: (not state.is_gone(node), node)):
+        member = state.members.get(node)
         if member is not None and not member.leaves and not member.is_gone:
             continue
-        if not picture.is_gone(node) and any(node in other.voters for other in picture.groups.values() if other.group != META_GROUP):
+        if not state.is_gone(node) and any(node in other.voters for other in state.groups.values() if other.group != META_GROUP):
             continue  # it gives up its other groups first, and needs to know the members for that
         if node in row.learners:
             return GroupChange(0, node)
         if spare:
             return GroupChange(spare[0], node)
-        if len(row.voters) > 1 and picture.coming() < len(row.voters):
+        if len(row.voters) > 1 and state.expected_count() < len(row.voters):
             return GroupChange(0, node, force=True)
-    for node, member in sorted(picture.members.items()):
-        is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in picture.reports
+    for node, member in sorted(state.members.items()):
+        is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in state.reports
         if is_here and not member.leaves and node not in row.voters and node not in row.learners:
             return GroupChange(node, as_learner=True)
-    if len(row.voters) < meta_voter_count(len(picture.active())) and spare:
+    if len(row.voters) < meta_voter_count(len(state.active())) and spare:
         return GroupChange(spare[0])
-    if len(row.voters) > meta_voter_count(picture.coming()):
+    if len(row.voters) > meta_voter_count(state.expected_count()):
         # Four ask for one more answer than three and survive no more. It comes back as a learner.
-        leader = _leader(picture, row.group)
+        leader = _leader(state, row.group)
         return GroupChange(0, max(node for node in row.voters if node != leader), force=True)
     return None
 
 
-def _balancing_change(picture: PlanInput, rows: Mapping[int, GroupRow]) -> tuple[GroupChange, GroupRow] | None:
-    held = loads(picture, rows.values())
-    if len(held) < 2 or any(picture.is_active(node) and node not in held for node in picture.members):
+def _balancing_change(state: PlanInput, rows: Mapping[int, GroupRow]) -> tuple[GroupChange, GroupRow] | None:
+    held = loads(state, rows.values())
+    if len(held) < 2 or any(state.is_active(node) and node not in held for node in state.members):
         return None  # while one is away nobody knows for how long
-    for much in sorted(held, key=lambda node: (-held[node], node)):
-        for little in sorted(held, key=lambda node: (held[node], node)):
-            if held[much] - held[little] < 2:
+    for fullest in sorted(held, key=lambda node: (-held[node], node)):
+        for emptiest in sorted(held, key=lambda node: (held[node], node)):
+            if held[fullest] - held[emptiest] < 2:
                 break
             movable = [
                 row
                 for row in rows.values()
-                if row.group != META_GROUP and row.change is None and much in row.voters and little not in row.voters
+                if row.group != META_GROUP and row.change is None and fullest in row.voters and emptiest not in row.voters
             ]
             if movable:
                 # A group that it does not lead moves without anybody noticing.
-                row = min(movable, key=lambda row: (_leader(picture, row.group) == much, row.preferred == much, row.group))
-                return GroupChange(little, much), row
+                row = min(movable, key=lambda row: (_leader(state, row.group) == fullest, row.preferred == fullest, row.group))
+                return GroupChange(emptiest, fullest), row
     return None
 
 
-def _leader(picture: PlanInput, group: int) -> int:
-    return picture.leaders[group][0] if group in picture.leaders else 0
+def _leader(state: PlanInput, group: int) -> int:
+    return state.leaders[group][0] if group in state.leaders else 0
 
 
 # ---- how a change goes on
 
 
-def next_step(picture: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
+def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
     """The order that brings a group's change on; its row, where the change is behind; None: wait."""
     change = row.change
     assert change is not None
-    if row.group not in picture.leaders:
+    if row.group not in state.leaders:
         return None
-    leader, seen = picture.leaders[row.group]
+    leader, seen = state.leaders[row.group]
     if seen.outgoing or seen.transferee:
         return None
     enter, leave = change.enter, change.leave
@@ -221,78 +221,78 @@ def next_step(picture: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
         if enter not in seen.learners:
             return GroupStep(row.group, GroupStepKind.LEARN, enter)
         if not change.as_learner:
-            if not seen.is_level(enter, CAUGHT_UP_ENTRIES):
+            if not seen.is_caught_up(enter, CAUGHT_UP_ENTRIES):
                 return None
             instead = leave if leave in seen.voters else 0
-            return _hand_over(picture, row, leader, seen, instead) or GroupStep(row.group, GroupStepKind.PROMOTE, enter, instead)
+            return _hand_over(state, row, leader, seen, instead) or GroupStep(row.group, GroupStepKind.PROMOTE, enter, instead)
     if leave and leave in seen.voters:
-        return _hand_over(picture, row, leader, seen, leave) or GroupStep(row.group, GroupStepKind.REMOVE, leave, force=change.force)
+        return _hand_over(state, row, leader, seen, leave) or GroupStep(row.group, GroupStepKind.REMOVE, leave, force=change.force)
     if leave and leave in seen.learners:
         return GroupStep(row.group, GroupStepKind.REMOVE, leave)
-    return settled(picture, row, seen)
+    return settled_row(state, row, seen)
 
 
-def _hand_over(picture: PlanInput, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> GroupStep | None:
+def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> GroupStep | None:
     """A leader that is to leave hands over first: nobody has to wait for an election."""
     if leader != leave:
         return None
     others = [node for node in seen.voters if node != leave]
-    to = most_level([node for node in others if picture.may_lead(node)], seen, first=row.preferred) or most_level(others, seen)
+    to = most_caught_up([node for node in others if state.may_lead(node)], seen, first=row.preferred) or most_caught_up(others, seen)
     return GroupStep(row.group, GroupStepKind.TRANSFER, to) if to else None
 
 
-def most_level(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
+def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
     """Of those that are heard and nearly level, `first` if it is one of them, else the one that holds most; 0: none."""
-    lags = [(node != first, seen.lag(node) or 0, node) for node in nodes if seen.is_level(node, LEVEL_ENTRIES)]
+    lags = [(node != first, seen.lag(node) or 0, node) for node in nodes if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX)]
     return min(lags)[2] if lags else 0
 
 
-def settled(picture: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
+def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
     """The row of a group that is in the middle of nothing."""
     preferred = row.preferred
     if preferred not in seen.voters:
         led = dict.fromkeys(seen.voters, 0)
-        for other in picture.groups.values():
+        for other in state.groups.values():
             if other.preferred in led:
                 led[other.preferred] += 1
         preferred = min(led, key=lambda node: (led[node], node))
     return replace(row, voters=seen.voters, learners=seen.learners, preferred=preferred, change=None)
 
 
-def give_up(picture: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
+def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
     """The row without a change whose newcomer will not come to be; it leaves again if it is a learner by now. None: go on."""
     change = row.change
     assert change is not None
-    if not change.enter or row.group not in picture.leaders:
+    if not change.enter or row.group not in state.leaders:
         return None
-    seen = picture.leaders[row.group][1]
+    seen = state.leaders[row.group][1]
     if change.enter in seen.voters or seen.outgoing:
         return None
-    member = picture.members.get(change.enter)
+    member = state.members.get(change.enter)
     if member is not None and not member.is_gone and not member.leaves and member.state != MemberState.DRAINING and not silent_too_long:
         return None
     if change.enter in seen.learners:
         return replace(row, change=GroupChange(0, change.enter))
-    return settled(picture, row, seen)
+    return settled_row(state, row, seen)
 
 
 # ---- which members become what
 
 
-def plan_members(picture: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
+def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
     """Rows of members whose state follows from what they hold, and of those that moved: a node knows best where it is itself.
     `incarnations`: of founders, which are bound by having been met."""
     changed: list[MemberRow] = []
-    meta = picture.groups.get(META_GROUP)
-    for node, row in sorted(picture.members.items()):
+    meta = state.groups.get(META_GROUP)
+    for node, row in sorted(state.members.items()):
         now = row
         if not row.incarnation and row.state == MemberState.ACTIVE and incarnations.get(node):
             now = replace(now, incarnation=incarnations[node])
         if row.state == MemberState.JOINING and row.incarnation and meta is not None and node in (*meta.voters, *meta.learners):
             now = replace(now, state=int(MemberState.ACTIVE))
-        if row.state == MemberState.DRAINING and row.leaves and not _is_held(picture, node):
+        if row.state == MemberState.DRAINING and row.leaves and not _is_held(state, node):
             now = replace(now, state=int(MemberState.REMOVED))
-        report = picture.reports.get(node)
+        report = state.reports.get(node)
         if report is not None and report.peer and not row.is_gone:
             now = replace(now, http=report.http, peer=report.peer)
         if now != row:
@@ -300,59 +300,59 @@ def plan_members(picture: PlanInput, incarnations: Mapping[int, bytes]) -> list[
     return changed
 
 
-def _is_held(picture: PlanInput, node: int) -> bool:
+def _is_held(state: PlanInput, node: int) -> bool:
     return any(
         node in row.voters or node in row.learners or (row.change is not None and node in (row.change.enter, row.change.leave))
-        for row in picture.groups.values()
+        for row in state.groups.values()
     )
 
 
 # ---- who leads
 
 
-def plan_handovers(picture: PlanInput) -> list[GroupStep]:
+def plan_handovers(state: PlanInput) -> list[GroupStep]:
     """Transfers away from nodes that drain, of all their groups at once; of the meta group last, for its leader is who plans."""
-    orders: list[GroupStep] = []
-    for group, (leader, seen) in sorted(picture.leaders.items()):
-        if picture.has_to_go(leader) and not seen.outgoing and not seen.transferee:
-            row = picture.groups.get(group)
+    steps: list[GroupStep] = []
+    for group, (leader, seen) in sorted(state.leaders.items()):
+        if state.must_leave(leader) and not seen.outgoing and not seen.transferee:
+            row = state.groups.get(group)
             # Not to one that leaves this very group: the two would hand it to each other for ever.
             leaves = row.change.leave if row is not None and row.change is not None else 0
-            takers = [node for node in seen.voters if picture.may_lead(node) and node != leaves]
-            to = most_level(takers, seen, first=_preferred(picture, group))
+            candidates = [node for node in seen.voters if state.may_lead(node) and node != leaves]
+            to = most_caught_up(candidates, seen, first=_preferred(state, group))
             if to:
-                orders.append(GroupStep(group, GroupStepKind.TRANSFER, to))
-    others = [order for order in orders if order.group != META_GROUP]
-    return others or orders
+                steps.append(GroupStep(group, GroupStepKind.TRANSFER, to))
+    others = [step for step in steps if step.group != META_GROUP]
+    return others or steps
 
 
-def is_uneven(picture: PlanInput) -> bool:
+def is_uneven(state: PlanInput) -> bool:
     """Whether led counts differ by more than one, among those that may lead more."""
-    return plan_transfer(picture) is not None
+    return plan_transfer(state) is not None
 
 
-def plan_transfer(picture: PlanInput) -> GroupStep | None:
+def plan_transfer(state: PlanInput) -> GroupStep | None:
     """The transfer that evens the counts of led groups most; None where they are even, or somebody is not level."""
-    led = {node: 0 for node in picture.takers() if picture.reports[node].uptime_ms >= YOUNG_MS and picture.may_lead(node)}
-    for group, (leader, seen) in picture.leaders.items():
+    led = {node: 0 for node in state.candidates() if state.reports[node].uptime_ms >= YOUNG_MS and state.may_lead(node)}
+    for group, (leader, seen) in state.leaders.items():
         if seen.transferee or seen.outgoing:
             return None  # one at a time
         if group != META_GROUP and leader in led:
             led[leader] += 1
     best: tuple[int, bool, int, int] | None = None
-    for group, (leader, seen) in sorted(picture.leaders.items()):
-        row = picture.groups.get(group)
+    for group, (leader, seen) in sorted(state.leaders.items()):
+        row = state.groups.get(group)
         if group == META_GROUP or leader not in led or (row is not None and row.change is not None):
             continue
         for node in seen.voters:
-            if node not in led or led[leader] - led[node] < 2 or picture.has_broken_link(node):
+            if node not in led or led[leader] - led[node] < 2 or state.has_broken_link(node):
                 continue
-            if seen.is_level(node, LEVEL_ENTRIES):
-                candidate = (led[node] - led[leader], node != _preferred(picture, group), group, node)
+            if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX):
+                candidate = (led[node] - led[leader], node != _preferred(state, group), group, node)
                 best = candidate if best is None else min(best, candidate)
     return None if best is None else GroupStep(best[2], GroupStepKind.TRANSFER, best[3])
 
 
-def _preferred(picture: PlanInput, group: int) -> int:
-    row = picture.groups.get(group)
+def _preferred(state: PlanInput, group: int) -> int:
+    row = state.groups.get(group)
     return row.preferred if row is not None else 0

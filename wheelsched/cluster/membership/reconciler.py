@@ -37,10 +37,10 @@ from wheelsched.store import StoreError
 
 log = structlog.get_logger(__name__)
 
-TURN_MS: Final = 250
+INTERVAL_MS: Final = 250
 # With nothing under way the nodes are asked less often: a report of 32 groups is 3 KiB.
 IDLE_MS: Final = 1_000
-ASK_MS: Final = 1_000
+REQUEST_TIMEOUT_MS: Final = 1_000
 # Who answers so late could hardly keep a leader lease, and is handed no group for the sake of even counts.
 FAR_MS: Final = 250
 UNEVEN_MS: Final = 30_000
@@ -82,7 +82,7 @@ class MembershipReconciler:
         self._leads_meta = leads_meta
         self._on_members = on_members
         self._removed_because = removed_because
-        self._told_version = 0
+        self._notified_version = 0
         self._asked_mono_ms = -IDLE_MS
         self._uneven_since: int | None = None
         self._transferred_mono_ms = -TRANSFER_PAUSE_MS
@@ -95,17 +95,17 @@ class MembershipReconciler:
         due_mono_ms = self._clock.mono_ms()
         while True:
             try:
-                await self.turn()
+                await self.run_once()
             except (Unavailable, OutcomeUnknown) as error:
                 log.info("membership_waits", reason=error.detail)  # the next turn looks at what came of it
-            due_mono_ms = max(due_mono_ms + TURN_MS, self._clock.mono_ms())
+            due_mono_ms = max(due_mono_ms + INTERVAL_MS, self._clock.mono_ms())
             await self._clock.sleep_until(due_mono_ms)
 
-    async def turn(self) -> None:
+    async def run_once(self) -> None:
         """Look once, and do what is to be done next."""
-        self._look()
+        self._refresh()
         if not self._leads_meta():
-            self._rest()
+            self._reset()
             return
         if self._table.cluster is None:
             await self._write_first_rows()
@@ -114,30 +114,30 @@ class MembershipReconciler:
         if not self._is_busy() and now_ms - self._asked_mono_ms < IDLE_MS:
             return
         self._asked_mono_ms = now_ms
-        picture = self._picture(await self.reports())
-        if await self._record(picture):
-            picture = self._picture(picture.reports)
+        state = self._plan_input(await self.reports())
+        if await self._record(state):
+            state = self._plan_input(state.reports)
         if not self._leads_meta():
             return
-        transfers = self._transfers(picture)
-        handed_over = {order.group for order in transfers}
-        steps = [step for step in self._steps(picture) if step.group not in handed_over]
-        await self._order(picture, [*transfers, *steps])
+        transfers = self._transfers(state)
+        handed_over = {step.group for step in transfers}
+        steps = [step for step in self._steps(state) if step.group not in handed_over]
+        await self._send_steps(state, [*transfers, *steps])
 
-    def _rest(self) -> None:
+    def _reset(self) -> None:
         """Another node drives; what is kept here gets old."""
         self._uneven_since = None
         self._silent_since.clear()
         self._faults.clear()
 
-    def _look(self) -> None:
+    def _refresh(self) -> None:
         if reason := self._removed_because():
             raise NodeRemoved(reason)
         # Others look, too, so it is not what they left unread that counts.
         self._table.refresh()
-        if self._table.version == self._told_version:
+        if self._table.version == self._notified_version:
             return
-        self._told_version = self._table.version
+        self._notified_version = self._table.version
         self._on_members(self._table)
         row = self._table.members.get(self._identity.raft_id)
         if row is not None and row.state == MemberState.REMOVED:
@@ -149,7 +149,7 @@ class MembershipReconciler:
             row.state != MemberState.ACTIVE and not row.is_gone for row in table.live()
         )
 
-    def _picture(self, reports: Mapping[int, NodeReport]) -> PlanInput:
+    def _plan_input(self, reports: Mapping[int, NodeReport]) -> PlanInput:
         table = self._table
         return PlanInput(table.members, table.groups, table.replication_factor, reports)
 
@@ -162,15 +162,15 @@ class MembershipReconciler:
         founders = self._identity.founding
         if not self._table.members and founders is not None:
             others = [node.raft_id for node in founders.nodes if node.raft_id != own_id]
-        answers = await asyncio.gather(*(self._ask_for_report(node) for node in others))
+        answers = await asyncio.gather(*(self._fetch_report(node) for node in others))
         found = {report.node: report for report in answers if report is not None}
         found[own_id] = self._local.report()
         return found
 
-    async def _ask_for_report(self, node: int) -> NodeReport | None:
+    async def _fetch_report(self, node: int) -> NodeReport | None:
         asked_ms = self._clock.mono_ms()
         try:
-            report = msgspec.msgpack.decode(await self._ask(node, REPORT, b"", ASK_MS), type=NodeReport)
+            report = msgspec.msgpack.decode(await self._ask(node, REPORT, b"", REQUEST_TIMEOUT_MS), type=NodeReport)
         except (WheelschedError, msgspec.DecodeError):
             return None
         self._round_trips_ms[node] = self._clock.mono_ms() - asked_ms
@@ -191,46 +191,46 @@ class MembershipReconciler:
     def _incarnations(self, nodes: Iterable[int]) -> dict[int, bytes]:
         return {node: self._identity.known(node) for node in nodes}
 
-    async def _record(self, picture: PlanInput) -> bool:
+    async def _record(self, state: PlanInput) -> bool:
         """Write what is to change now; whether the table is another one."""
-        members = plan_members(picture, self._incarnations(picture.members))
-        groups = [row for old in picture.groups.values() if (row := self._next_row(picture, old)) is not None]
-        under_way = sum(row.change is not None for row in picture.groups.values())
-        if not groups and not members and under_way < CHANGES_MAX:
-            groups = plan_changes(picture, slots=CHANGES_MAX - under_way)
+        members = plan_members(state, self._incarnations(state.members))
+        groups = [row for old in state.groups.values() if (row := self._next_row(state, old)) is not None]
+        in_progress = sum(row.change is not None for row in state.groups.values())
+        if not groups and not members and in_progress < CHANGES_MAX:
+            groups = plan_changes(state, slots=CHANGES_MAX - in_progress)
         if not members and not groups:
             return False
         reply = await self._propose(ChangeMembers(self._table.version, members, groups))
         if reply.refusal:
             # That an operator was first is nothing; a fault of the plan must be seen.
-            tell = log.info if reply.refusal == "version-mismatch" else log.error
-            tell("membership_refused", code=reply.refusal, detail=reply.detail)
+            log_at_level = log.info if reply.refusal == "version-mismatch" else log.error
+            log_at_level("membership_refused", code=reply.refusal, detail=reply.detail)
         else:
-            self._tell(members, groups)
-        self._look()
+            self._log_changes(members, groups)
+        self._refresh()
         return True
 
-    def _next_row(self, picture: PlanInput, row: GroupRow) -> GroupRow | None:
+    def _next_row(self, state: PlanInput, row: GroupRow) -> GroupRow | None:
         """The row of a group whose change is behind, or was given up."""
         if row.change is None:
             self._silent_since.pop(row.group, None)
             self._faults.pop(row.group, None)
             return None
-        given_up = give_up(picture, row, silent_too_long=self._is_silent(picture, row, row.change))
+        given_up = give_up(state, row, silent_too_long=self._is_silent(state, row, row.change))
         if given_up is not None:
             log.warning("group_change_given_up", group=row.group, newcomer=self._table.name_of(row.change.enter))
             return given_up
-        step = next_step(picture, row)
+        step = next_step(state, row)
         return step if isinstance(step, GroupRow) else None
 
-    def _is_silent(self, picture: PlanInput, row: GroupRow, change: GroupChange) -> bool:
+    def _is_silent(self, state: PlanInput, row: GroupRow, change: GroupChange) -> bool:
         now_ms = self._clock.mono_ms()
-        if not change.enter or change.enter in picture.reports:
+        if not change.enter or change.enter in state.reports:
             self._silent_since.pop(row.group, None)
             return False
         return now_ms - self._silent_since.setdefault(row.group, now_ms) >= SILENT_MS
 
-    def _tell(self, members: Iterable[MemberRow], groups: Iterable[GroupRow]) -> None:
+    def _log_changes(self, members: Iterable[MemberRow], groups: Iterable[GroupRow]) -> None:
         name_of = self._table.name_of
         for row in members:
             log.info("member_changed", member=row.name, raft_id=row.raft_id, state=MemberState(row.state).name.lower())
@@ -243,51 +243,51 @@ class MembershipReconciler:
 
     # ---- doing
 
-    def _steps(self, picture: PlanInput) -> list[GroupStep]:
-        steps = (next_step(picture, row) for row in picture.groups.values() if row.change is not None)
+    def _steps(self, state: PlanInput) -> list[GroupStep]:
+        steps = (next_step(state, row) for row in state.groups.values() if row.change is not None)
         return [step for step in steps if isinstance(step, GroupStep)]
 
-    def _transfers(self, picture: PlanInput) -> list[GroupStep]:
+    def _transfers(self, state: PlanInput) -> list[GroupStep]:
         """Away from who drains, at once; else one that makes led counts even, once they were uneven for long enough."""
-        handovers = plan_handovers(picture)
+        handovers = plan_handovers(state)
         if handovers:
             self._uneven_since = None
             return handovers
         now_ms = self._clock.mono_ms()
         if now_ms - self._transferred_mono_ms < TRANSFER_PAUSE_MS:
             return []
-        picture = self._picture({node: report for node, report in picture.reports.items() if self._round_trips_ms.get(node, 0) < FAR_MS})
-        if not is_uneven(picture):
+        state = self._plan_input({node: report for node, report in state.reports.items() if self._round_trips_ms.get(node, 0) < FAR_MS})
+        if not is_uneven(state):
             self._uneven_since = None
             return []
         if self._uneven_since is None:
             self._uneven_since = now_ms
         if now_ms - self._uneven_since < UNEVEN_MS:
             return []
-        order = plan_transfer(picture)
+        step = plan_transfer(state)
         self._transferred_mono_ms = now_ms
-        return [] if order is None else [order]
+        return [] if step is None else [step]
 
-    async def _order(self, picture: PlanInput, orders: Iterable[GroupStep]) -> None:
-        await asyncio.gather(*(self._send(picture.leaders[order.group][0], order) for order in orders))
+    async def _send_steps(self, state: PlanInput, steps: Iterable[GroupStep]) -> None:
+        await asyncio.gather(*(self._send(state.leaders[step.group][0], step) for step in steps))
 
-    async def _send(self, leader: int, order: GroupStep) -> None:
+    async def _send(self, leader: int, step: GroupStep) -> None:
         try:
-            await self.send(leader, order)
+            await self.send(leader, step)
         except (Unavailable, OutcomeUnknown) as error:
-            self._faults[order.group] = error.detail  # busy with another step, or led by another one now
+            self._faults[step.group] = error.detail  # busy with another step, or led by another one now
         except WheelschedError as error:
-            self._faults[order.group] = error.detail
-            log.warning("group_order_refused", group=order.group, order=order.kind.value, reason=error.detail)
+            self._faults[step.group] = error.detail
+            log.warning("group_order_refused", group=step.group, order=step.kind.value, reason=error.detail)
         else:
-            self._faults.pop(order.group, None)
+            self._faults.pop(step.group, None)
 
-    async def send(self, leader: int, order: GroupStep) -> None:
+    async def send(self, leader: int, step: GroupStep) -> None:
         """Give an order to the node that leads its group. Raises what that answers."""
         if leader == self._identity.raft_id:
-            self._local.order(order)
+            self._local.start_step(step)
         else:
-            await self._ask(leader, ORDER, msgspec.msgpack.encode(order), ASK_MS)
+            await self._ask(leader, ORDER, msgspec.msgpack.encode(step), REQUEST_TIMEOUT_MS)
 
 
 def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupRow]]:

@@ -58,7 +58,7 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
                 return max(0, self.last_index - replica.match) if replica.is_heard else None
         return None
 
-    def is_level(self, node: int, entries_max: int) -> bool:
+    def is_caught_up(self, node: int, entries_max: int) -> bool:
         """Whether a member is heard and lacks so many entries at most. One that holds nothing is not level, however few entries there are:
         it waits for a snapshot, which may take long."""
         lag = self.lag(node)
@@ -146,14 +146,14 @@ class LocalGroups:
         self.faults: dict[int, str] = {}  # written by the driver
 
     async def answer(self, method: str, body: bytes) -> bytes:
-        """For `Handlers.on_request`. Raises what `order` raises."""
+        """For `Handlers.on_request`. Raises what `step` raises."""
         if method == REPORT:
             return msgspec.msgpack.encode(self.report())
         try:
-            order = msgspec.msgpack.decode(body, type=GroupStep)
+            step = msgspec.msgpack.decode(body, type=GroupStep)
         except msgspec.DecodeError as error:
             raise InvalidRequest(f"the request cannot be decoded: {error}") from error
-        self.order(order)
+        self.start_step(step)
         return b""
 
     def report(self) -> NodeReport:
@@ -197,18 +197,18 @@ class LocalGroups:
             self._replicas.group_state(group).format,
         )
 
-    def order(self, order: GroupStep) -> None:
+    def start_step(self, step: GroupStep) -> None:
         """Start what was ordered. Raises `NotLeader`, `Unavailable`, `InvalidRequest`: nothing was started."""
         replicas = self._replicas
-        if order.group not in self._groups:
-            raise InvalidRequest(f"there is no group {order.group}")
-        match order.kind:
+        if step.group not in self._groups:
+            raise InvalidRequest(f"there is no group {step.group}")
+        match step.kind:
             case GroupStepKind.LEARN:
-                replicas.add_learner(order.group, order.node)
+                replicas.add_learner(step.group, step.node)
             case GroupStepKind.PROMOTE:
-                replicas.promote(order.group, order.node, in_place_of=order.instead or None)
+                replicas.promote(step.group, step.node, in_place_of=step.instead or None)
             case GroupStepKind.REMOVE:
-                replicas.remove(order.group, order.node, force=order.force)
+                replicas.remove(step.group, step.node, force=step.force)
             case GroupStepKind.TRANSFER:
-                replicas.transfer(order.group, order.node)
-        log.info("group_ordered", group=order.group, order=order.kind.value, node=order.node, instead=order.instead)
+                replicas.transfer(step.group, step.node)
+        log.info("group_ordered", group=step.group, order=step.kind.value, node=step.node, instead=step.instead)

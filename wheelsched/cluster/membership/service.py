@@ -54,7 +54,7 @@ class MembershipService:
         self.changes = MemberChanges(
             self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
         )
-        self.driver = MembershipReconciler(
+        self.reconciler = MembershipReconciler(
             self.table,
             identity,
             self.local,
@@ -69,7 +69,7 @@ class MembershipService:
         self.admin = ClusterAdmin(
             self.table,
             self.changes,
-            self.driver,
+            self.reconciler,
             own_id=identity.raft_id,
             offset_ms=lambda node: offsets.offset_ms(node, wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms()),
         )
@@ -83,15 +83,15 @@ class MembershipService:
     def _on_members(self, table: MemberTable) -> None:
         use_members(self._transport, table, self._identity, self._nodes)
 
-    def tell_settings(self, settings: Settings) -> None:
+    def set_shared_settings(self, settings: Settings) -> None:
         """Other nodes compare theirs with these."""
-        self._transport.tell_settings(shared_settings(settings))
+        self._transport.set_shared_settings(shared_settings(settings))
 
     async def answer(self, method: str, body: bytes) -> bytes:
         return await self.local.answer(method, body)
 
     async def run(self) -> None:
-        await self.driver.run()
+        await self.reconciler.run()
 
 
 def use_members(transport: Transport, table: MemberTable, identity: LocalIdentity, nodes: Sequence[NodeAddress]) -> None:

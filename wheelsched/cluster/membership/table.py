@@ -27,7 +27,7 @@ Propose = Callable[[ChangeMembers], Awaitable[Reply]]
 
 _ROWS_MAX: Final = 100_000
 # Two operators at once, or an operator and the driver: each looks again at what the other did.
-AGAIN_MS, PATIENCE_MS = 50, 5_000
+RETRY_MS, RETRY_FOR_MS = 50, 5_000
 
 
 class MemberTable:
@@ -228,7 +228,7 @@ class MemberChanges:
     # ---- through the log
 
     async def _change(self, decide: Callable[[MemberTable], list[MemberRow]], author: Author = NOBODY) -> list[MemberRow]:
-        until_ms = self._clock.mono_ms() + PATIENCE_MS
+        until_ms = self._clock.mono_ms() + RETRY_FOR_MS
         table = self._table
         while True:
             table.refresh()
@@ -242,11 +242,11 @@ class MemberChanges:
                 return wanted
             if reply.refusal != "version-mismatch" or self._clock.mono_ms() >= until_ms:
                 raise BY_CODE.get(reply.refusal, WheelschedError)(reply.detail)
-            await self._clock.sleep_until(self._clock.mono_ms() + AGAIN_MS)
+            await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
 
 
 def _address_of(row: MemberRow, listed: str) -> PeerAddress:
-    return PeerAddress(row.name, *split_address(row.peer), elsewhere=None if listed == row.peer else split_address(listed))
+    return PeerAddress(row.name, *split_address(row.peer), fallback=None if listed == row.peer else split_address(listed))
 
 
 def _check_majorities(table: MemberTable, row: MemberRow) -> None:

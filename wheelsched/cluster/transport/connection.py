@@ -13,7 +13,7 @@ from wheelsched.cluster.transport.frames import HELLO_BYTES_MAX, FrameError, Fra
 HIGH_WATER_BYTES: Final = 1024 * 1024
 # Answers and acknowledgements are not queued elsewhere; a peer that takes none of them for so long does not read.
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
-_GREETING_FRAMES_MAX: Final = 4
+_HANDSHAKE_FRAMES_MAX: Final = 4
 
 OnFrame = Callable[["PeerConnection", int, memoryview], None]
 
@@ -23,7 +23,8 @@ class ConnectionEnded(Exception):
 
 
 class PeerConnection(asyncio.Protocol):
-    """A connection. Until `talk` is called its frames are awaited one by one with `next_frame`; from then on they go to `on_frame`.
+    """A connection. Until `finish_handshake` is called its frames are awaited one by one with `next_frame`; from then on
+    they go to `on_frame`.
 
     `on_fault` is called with what a callback raised and nobody handles: the node is broken and must stop. `on_end` is called once, with
     the wire; then `ended_because` says why."""
@@ -52,11 +53,11 @@ class PeerConnection(asyncio.Protocol):
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._is_closing = False
         self.is_paused = False
-        self.is_talking = False
+        self.is_established = False
         self.version = 0
         self.ended_because = ""
         self.is_refused = False  # ended by what the peer sent: a frame that cannot be read
-        self.made_mono_ms = self.heard_mono_ms = mono_ms()
+        self.opened_at_mono_ms = self.heard_at_mono_ms = mono_ms()
         self.sent_bytes = self.received_bytes = 0
 
     # ---- state
@@ -84,7 +85,7 @@ class PeerConnection(asyncio.Protocol):
 
     async def next_frame(self) -> tuple[int, bytes]:
         """(kind, body). Raises `ConnectionEnded`."""
-        assert not self.is_talking
+        assert not self.is_established
         while not self._inbox:
             if not self.is_open:
                 raise ConnectionEnded(self.ended_because or "it was closed")
@@ -92,16 +93,16 @@ class PeerConnection(asyncio.Protocol):
             await self._inbox_filled
         return self._inbox.popleft()
 
-    def talk(self, version: int, bytes_max: int, on_frame: OnFrame, on_writable: Callable[[PeerConnection], None]) -> None:
+    def finish_handshake(self, version: int, bytes_max: int, on_frame: OnFrame, on_writable: Callable[[PeerConnection], None]) -> None:
         """The greeting is over: frames of `version` go to `on_frame` from here on, those that already came among them.
         `on_writable` is asked for more each time the wire writes."""
         self.version, self._reader.bytes_max = version, bytes_max
         self._on_frame, self._on_writable = on_frame, on_writable
-        self.is_talking = True
+        self.is_established = True
         try:
             while self._inbox and self.is_open:
                 kind, body = self._inbox.popleft()
-                self._hand_on(kind, version, memoryview(body))
+                self._dispatch(kind, version, memoryview(body))
         except FrameError as error:
             self.is_refused = True
             self.abort(str(error))
@@ -130,7 +131,7 @@ class PeerConnection(asyncio.Protocol):
     def _flush(self) -> None:
         """Write what is there, and what `on_writable` adds, until nothing is left or the system takes no more."""
         while self._transport is not None:
-            if self.is_talking and self._on_writable is not None and not (self.is_paused or self._is_closing):
+            if self.is_established and self._on_writable is not None and not (self.is_paused or self._is_closing):
                 try:
                     self._on_writable(self)
                 except Exception as error:
@@ -174,19 +175,19 @@ class PeerConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.received_bytes += len(data)
-        self.heard_mono_ms = self._mono_ms()
+        self.heard_at_mono_ms = self._mono_ms()
         try:
             for kind, version, body in self._reader.feed(data):
                 if not self.is_open:
                     return
-                self._hand_on(kind, version, body)
+                self._dispatch(kind, version, body)
         except FrameError as error:
             self.is_refused = True
             self.abort(str(error))
 
-    def _hand_on(self, kind: int, version: int, body: memoryview) -> None:
-        if not self.is_talking:
-            if len(self._inbox) >= _GREETING_FRAMES_MAX:
+    def _dispatch(self, kind: int, version: int, body: memoryview) -> None:
+        if not self.is_established:
+            if len(self._inbox) >= _HANDSHAKE_FRAMES_MAX:
                 raise FrameError("the peer sent too many frames during the handshake")
             self._inbox.append((kind, bytes(body)))
             self._wake_reader()

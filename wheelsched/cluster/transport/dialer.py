@@ -51,10 +51,10 @@ class Dialer:
     async def keep_connected(self, peer: Peer) -> None:
         attempt = 0
         while True:
-            wire = await self.dial(peer)
-            if wire is not None:
+            connection = await self.dial(peer)
+            if connection is not None:
                 attempt = 0
-                await wire.wait_ended()
+                await connection.wait_ended()
             attempt += 1
             await self.back_off(attempt)
 
@@ -67,16 +67,16 @@ class Dialer:
 
     async def dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
         """Connect and greet; None where that fails, said once for each reason."""
-        host, port = peer.where()
-        wire = self._new_connection()
-        link = self._links[wire] = Link(wire, is_caller=True, peer=peer, bulk=bulk)
+        host, port = peer.next_address()
+        connection = self._new_connection()
+        link = self._links[connection] = Link(connection, is_caller=True, peer=peer, bulk=bulk)
         try:
-            await self._connect(wire, host, port)
+            await self._connect(connection, host, port)
             await self._establish(link)
         except (OSError, ssl.SSLError, ConnectionEnded, FrameError, TimeoutError) as error:
             why = str(error) or f"the connection attempt timed out after {self._options.connect_ms:,} ms"
-            wire.abort(why)
-            peer.not_there()
+            connection.abort(why)
+            peer.on_dial_failed()
             peer.last_refusal = why
             if why != peer.refusals.get((host, port)):
                 peer.refusals[host, port] = why
@@ -84,18 +84,18 @@ class Dialer:
             self._on_not_connected(peer.node, why)
             return None
         except asyncio.CancelledError:
-            wire.abort("this node stops")
+            connection.abort("this node stops")
             raise
-        return wire
+        return connection
 
-    async def _connect(self, wire: PeerConnection, host: str, port: int) -> None:
+    async def _connect(self, connection: PeerConnection, host: str, port: int) -> None:
         tls = self._tls()
         try:
             async with asyncio.timeout(self._options.connect_ms / 1_000):
                 await asyncio.get_running_loop().create_connection(
-                    lambda: wire, host, port, ssl=tls.caller if tls else None, server_hostname="" if tls else None
+                    lambda: connection, host, port, ssl=tls.caller if tls else None, server_hostname="" if tls else None
                 )
         except BaseException:
             # `_on_end` may never hear of it: cancelled just after `connection_made`, uvloop closes without `connection_lost`.
-            self._links.pop(wire, None)
+            self._links.pop(connection, None)
             raise

@@ -151,7 +151,7 @@ def differing_settings(mine: Hello, theirs: Hello) -> tuple[str, ...]:
     )
 
 
-def address_told(theirs: Hello) -> tuple[str, int] | None:
+def advertised_address(theirs: Hello) -> tuple[str, int] | None:
     """Where the other node is by its own settings, host and port; None where they do not tell."""
     try:
         nodes = msgspec.json.decode(dict(theirs.settings).get("cluster.nodes", "[]"), type=tuple[NodeAddress, ...])
@@ -184,5 +184,5 @@ def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) ->
     names |= {value for part in (certificate or {}).get("subject", ()) for kind, value in part if kind == "commonName"}
     if theirs.name in names:
         return None
-    shown = ", ".join(sorted(names)) or "nobody"
-    return Refusal("certificate", f"{theirs.name} presented a certificate for {shown}; issue one with DNS:{theirs.name}")
+    subjects = ", ".join(sorted(names)) or "nobody"
+    return Refusal("certificate", f"{theirs.name} presented a certificate for {subjects}; issue one with DNS:{theirs.name}")

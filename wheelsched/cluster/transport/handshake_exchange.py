@@ -13,7 +13,7 @@ from wheelsched.cluster.transport.frames import Confirm, FrameError, FrameKind, 
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     Identity,
-    address_told,
+    advertised_address,
     agreed_version,
     certificate_refusal,
     differing_settings,
@@ -55,24 +55,24 @@ class HandshakeExchange:
 
     async def run_as_caller(self, link: Link) -> int:
         """Run the handshake on a connection that this node dialed, and return the agreed protocol version."""
-        wire, peer = link.wire, link.peer
+        connection, peer = link.connection, link.peer
         assert peer is not None
         mine = self._hello(expects=peer.node, bulk=link.bulk is not None)
-        wire.version = mine.protocol_max
-        wire.write(FrameKind.HELLO, encode_body(mine))
-        theirs = decode_body(FrameKind.WELCOME, await self._next(wire, FrameKind.WELCOME), Hello)
+        connection.version = mine.protocol_max
+        connection.write(FrameKind.HELLO, encode_body(mine))
+        theirs = decode_body(FrameKind.WELCOME, await self._expect_frame(connection, FrameKind.WELCOME), Hello)
         refusal = find_refusal(mine, theirs)
         if refusal is None and not is_proof(theirs.proof, self._proof(mine, theirs, by_caller=False)):
             refusal = secret_refusal(theirs)
         await self._admit(link, theirs, refusal)
-        wire.write(FrameKind.CONFIRM, encode_body(Confirm(self._proof(mine, theirs, by_caller=True))))
-        await self._next(wire, FrameKind.CONFIRM, is_proven=True)
-        _check_open(wire)
+        connection.write(FrameKind.CONFIRM, encode_body(Confirm(self._proof(mine, theirs, by_caller=True))))
+        await self._expect_frame(connection, FrameKind.CONFIRM, is_proven=True)
+        _check_open(connection)
         self._note_settings(peer, mine, theirs)
         version = agreed_version(mine, theirs)
         assert version is not None
         if link.bulk is None:
-            peer.wire, peer.has_cluster = wire, bool(mine.cluster_id and theirs.cluster_id)
+            peer.connection, peer.has_cluster = connection, bool(mine.cluster_id and theirs.cluster_id)
             peer.connects += 1
             peer.last_refusal = ""
             peer.refusals.clear()
@@ -82,28 +82,28 @@ class HandshakeExchange:
 
     async def run_as_listener(self, link: Link) -> int:
         """Run the handshake on a connection that this node accepted, set `link.peer`, and return the agreed protocol version."""
-        wire = link.wire
-        theirs = link.hello = decode_body(FrameKind.HELLO, await self._next(wire, FrameKind.HELLO), Hello)
+        connection = link.connection
+        theirs = link.hello = decode_body(FrameKind.HELLO, await self._expect_frame(connection, FrameKind.HELLO), Hello)
         mine = self._hello(expects=theirs.raft_id, bulk=theirs.bulk)
-        wire.version = mine.protocol_max
-        self._reject(wire, find_refusal(mine, theirs))
+        connection.version = mine.protocol_max
+        self._reject(connection, find_refusal(mine, theirs))
         mine = msgspec.structs.replace(mine, proof=self._proof(theirs, mine, by_caller=False))
-        wire.write(FrameKind.WELCOME, encode_body(mine))
-        confirm = decode_body(FrameKind.CONFIRM, await self._next(wire, FrameKind.CONFIRM), Confirm)
+        connection.write(FrameKind.WELCOME, encode_body(mine))
+        confirm = decode_body(FrameKind.CONFIRM, await self._expect_frame(connection, FrameKind.CONFIRM), Confirm)
         proven = is_proof(confirm.proof, self._proof(theirs, mine, by_caller=True))
         await self._admit(link, theirs, None if proven else secret_refusal(theirs))
         peer = self._peers[theirs.raft_id]
-        _check_open(wire)
-        wire.write(FrameKind.CONFIRM, encode_body(Confirm()))
+        _check_open(connection)
+        connection.write(FrameKind.CONFIRM, encode_body(Confirm()))
         self._note_settings(peer, mine, theirs)
         link.peer = peer
         if not theirs.bulk:
             # One that is there already is its predecessor, whose end the network kept from us.
             if peer.accepted is not None:
                 peer.accepted.abort("the node reconnected")
-            peer.accepted = wire
+            peer.accepted = connection
             if theirs.cluster_id:
-                peer.told = address_told(theirs)
+                peer.advertised = advertised_address(theirs)
         version = agreed_version(mine, theirs)
         assert version is not None
         return version
@@ -116,7 +116,7 @@ class HandshakeExchange:
         theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
         return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
 
-    def _stranger(self, theirs: Hello) -> Refusal | None:
+    def _membership_refusal(self, theirs: Hello) -> Refusal | None:
         peer = self._peers.get(theirs.raft_id)
         if peer is None or peer.address.name != theirs.name:
             namesakes = [node for node, other in self._peers.items() if other.address.name == theirs.name]
@@ -144,34 +144,34 @@ class HandshakeExchange:
         """The last checks, the slow ones among them. Raises `ConnectionEnded` where one fails."""
         link.hello = theirs
         if refusal is None and self._local.tls is not None:
-            refusal = certificate_refusal(theirs, link.wire.extra("peercert"))
-        refusal = refusal or self._stranger(theirs)
+            refusal = certificate_refusal(theirs, link.connection.extra("peercert"))
+        refusal = refusal or self._membership_refusal(theirs)
         if refusal is None and (reason := await self._admit_peer(theirs)) is not None:
             refusal = Refusal("not-admitted", reason)
         # Looked at again: the list of peers may have changed meanwhile.
-        refusal = refusal or self._stranger(theirs)
-        self._reject(link.wire, refusal)
+        refusal = refusal or self._membership_refusal(theirs)
+        self._reject(link.connection, refusal)
 
-    def _reject(self, wire: PeerConnection, refusal: Refusal | None) -> None:
+    def _reject(self, connection: PeerConnection, refusal: Refusal | None) -> None:
         if refusal is not None:
-            wire.write(FrameKind.REFUSAL, encode_body(refusal))
-            wire.close(refusal.reason)
+            connection.write(FrameKind.REFUSAL, encode_body(refusal))
+            connection.close(refusal.reason)
             raise ConnectionEnded(refusal.reason)
 
-    async def _next(self, wire: PeerConnection, kind: FrameKind, *, is_proven: bool = False) -> bytes:
+    async def _expect_frame(self, connection: PeerConnection, kind: FrameKind, *, is_proven: bool = False) -> bytes:
         """The next frame of the greeting. `is_proven`: the other side has shown that it belongs to the cluster; of anybody else a refusal
         is a reason to log and no more."""
-        found, body = await wire.next_frame()
+        found, body = await connection.next_frame()
         if found == FrameKind.REFUSAL:
             refusal = decode_body(FrameKind.REFUSAL, body, Refusal)
             if is_proven:
-                self._heed(refusal)
+                self._apply_refusal(refusal)
             raise ConnectionEnded(f"the peer rejected the connection: {refusal.reason}")
         if found != kind:
             raise FrameError(f"expected a {kind.name.lower()} frame, but received one of kind {found}")
         return body
 
-    def _heed(self, refusal: Refusal) -> None:
+    def _apply_refusal(self, refusal: Refusal) -> None:
         """Some refusals change what this node does: one stops it, one gives it another name among the others."""
         if refusal.code == "removed" and self._local.identity.cluster_id:
             self._local.removed_because = refusal.reason
@@ -185,7 +185,7 @@ class HandshakeExchange:
         peer.settings_differ = differing
 
 
-def _check_open(wire: PeerConnection) -> None:
+def _check_open(connection: PeerConnection) -> None:
     """What ended while something was awaited must not be taken for connected: nobody would be told of its end again."""
-    if not wire.is_open:
-        raise ConnectionEnded(wire.ended_because)
+    if not connection.is_open:
+        raise ConnectionEnded(connection.ended_because)

@@ -29,7 +29,7 @@ log = structlog.get_logger(__name__)
 
 # Method, number and the like go beside the body of a request or answer.
 REQUEST_BODY_BYTES_MAX: Final = BODY_BYTES_MAX - 1024
-_ANSWER_BYTES_MAX: Final = BODY_BYTES_MAX - 1024
+_RESPONSE_BYTES_MAX: Final = BODY_BYTES_MAX - 1024
 # How long an answer can be waited for, whatever the caller says: the longest wait of a claim is a minute.
 _TIMEOUT_MS_MAX: Final = 10 * 60_000
 
@@ -40,7 +40,7 @@ class InboundRpcs:
     def __init__(
         self,
         node: int,
-        wire: PeerConnection,
+        connection: PeerConnection,
         handler: Callable[[int, str, bytes], Awaitable[bytes]],
         start: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
         mono_ms: Callable[[], int],
@@ -48,7 +48,7 @@ class InboundRpcs:
         count_max: int,
     ) -> None:
         self._node = node
-        self._wire = wire
+        self._connection = connection
         self._handler = handler
         self._start = start
         self._mono_ms = mono_ms
@@ -63,7 +63,7 @@ class InboundRpcs:
             problem = ErrorBody(
                 "unavailable", f"{self._count_max:,} requests from one node are already in progress; retry in a second", 1.0
             )
-            self._answer(request.number, ResponseStatus.REFUSED, encode_body(problem))
+            self._respond(request.number, ResponseStatus.REFUSED, encode_body(problem))
             return
         deadline = self._mono_ms() + min(request.timeout_ms, _TIMEOUT_MS_MAX)
         task = self._start(self._serve(request), f"request {request.method}")
@@ -89,13 +89,13 @@ class InboundRpcs:
             task.cancel()
 
     async def _serve(self, request: RequestFrame) -> None:
-        status, body = await self._answer_to(request)
-        self._answer(request.number, status, body)
+        status, body = await self._handle(request)
+        self._respond(request.number, status, body)
 
-    async def _answer_to(self, request: RequestFrame) -> tuple[ResponseStatus, bytes]:
+    async def _handle(self, request: RequestFrame) -> tuple[ResponseStatus, bytes]:
         try:
             body = await self._handler(self._node, request.method, request.body)
-            check_answer(request.method, body)
+            check_response(request.method, body)
         except WheelschedError as error:
             errors = tuple(dict(fault) for fault in error.errors)
             quota = error.quota if isinstance(error, QuotaExceeded) else ""
@@ -110,8 +110,8 @@ class InboundRpcs:
             )
         return ResponseStatus.OK, body
 
-    def _answer(self, number: int, status: ResponseStatus, body: bytes) -> None:
-        self._wire.write(FrameKind.RESPONSE, encode_body(ResponseFrame(number, status, body)))
+    def _respond(self, number: int, status: ResponseStatus, body: bytes) -> None:
+        self._connection.write(FrameKind.RESPONSE, encode_body(ResponseFrame(number, status, body)))
 
 
 def check_request(method: str, body: bytes, name: str) -> None:
@@ -120,13 +120,13 @@ def check_request(method: str, body: bytes, name: str) -> None:
         raise PayloadTooLarge(f"{method} to {name} has {len(body):,} bytes, but the limit is {REQUEST_BODY_BYTES_MAX:,}; split the request")
 
 
-def check_answer(method: str, body: bytes) -> None:
+def check_response(method: str, body: bytes) -> None:
     """Raise `PayloadTooLarge` where an answer does not fit into a message."""
-    if len(body) > _ANSWER_BYTES_MAX:
-        raise PayloadTooLarge(f"the response to {method} has {len(body):,} bytes, but the limit is {_ANSWER_BYTES_MAX:,}")
+    if len(body) > _RESPONSE_BYTES_MAX:
+        raise PayloadTooLarge(f"the response to {method} has {len(body):,} bytes, but the limit is {_RESPONSE_BYTES_MAX:,}")
 
 
-def problem_of(response: ResponseFrame, name: str) -> WheelschedError:
+def error_of(response: ResponseFrame, name: str) -> WheelschedError:
     """The error that the other side answered with. Raises `FrameError`."""
     problem = decode_problem(response.body)
     if response.status is ResponseStatus.REFUSED:

@@ -15,12 +15,12 @@ from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 class Link:
     """What the transport knows of a connection, beside the wire itself."""
 
-    wire: PeerConnection
+    connection: PeerConnection
     is_caller: bool
     peer: Peer | None = None
     hello: Hello | None = None  # the other side's
     bulk: OutgoingSnapshot | None = None
-    calls: InboundRpcs | None = None  # the peer's requests that are under way here
+    inbound_rpcs: InboundRpcs | None = None  # the peer's requests that are under way here
     pings: dict[int, int] = field(default_factory=dict)  # number -> when sent, monotonic
     ping_due_mono_ms: int = 0
     address: str = ""  # of the other end

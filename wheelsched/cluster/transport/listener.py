@@ -69,8 +69,8 @@ class Listener:
         return TlsAcceptor(
             self._new_connection,
             lambda: cast(Tls, self._tls()).listener,
-            capacity=lambda: options.greetings_max,
-            handshake_timeout_s=options.greeting_ms / 1_000,
+            capacity=lambda: options.handshakes_max,
+            handshake_timeout_s=options.handshake_ms / 1_000,
         )
 
     @property
@@ -89,25 +89,29 @@ class Listener:
             self._server.close()
             self._server = None
 
-    def register(self, wire: PeerConnection) -> Link:
+    def register(self, connection: PeerConnection) -> Link:
         """Record an accepted connection. If too many handshakes are in progress, abort the oldest."""
-        greeting = [link.wire for link in self._links.values() if not link.is_caller and not link.wire.is_talking and link.wire.is_open]
-        if len(greeting) >= self._options.greetings_max:
+        unfinished = [
+            link.connection
+            for link in self._links.values()
+            if not link.is_caller and not link.connection.is_established and link.connection.is_open
+        ]
+        if len(unfinished) >= self._options.handshakes_max:
             # The oldest goes: a peer greets in milliseconds, and those who say nothing must not keep it out.
-            greeting[0].abort("too many connections have not completed the handshake")
-        link = self._links[wire] = Link(wire, is_caller=False, address=str((wire.extra("peername") or ("unknown",))[0]))
+            unfinished[0].abort("too many connections have not completed the handshake")
+        link = self._links[connection] = Link(connection, is_caller=False, address=str((connection.extra("peername") or ("unknown",))[0]))
         return link
 
     async def run_handshake(self, link: Link) -> None:
-        wire = link.wire
+        connection = link.connection
         try:
             await self._establish(link)
         except (ConnectionEnded, FrameError) as error:
-            wire.abort(str(error))
+            connection.abort(str(error))
             self.failed_handshakes += 1
             who = link.hello.name if link.hello is not None else ""
             # A peer comes back every other second; each reason is said once. Who says nothing at all is a probe of the port.
-            if wire.received_bytes and self._refused.get(who) != str(error):
+            if connection.received_bytes and self._refused.get(who) != str(error):
                 self._refused = {**(self._refused if len(self._refused) < _REFUSED_KEPT else {}), who: str(error)}
                 log.warning("peer_refused", peer=who or "unknown", address=link.address, reason=str(error))
         else:

@@ -55,12 +55,12 @@ class TransportOptions:
     ping_ms: int = 500
     silence_ms: int = 5_000
     connect_ms: int = 3_000
-    greeting_ms: int = 5_000
+    handshake_ms: int = 5_000
     backoff_ms_min: int = 50
     backoff_ms_max: int = 2_000
     sweep_ms: int = 50
-    greetings_max: int = 64
-    calls_max: int = 10_000  # of one peer, under way here
+    handshakes_max: int = 64
+    requests_max: int = 10_000  # of one peer, under way here
 
 
 @dataclass(frozen=True, slots=True)

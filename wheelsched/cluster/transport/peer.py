@@ -23,30 +23,30 @@ RAFT_MESSAGES_MAX: Final = 20_000
 RAFT_FRAME_BYTES: Final = 1024 * 1024
 REQUESTS_BYTES_MAX: Final = 32 * 1024 * 1024
 # As many claims may wait at a leader as one node forwards long polls.
-CALLS_MAX: Final = 10_000
+REQUESTS_MAX: Final = 10_000
 # Of a message and of an entry, beside the payload: array heads and a few integers.
 _MESSAGE_BYTES, _ENTRY_BYTES = 48, 32
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """Where a node listens for its peers. `elsewhere`: where it may be instead, host and port, if its machine got another address; who
+    """Where a node listens for its peers. `fallback`: where it may be instead, host and port, if its machine got another address; who
     answers there has to show that it is that node, so a wrong one does no harm."""
 
     name: str
     host: str
     port: int
-    elsewhere: tuple[str, int] | None = None
+    fallback: tuple[str, int] | None = None
 
 
 @dataclass(slots=True)
-class PendingCall:
+class PendingRequest:
     """A request that waits for its answer. `frame` is there as long as nothing was sent."""
 
     number: int
     method: str
     deadline_mono_ms: int
-    answer: asyncio.Future[bytes]
+    future: asyncio.Future[bytes]
     frame: bytes = b""
 
 
@@ -56,13 +56,13 @@ class Peer:
     def __init__(self, node: int, address: PeerAddress) -> None:
         self.node = node
         self.address = address
-        self.told: tuple[str, int] | None = None  # where it is by its own settings, since it called us
+        self.advertised: tuple[str, int] | None = None  # where it is by its own settings, since it called us
         self._misses = 0
-        self.wire: PeerConnection | None = None  # ours to it, greeted
+        self.connection: PeerConnection | None = None  # ours to it, greeted
         self.accepted: PeerConnection | None = None  # its to us, greeted
-        self.has_cluster = False  # whether `wire` leads to a member, and not to a blank node
+        self.has_cluster = False  # whether `connection` leads to a member, and not to a blank node
         self.connected = asyncio.Event()
-        self.calls: dict[int, PendingCall] = {}
+        self.pending_requests: dict[int, PendingRequest] = {}
         # Counted over all connections.
         self.connects = 0
         self.sent_messages = self.received_messages = self.dropped_messages = 0
@@ -72,18 +72,20 @@ class Peer:
         self.settings_differ: tuple[str, ...] = ()
         self._raft: deque[tuple[int, AnyMessage]] = deque()
         self._raft_bytes = 0
-        self._requests: deque[PendingCall] = deque()
+        self._requests: deque[PendingRequest] = deque()
         self._requests_bytes = 0
 
     # ---- where it is
 
-    def where(self) -> tuple[str, int]:
+    def next_address(self) -> tuple[str, int]:
         """Host and port to call: one after the other of those that it may have, until it is found."""
         address = self.address
-        places = dict.fromkeys(place for place in ((address.host, address.port), address.elsewhere, self.told) if place is not None)
-        return tuple(places)[self._misses % len(places)]
+        addresses = dict.fromkeys(
+            candidate for candidate in ((address.host, address.port), address.fallback, self.advertised) if candidate is not None
+        )
+        return tuple(addresses)[self._misses % len(addresses)]
 
-    def not_there(self) -> None:
+    def on_dial_failed(self) -> None:
         self._misses += 1
 
     # ---- what waits
@@ -103,34 +105,36 @@ class Peer:
             self._raft_bytes += message_bytes(pair[1])
         if self._raft_bytes <= RAFT_BYTES_MAX and len(self._raft) <= RAFT_MESSAGES_MAX:
             return 0
-        return self._make_room()
+        return self._drop_oldest()
 
-    def _make_room(self) -> int:
+    def _drop_oldest(self) -> int:
         """Drop the oldest appends, and if that is not enough the oldest of all, down to three quarters: one pass for many."""
         before = len(self._raft)
         for only_appends in (True, False):
             kept: deque[tuple[int, AnyMessage]] = deque()
-            while self._raft and not self._has_room(len(self._raft) + len(kept)):
+            while self._raft and not self._has_capacity(len(self._raft) + len(kept)):
                 pair = self._raft.popleft()
                 if only_appends and not isinstance(pair[1], Append):
                     kept.append(pair)
                 else:
                     self._raft_bytes -= message_bytes(pair[1])
             self._raft.extendleft(reversed(kept))
-            if self._has_room(len(self._raft)):
+            if self._has_capacity(len(self._raft)):
                 break
         return before - len(self._raft)
 
-    def _has_room(self, count: int) -> bool:
+    def _has_capacity(self, count: int) -> bool:
         return 4 * self._raft_bytes <= 3 * RAFT_BYTES_MAX and 4 * count <= 3 * RAFT_MESSAGES_MAX
 
-    def add_request(self, call: PendingCall) -> bool:
+    def add_request(self, request: PendingRequest) -> bool:
         """Queue a request; False where too many wait."""
-        if len(self.calls) >= CALLS_MAX or (self._requests and self._requests_bytes + len(call.frame) > REQUESTS_BYTES_MAX):
+        if len(self.pending_requests) >= REQUESTS_MAX or (
+            self._requests and self._requests_bytes + len(request.frame) > REQUESTS_BYTES_MAX
+        ):
             return False
-        self.calls[call.number] = call
-        self._requests.append(call)
-        self._requests_bytes += len(call.frame)
+        self.pending_requests[request.number] = request
+        self._requests.append(request)
+        self._requests_bytes += len(request.frame)
         return True
 
     def drop_messages(self) -> int:
@@ -147,24 +151,24 @@ class Peer:
 
     # ---- to the connection
 
-    def fill(self, wire: PeerConnection) -> int:
+    def fill(self, connection: PeerConnection) -> int:
         """Hand queued frames to the connection, up to what it should hold; how many messages were too large and dropped.
 
         Messages before requests: elections wait for nobody."""
         dropped = 0
         # Up to above the mark: only a connection that was told to pause is told to go on.
-        while (self._raft or self._requests) and wire.waiting_bytes <= HIGH_WATER_BYTES:
+        while (self._raft or self._requests) and connection.waiting_bytes <= HIGH_WATER_BYTES:
             if self._raft:
-                dropped += self._put_messages(wire)
+                dropped += self._put_messages(connection)
                 continue
-            call = self._requests.popleft()
-            self._requests_bytes -= len(call.frame)
-            if not call.answer.done():
-                frame, call.frame = call.frame, b""
-                wire.write(FrameKind.REQUEST, frame)
+            request = self._requests.popleft()
+            self._requests_bytes -= len(request.frame)
+            if not request.future.done():
+                frame, request.frame = request.frame, b""
+                connection.write(FrameKind.REQUEST, frame)
         return dropped
 
-    def _put_messages(self, wire: PeerConnection) -> int:
+    def _put_messages(self, connection: PeerConnection) -> int:
         if self._raft_bytes <= RAFT_FRAME_BYTES:
             batch = list(self._raft)
             self._raft.clear()
@@ -180,7 +184,7 @@ class Peer:
         if len(body) > BODY_BYTES_MAX:
             return len(batch)
         self.sent_messages += len(batch)
-        wire.write(FrameKind.RAFT, body)
+        connection.write(FrameKind.RAFT, body)
         return 0
 
 

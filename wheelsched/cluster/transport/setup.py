@@ -78,10 +78,10 @@ def read_tls(settings: TlsSettings) -> Tls:
 def follow_tls(transport: Transport, files: FileWatcher, settings: TlsSettings) -> None:
     """New certificates and authorities count for connections from then on."""
 
-    def take_up() -> None:
+    def reload() -> None:
         transport.tls = read_tls(settings)
 
-    files.follow([settings.cert_file, settings.key_file, settings.ca_file], take_up)
+    files.follow([settings.cert_file, settings.key_file, settings.ca_file], reload)
 
 
 def read_secret(file: str) -> bytes:

@@ -33,9 +33,9 @@ log = structlog.get_logger(__name__)
 # Per snapshot. At 1 MiB and a millisecond of round trip this is 4 GiB/s: the throttle decides, not the window.
 WINDOW: Final = 4
 # A sender keeps its RocksDB snapshot this long after the last acknowledgement: a receiver that restarts may go on.
-SENDER_PATIENCE_MS: Final = 600_000
+SENDER_TIMEOUT_MS: Final = 600_000
 # A receiver whose sender is gone keeps what it has this long: a reconnect takes seconds, and it may block another snapshot.
-RECEIVER_PATIENCE_MS: Final = 60_000
+RECEIVER_TIMEOUT_MS: Final = 60_000
 
 OnChunk = Callable[[int, int, int, int, bytes, bool], Awaitable[bool]]
 Dial = Callable[[int], Awaitable[PeerConnection | None]]
@@ -92,7 +92,7 @@ class OutgoingSnapshot:
         self._is_waiting = True  # for one of the slots: its time does not run yet
         self._progress_mono_ms = self._open_mono_ms = mono_ms()  # the last acknowledgement; when a connection was last seen to stand
         self._wake = asyncio.Event()
-        self._wire: PeerConnection | None = None
+        self._connection: PeerConnection | None = None
         result.add_done_callback(lambda _: self._wake.set())
 
     async def run(self) -> None:
@@ -102,10 +102,10 @@ class OutgoingSnapshot:
                 self._is_waiting = False
                 self._progress_mono_ms = self._open_mono_ms = self._mono_ms()
                 while self._verdict is None and not self.result.done():
-                    wire = await self._dial(self._attempt)
+                    connection = await self._dial(self._attempt)
                     self._attempt += 1
-                    if wire is not None:
-                        await self._send_on(wire)
+                    if connection is not None:
+                        await self._send_on(connection)
             self._resolve(bool(self._verdict))
         except Exception as error:
             self._abandon()
@@ -150,18 +150,18 @@ class OutgoingSnapshot:
         log of the group is kept all that time, and others wait for the slot."""
         if self._is_waiting or self._verdict is not None:
             return
-        if self._wire is not None and self._wire.is_open:
+        if self._connection is not None and self._connection.is_open:
             self._open_mono_ms = now_mono_ms
-        if now_mono_ms - self._progress_mono_ms > SENDER_PATIENCE_MS or now_mono_ms - self._open_mono_ms > RECEIVER_PATIENCE_MS:
+        if now_mono_ms - self._progress_mono_ms > SENDER_TIMEOUT_MS or now_mono_ms - self._open_mono_ms > RECEIVER_TIMEOUT_MS:
             log.warning("snapshot_given_up", node=self.node, group=self.group, snapshot_id=self.snapshot_id)
             self._verdict = False
             self._wake.set()
 
-    async def _send_on(self, wire: PeerConnection) -> None:
+    async def _send_on(self, connection: PeerConnection) -> None:
         """Send on one connection until it ends or there is a verdict."""
-        self._wire = wire
+        self._connection = connection
         sent = -1  # highest sequence sent on this connection
-        while wire.is_open and self._verdict is None and not self.result.done():
+        while connection.is_open and self._verdict is None and not self.result.done():
             self._wake.clear()
             chunk = next((chunk for chunk in self._unacked if chunk.sequence > sent), None)
             if chunk is None and len(self._unacked) < WINDOW and not self._is_read:
@@ -171,7 +171,7 @@ class OutgoingSnapshot:
                 continue
             await self._throttle.take(len(chunk.data))
             sent = chunk.sequence
-            wire.write(FrameKind.CHUNK, encode_body(chunk))
+            connection.write(FrameKind.CHUNK, encode_body(chunk))
 
     async def _read(self) -> Chunk:
         data = await anext(self._chunks, None)
@@ -187,11 +187,11 @@ class OutgoingSnapshot:
 
     def _abandon(self) -> None:
         """Tell the other side, unless it knows, and end the connection."""
-        wire, self._wire = self._wire, None
-        if wire is not None and wire.is_open:
+        connection, self._connection = self._connection, None
+        if connection is not None and connection.is_open:
             if self._verdict is None:
-                wire.write(FrameKind.ABANDON, encode_body(Abandon(self.group, self.stream)))
-            wire.close("the snapshot is done")
+                connection.write(FrameKind.ABANDON, encode_body(Abandon(self.group, self.stream)))
+            connection.close("the snapshot is done")
 
     def _resolve(self, installed: bool) -> None:
         if not self.result.done():
@@ -201,16 +201,28 @@ class OutgoingSnapshot:
 class _Incoming:
     """A snapshot that comes in from one sender for one group."""
 
-    __slots__ = ("expected", "group", "handled", "heard_mono_ms", "pieces", "sender", "snapshot_id", "stream", "task", "verdict", "wire")
+    __slots__ = (
+        "chunks",
+        "connection",
+        "expected",
+        "group",
+        "handled",
+        "heard_at_mono_ms",
+        "sender",
+        "snapshot_id",
+        "stream",
+        "task",
+        "verdict",
+    )
 
-    def __init__(self, sender: int, first: Chunk, wire: PeerConnection) -> None:
+    def __init__(self, sender: int, first: Chunk, connection: PeerConnection) -> None:
         self.sender, self.group, self.snapshot_id, self.stream = sender, first.group, first.snapshot_id, first.stream
-        self.wire = wire
+        self.connection = connection
         self.expected = 0  # sequence of the next piece
         self.handled = -1  # highest sequence that is written
         self.verdict = ChunkVerdict.WRITTEN
-        self.heard_mono_ms = 0
-        self.pieces: asyncio.Queue[Chunk] = asyncio.Queue(WINDOW)
+        self.heard_at_mono_ms = 0
+        self.chunks: asyncio.Queue[Chunk] = asyncio.Queue(WINDOW)
         self.task: asyncio.Task[None] | None = None
 
 
@@ -241,10 +253,10 @@ class IncomingSnapshots:
     def active_count(self) -> int:
         return sum(incoming.verdict is ChunkVerdict.WRITTEN for incoming in self._incoming.values())
 
-    def on_frame(self, wire: PeerConnection, sender: int, kind: int, body: memoryview) -> None:
+    def on_frame(self, connection: PeerConnection, sender: int, kind: int, body: memoryview) -> None:
         """Raises `FrameError`."""
         if kind == FrameKind.CHUNK:
-            self._take(wire, sender, decode_body(FrameKind.CHUNK, body, Chunk))
+            self._take(connection, sender, decode_body(FrameKind.CHUNK, body, Chunk))
         else:
             abandon = decode_body(FrameKind.ABANDON, body, Abandon)
             incoming = self._incoming.get((sender, abandon.group))
@@ -254,24 +266,24 @@ class IncomingSnapshots:
     def sweep(self, now_mono_ms: int) -> None:
         """Forget what nobody will finish."""
         for incoming in list(self._incoming.values()):
-            if incoming.wire.is_open:
-                incoming.heard_mono_ms = now_mono_ms
-            elif now_mono_ms - incoming.heard_mono_ms > RECEIVER_PATIENCE_MS:
+            if incoming.connection.is_open:
+                incoming.heard_at_mono_ms = now_mono_ms
+            elif now_mono_ms - incoming.heard_at_mono_ms > RECEIVER_TIMEOUT_MS:
                 self._forget(incoming, "the sender did not reconnect")
 
-    def _take(self, wire: PeerConnection, sender: int, chunk: Chunk) -> None:
+    def _take(self, connection: PeerConnection, sender: int, chunk: Chunk) -> None:
         key = (sender, chunk.group)
         incoming = self._incoming.get(key)
         if incoming is None or incoming.stream != chunk.stream:
             if chunk.sequence:
                 # Of a life of this process before, or of a snapshot that was given up: the beginning is gone.
-                self._answer(wire, chunk, ChunkVerdict.REFUSED, "the earlier chunks are missing; send the snapshot again")
+                self._respond(connection, chunk, ChunkVerdict.REFUSED, "the earlier chunks are missing; send the snapshot again")
                 return
             if incoming is not None:
                 self._forget(incoming, f"it was replaced by snapshot {chunk.snapshot_id}")
-            incoming = self._incoming[key] = _Incoming(sender, chunk, wire)
+            incoming = self._incoming[key] = _Incoming(sender, chunk, connection)
             incoming.task = self._start(self._install(incoming), f"snapshot {chunk.snapshot_id} of group {chunk.group}")
-        incoming.wire, incoming.heard_mono_ms = wire, self._mono_ms()
+        incoming.connection, incoming.heard_at_mono_ms = connection, self._mono_ms()
         if chunk.sequence < incoming.expected or incoming.verdict is not ChunkVerdict.WRITTEN:
             # Sent again after a reconnect; perhaps its acknowledgement was lost.
             if incoming.handled >= 0:
@@ -280,11 +292,13 @@ class IncomingSnapshots:
         if chunk.sequence > incoming.expected:
             raise FrameError(f"expected snapshot chunk {incoming.expected}, but received {chunk.sequence}")
         if chunk.crc != chunk_crc(chunk.group, chunk.snapshot_id, chunk.sequence, chunk.data):
-            self._answer(wire, chunk, ChunkVerdict.REFUSED, f"chunk {chunk.sequence} does not match its checksum; send the snapshot again")
+            self._respond(
+                connection, chunk, ChunkVerdict.REFUSED, f"chunk {chunk.sequence} does not match its checksum; send the snapshot again"
+            )
             self._forget(incoming, "a chunk does not match its checksum")
             return
         try:
-            incoming.pieces.put_nowait(chunk)
+            incoming.chunks.put_nowait(chunk)
         except asyncio.QueueFull:
             raise FrameError(f"the sender has more than {WINDOW} unacknowledged snapshot chunks") from None
         incoming.expected += 1
@@ -292,7 +306,7 @@ class IncomingSnapshots:
     async def _install(self, incoming: _Incoming) -> None:
         async with self._slots:
             while incoming.verdict is ChunkVerdict.WRITTEN:
-                chunk = await incoming.pieces.get()
+                chunk = await incoming.chunks.get()
                 good = await self._on_chunk(incoming.sender, incoming.group, incoming.snapshot_id, chunk.sequence, chunk.data, chunk.last)
                 incoming.handled = chunk.sequence
                 if not good:
@@ -306,11 +320,11 @@ class IncomingSnapshots:
     def _acknowledge(self, incoming: _Incoming) -> None:
         reason = "the receiver rejected the snapshot; see its log for the reason" if incoming.verdict is ChunkVerdict.REFUSED else ""
         ack = ChunkAck(incoming.group, incoming.stream, incoming.handled, incoming.verdict, reason)
-        incoming.wire.write(FrameKind.CHUNK_ACK, encode_body(ack))
+        incoming.connection.write(FrameKind.CHUNK_ACK, encode_body(ack))
 
     @staticmethod
-    def _answer(wire: PeerConnection, chunk: Chunk, verdict: ChunkVerdict, reason: str) -> None:
-        wire.write(FrameKind.CHUNK_ACK, encode_body(ChunkAck(chunk.group, chunk.stream, chunk.sequence, verdict, reason)))
+    def _respond(connection: PeerConnection, chunk: Chunk, verdict: ChunkVerdict, reason: str) -> None:
+        connection.write(FrameKind.CHUNK_ACK, encode_body(ChunkAck(chunk.group, chunk.stream, chunk.sequence, verdict, reason)))
 
     def _forget(self, incoming: _Incoming, why: str) -> None:
         self._incoming.pop((incoming.sender, incoming.group), None)

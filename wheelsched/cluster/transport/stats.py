@@ -47,19 +47,19 @@ class TransportStatistics:
     snapshots_receiving: int
 
 
-def peer_statistics(peer: Peer, wires: Sequence[PeerConnection], offsets: ClockOffsets, wall_ms: int, mono_ms: int) -> PeerStatistics:
+def peer_statistics(peer: Peer, connections: Sequence[PeerConnection], offsets: ClockOffsets, wall_ms: int, mono_ms: int) -> PeerStatistics:
     """Return the statistics of a peer, adding the traffic of its open connections to that of its closed ones."""
     return PeerStatistics(
         node=peer.node,
         name=peer.address.name,
-        connected=peer.wire is not None,
+        connected=peer.connection is not None,
         accepted=peer.accepted is not None,
         connects=peer.connects,
         queued_messages=peer.queued_messages,
         queued_bytes=peer.queued_bytes,
-        requests_waiting=len(peer.calls),
-        sent_bytes=peer.ended_sent_bytes + sum(wire.sent_bytes for wire in wires),
-        received_bytes=peer.ended_received_bytes + sum(wire.received_bytes for wire in wires),
+        requests_waiting=len(peer.pending_requests),
+        sent_bytes=peer.ended_sent_bytes + sum(connection.sent_bytes for connection in connections),
+        received_bytes=peer.ended_received_bytes + sum(connection.received_bytes for connection in connections),
         sent_messages=peer.sent_messages,
         received_messages=peer.received_messages,
         dropped_messages=peer.dropped_messages,

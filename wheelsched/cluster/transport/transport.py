@@ -99,7 +99,7 @@ class Transport:
         self.tombstones: Mapping[int, str] = {}
         self.removed_because = ""  # what a peer told this node, once it was removed
         self.offered_raft_id = 0  # what a blank node was told to call itself, by a cluster that has another id for its name
-        self._rpcs = OutboundRpcs(self._peers, self._numbers, clock)
+        self._outbound_rpcs = OutboundRpcs(self._peers, self._numbers, clock)
         self._handshake = HandshakeExchange(self, self._peers, handlers.admit, rng)
         self._dialer = Dialer(
             self._links,
@@ -147,25 +147,25 @@ class Transport:
             raise group.exceptions[0] from group
         finally:
             # An aborted connection ends in the next turn of the loop; its socket is not left to the garbage collector.
-            for wire in list(self._links):
-                await wire.wait_ended()
+            for connection in list(self._links):
+                await connection.wait_ended()
 
     def _stop(self) -> None:
         self._tasks = None
         self._dial_tasks.clear()
         self._listener.close()
-        for wire in list(self._links):
-            wire.abort("this node stops")
+        for connection in list(self._links):
+            connection.abort("this node stops")
         for peer in self._peers.values():
-            self._rpcs.fail_all(peer, "this node stops")
+            self._outbound_rpcs.fail_all(peer, "this node stops")
 
     def adopt(self, cluster_id: bytes) -> None:
         """This node belongs to a cluster from now on: every connection is made anew, and says so."""
         self.identity = replace(self.identity, cluster_id=cluster_id)
-        for wire in list(self._links):
-            wire.close("this node joined its cluster")
+        for connection in list(self._links):
+            connection.close("this node joined its cluster")
 
-    def tell_settings(self, settings: Mapping[str, str]) -> None:
+    def set_shared_settings(self, settings: Mapping[str, str]) -> None:
         """These are the shared ones now; the next greeting says so."""
         self.identity = replace(self.identity, settings=settings)
 
@@ -179,8 +179,8 @@ class Transport:
         assert not self.identity.cluster_id and raft_id not in self._peers
         self.identity = replace(self.identity, raft_id=raft_id)
         self.offered_raft_id = 0
-        for wire in list(self._links):
-            wire.close("this node's raft id changed")
+        for connection in list(self._links):
+            connection.close("this node's raft id changed")
 
     def set_peers(self, peers: Mapping[int, PeerAddress]) -> None:
         """All other nodes, from now on; connections to those that left or moved end."""
@@ -204,11 +204,11 @@ class Transport:
             dialer.cancel()
         for link in list(self._links.values()):
             if link.peer is peer:
-                link.wire.abort("the node is no longer a peer")
+                link.connection.abort("the node is no longer a peer")
         for snapshot in list(self._outgoing):
             if snapshot.node == peer.node:
                 snapshot.result.cancel()
-        self._rpcs.fail_all(peer, f"{peer.address.name} is no longer a peer")
+        self._outbound_rpcs.fail_all(peer, f"{peer.address.name} is no longer a peer")
 
     def _dial_new_peers(self) -> None:
         if self._tasks is not None:
@@ -238,11 +238,11 @@ class Transport:
         peer = self._peers.get(node)
         if peer is None:
             return
-        if peer.wire is None or not peer.has_cluster:
+        if peer.connection is None or not peer.has_cluster:
             peer.dropped_messages += len(messages)
             return
         self._count_dropped(peer, peer.add_messages(messages))
-        peer.wire.wake()
+        peer.connection.wake()
 
     def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
         """Send a snapshot in pieces of at most 1 MiB; True: the other side installed all of it. Cancel the result to give up.
@@ -278,7 +278,7 @@ class Transport:
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
         """Ask another node; its answer. Raises `NotConnected` or `Busy` where nothing was done, `OutcomeUnknown` where the question
         was sent and no answer came, and what the other side's handler raised. Cancelling it cancels the handler, too."""
-        return await self._rpcs.request(node, method, body, timeout_ms)
+        return await self._outbound_rpcs.request(node, method, body, timeout_ms)
 
     async def wait_connected(self, node: int) -> None:
         """Return when our connection to the node stands. Raises `NotConnected` for a node that is no peer."""
@@ -289,7 +289,7 @@ class Transport:
 
     def is_connected(self, node: int) -> bool:
         peer = self._peers.get(node)
-        return peer is not None and peer.wire is not None
+        return peer is not None and peer.connection is not None
 
     def statistics(self) -> TransportStatistics:
         wall_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
@@ -305,8 +305,8 @@ class Transport:
         )
 
     def _statistics_of(self, peer: Peer, wall_ms: int, mono_ms: int) -> PeerStatistics:
-        wires = [link.wire for link in self._links.values() if link.peer is peer]
-        return peer_statistics(peer, wires, self.offsets, wall_ms, mono_ms)
+        connections = [link.connection for link in self._links.values() if link.peer is peer]
+        return peer_statistics(peer, connections, self.offsets, wall_ms, mono_ms)
 
     # ---- opening connections
 
@@ -321,57 +321,62 @@ class Transport:
 
     async def _establish_outbound(self, link: Link) -> None:
         version = await self._handshake.run_as_caller(link)
-        link.wire.talk(version, BODY_BYTES_MAX, self._on_answer, self._fill)
+        link.connection.finish_handshake(version, BODY_BYTES_MAX, self._on_outbound_frame, self._fill)
 
     def _new_inbound(self) -> PeerConnection:
         return PeerConnection(mono_ms=self._clock.mono_ms, on_fault=self._fail, on_end=self._on_end, on_made=self._on_made)
 
-    def _on_made(self, wire: PeerConnection) -> None:
+    def _on_made(self, connection: PeerConnection) -> None:
         if self._tasks is None:
-            wire.abort("this node stops")
+            connection.abort("this node stops")
             return
-        self._start_task(self._listener.run_handshake(self._listener.register(wire)), "peer greeting")
+        self._start_task(self._listener.run_handshake(self._listener.register(connection)), "peer greeting")
 
     async def _establish_inbound(self, link: Link) -> None:
         version = await self._handshake.run_as_listener(link)
         assert link.peer is not None
-        link.calls = InboundRpcs(
-            link.peer.node, link.wire, self._handlers.on_request, self._start_task, self._clock.mono_ms, count_max=self._options.calls_max
+        link.inbound_rpcs = InboundRpcs(
+            link.peer.node,
+            link.connection,
+            self._handlers.on_request,
+            self._start_task,
+            self._clock.mono_ms,
+            count_max=self._options.requests_max,
         )
-        link.wire.talk(version, BODY_BYTES_MAX, self._on_call, lambda _: None)
+        link.connection.finish_handshake(version, BODY_BYTES_MAX, self._on_inbound_frame, lambda _: None)
 
     # ---- connections
 
-    def _on_end(self, wire: PeerConnection) -> None:
-        link = self._links.pop(wire, None)
-        if wire.is_refused:
+    def _on_end(self, connection: PeerConnection) -> None:
+        link = self._links.pop(connection, None)
+        if connection.is_refused:
             self._counts["frames_refused"] += 1
-            log.warning("peer_frame_refused", peer=link.peer_name if link is not None else "unknown", reason=wire.ended_because)
+            log.warning("peer_frame_refused", peer=link.peer_name if link is not None else "unknown", reason=connection.ended_because)
         if link is None or link.peer is None:
             return
         peer = link.peer
-        peer.ended_sent_bytes += wire.sent_bytes
-        peer.ended_received_bytes += wire.received_bytes
-        if link.calls is not None:
-            link.calls.end()
+        peer.ended_sent_bytes += connection.sent_bytes
+        peer.ended_received_bytes += connection.received_bytes
+        if link.inbound_rpcs is not None:
+            link.inbound_rpcs.end()
         if link.bulk is not None:
             link.bulk.on_end()
-        if peer.accepted is wire:
+        if peer.accepted is connection:
             peer.accepted = None
-        if peer.wire is wire:
-            peer.wire, peer.has_cluster = None, False
+        if peer.connection is connection:
+            peer.connection, peer.has_cluster = None, False
             peer.connected.clear()
-            log.info("peer_lost", peer=peer.address.name, reason=wire.ended_because)
+            log.info("peer_lost", peer=peer.address.name, reason=connection.ended_because)
             peer.dropped_messages += peer.drop_messages()
-            self._rpcs.fail_all(peer, wire.ended_because)
-            self._tell_unreachable(peer)
+            self._outbound_rpcs.fail_all(peer, connection.ended_because)
+            self._report_unreachable(peer)
 
     def _count_dropped(self, peer: Peer, count: int) -> None:
         if count:
             peer.dropped_messages += count
-            self._tell_unreachable(peer)
+            self._report_unreachable(peer)
 
-    def _tell_unreachable(self, peer: Peer) -> None:
+    def _report_unreachable(self, peer: Peer) -> None:
         if self._tasks is None:
             return
         try:
@@ -379,20 +384,20 @@ class Transport:
         except Exception as error:
             self._fail(error)
 
-    def _fill(self, wire: PeerConnection) -> None:
-        link = self._links.get(wire)
-        if link is not None and link.peer is not None and link.peer.wire is wire:
-            self._count_dropped(link.peer, link.peer.fill(wire))
+    def _fill(self, connection: PeerConnection) -> None:
+        link = self._links.get(connection)
+        if link is not None and link.peer is not None and link.peer.connection is connection:
+            self._count_dropped(link.peer, link.peer.fill(connection))
 
     # ---- frames
 
-    def _on_answer(self, wire: PeerConnection, kind: int, body: memoryview) -> None:
+    def _on_outbound_frame(self, connection: PeerConnection, kind: int, body: memoryview) -> None:
         """On a connection of ours."""
-        link = self._links[wire]
+        link = self._links[connection]
         match kind:
             case FrameKind.RESPONSE:
                 assert link.peer is not None
-                self._rpcs.on_response(link.peer, decode_body(FrameKind.RESPONSE, body, ResponseFrame))
+                self._outbound_rpcs.on_response(link.peer, decode_body(FrameKind.RESPONSE, body, ResponseFrame))
             case FrameKind.PONG:
                 self._on_pong(link, decode_body(FrameKind.PONG, body, Pong))
             case FrameKind.CHUNK_ACK if link.bulk is not None:
@@ -400,10 +405,10 @@ class Transport:
             case _:
                 self._counts["frames_unknown"] += 1
 
-    def _on_call(self, wire: PeerConnection, kind: int, body: memoryview) -> None:
+    def _on_inbound_frame(self, connection: PeerConnection, kind: int, body: memoryview) -> None:
         """On a connection of a peer."""
-        link = self._links[wire]
-        assert link.peer is not None and link.hello is not None and link.calls is not None
+        link = self._links[connection]
+        assert link.peer is not None and link.hello is not None and link.inbound_rpcs is not None
         match kind:
             case FrameKind.RAFT:
                 self._on_raft(link.peer, link.hello, body)
@@ -411,14 +416,14 @@ class Transport:
                 ping = decode_body(FrameKind.PING, body, Ping)
                 # Answered within the turn: receipt and answer are one instant.
                 now_ms = machine_wall_ms(self._clock)
-                wire.write(FrameKind.PONG, encode_body(Pong(ping.number, ping.sent_at_ms, now_ms, now_ms)))
+                connection.write(FrameKind.PONG, encode_body(Pong(ping.number, ping.sent_at_ms, now_ms, now_ms)))
             case FrameKind.REQUEST:
-                link.calls.on_request(decode_body(FrameKind.REQUEST, body, RequestFrame))
+                link.inbound_rpcs.on_request(decode_body(FrameKind.REQUEST, body, RequestFrame))
             case FrameKind.CANCEL:
-                link.calls.cancel(decode_body(FrameKind.CANCEL, body, CancelFrame).number)
+                link.inbound_rpcs.cancel(decode_body(FrameKind.CANCEL, body, CancelFrame).number)
             case FrameKind.CHUNK | FrameKind.ABANDON:
                 self._check_member(link.hello)
-                self._incoming.on_frame(wire, link.peer.node, kind, body)
+                self._incoming.on_frame(connection, link.peer.node, kind, body)
             case _:
                 self._counts["frames_unknown"] += 1
 
@@ -471,34 +476,34 @@ class Transport:
             now_mono_ms = self._clock.mono_ms()
             if now_mono_ms - due_mono_ms > self._options.silence_ms // 5:
                 # It was us who slept, a stopped process or a long turn; what the peers sent meanwhile is still to be read.
-                for wire in self._links:
-                    wire.heard_mono_ms = wire.made_mono_ms = now_mono_ms
+                for connection in self._links:
+                    connection.heard_at_mono_ms = connection.opened_at_mono_ms = now_mono_ms
             due_mono_ms = now_mono_ms
             for link in list(self._links.values()):
                 self._sweep_link(link, now_mono_ms)
-            self._rpcs.sweep(now_mono_ms)
+            self._outbound_rpcs.sweep(now_mono_ms)
             self._incoming.sweep(now_mono_ms)
             for snapshot in list(self._outgoing):
                 snapshot.sweep(now_mono_ms)
 
     def _sweep_link(self, link: Link, now_mono_ms: int) -> None:
-        wire = link.wire
-        if not wire.is_talking:
-            if now_mono_ms - wire.made_mono_ms > self._options.greeting_ms:
-                wire.abort(f"the handshake did not finish within {self._options.greeting_ms:,} ms")
+        connection = link.connection
+        if not connection.is_established:
+            if now_mono_ms - connection.opened_at_mono_ms > self._options.handshake_ms:
+                connection.abort(f"the handshake did not finish within {self._options.handshake_ms:,} ms")
             return
-        if (silent_ms := now_mono_ms - wire.heard_mono_ms) > self._options.silence_ms:
-            wire.abort(f"the peer sent nothing for {silent_ms:,} ms")
+        if (silent_ms := now_mono_ms - connection.heard_at_mono_ms) > self._options.silence_ms:
+            connection.abort(f"the peer sent nothing for {silent_ms:,} ms")
             return
-        if link.calls is not None:
-            link.calls.sweep(now_mono_ms)
+        if link.inbound_rpcs is not None:
+            link.inbound_rpcs.sweep(now_mono_ms)
         if link.is_caller and now_mono_ms >= link.ping_due_mono_ms:
             link.ping_due_mono_ms = now_mono_ms + self._options.ping_ms
             number = next(self._numbers)
             link.pings[number] = now_mono_ms
             if len(link.pings) > _PINGS_KEPT:
                 del link.pings[next(iter(link.pings))]
-            wire.write(FrameKind.PING, encode_body(Ping(number, machine_wall_ms(self._clock))))
+            connection.write(FrameKind.PING, encode_body(Ping(number, machine_wall_ms(self._clock))))
 
 
 def _is_unsound(group: int, message: AnyMessage) -> bool:

@@ -38,16 +38,16 @@ from wheelsched.scheduler.remote.coordinator import (
     QueueReport,
     UsageReport,
 )
-from wheelsched.scheduler.remote.offers import NO_ANSWER
+from wheelsched.scheduler.remote.offers import RPC_ERRORS
 
 RENEW_MS: Final = 1_000
 # An answer is a round trip away; one that was lost is asked for again.
-ANSWER_MS: Final = 500
+REQUEST_TIMEOUT_MS: Final = 500
 # After a report that came to nothing, and while there is no coordinator or it is in doubt who leads a group.
-AGAIN_MS: Final = 50
+RETRY_MS: Final = 50
 # Ends of jobs beyond the allowance are reported together.
 FREED_MS: Final = 5
-CATCH_UP_AGAIN_MS: Final = 20
+CATCH_UP_RETRY_MS: Final = 20
 READY_MAX: Final = 1 << 20
 # An election, and some. Where the meta group has no majority for longer, jobs go by what is known of their queues.
 CATCH_UP_MS: Final = 5_000
@@ -71,7 +71,7 @@ class _QueueUse:
     reported_used: int = -1
     reported_ready: int = 0
     unmet: int = 0
-    found_no_room: bool = False  # a job found no room since
+    was_blocked: bool = False  # a job found no room since
     tokens_again_ms: int = 0  # monotonic: no use asking for tokens before
     holds_strict_tokens: bool = False  # as far as the coordinator knows, which waits to hear what became of them
 
@@ -110,7 +110,7 @@ class Allowances:
         self._rng = rng
         self._own_id = replicas.node_id
         self._group_count = group_count
-        self._life = rng.getrandbits(62)
+        self._run_id = rng.getrandbits(62)
         self._number = 0
         self._epoch = 0
         self._led: list[int] = []  # in this epoch
@@ -149,7 +149,7 @@ class Allowances:
         use = self._uses.get(queue)
         if use is None:
             return
-        use.found_no_room = True
+        use.was_blocked = True
         # Once it knows, the coordinator asks when there is room; tokens are asked for when there may be some.
         if not use.unmet or use.reported_used < 0:
             self._report_in(queue, 0)
@@ -231,8 +231,8 @@ class Allowances:
         return 0 if queue is None else queue.settings.strict_burst
 
     async def _ask(self, node: int, names: Sequence[Name]) -> None:
-        with suppress(*NO_ANSWER):  # it reports by itself within a second, or is asked again
-            await self._request(node, ASK_REPORT.name, ASK_REPORT.encode((list(names),)), ANSWER_MS)
+        with suppress(*RPC_ERRORS):  # it reports by itself within a second, or is asked again
+            await self._request(node, ASK_REPORT.name, ASK_REPORT.encode((list(names),)), REQUEST_TIMEOUT_MS)
 
     def on_ask(self, names: Sequence[Name]) -> None:
         for name in names:
@@ -261,17 +261,17 @@ class Allowances:
             if self._clock.mono_ms() >= until_ms:
                 log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader is unreachable")
                 break
-            with suppress(*NO_ANSWER):
+            with suppress(*RPC_ERRORS):
                 leader = self._replicas.leader_of(META_GROUP)
                 if leader and position == 1 << 62:
                     body = META_POSITION.encode(())
                     position = (
                         await self._position()
                         if leader == self._own_id
-                        else META_POSITION.decode_result(await self._request(leader, META_POSITION.name, body, ANSWER_MS))
+                        else META_POSITION.decode_result(await self._request(leader, META_POSITION.name, body, REQUEST_TIMEOUT_MS))
                     )
                     continue
-            await self._clock.sleep_until(self._clock.mono_ms() + CATCH_UP_AGAIN_MS)
+            await self._clock.sleep_until(self._clock.mono_ms() + CATCH_UP_RETRY_MS)
         self._dispatcher.claims.admit(self._dispatcher.queues)
 
     # Telling the coordinator.
@@ -306,7 +306,7 @@ class Allowances:
         """Tell of queues that changed, or that have jobs waiting for room."""
         for queue, use in self._uses.items():
             used = queue.running + queue.reserved
-            if used != use.reported_used or use.unmet or use.found_no_room or queue.tokens or use.holds_strict_tokens:
+            if used != use.reported_used or use.unmet or use.was_blocked or queue.tokens or use.holds_strict_tokens:
                 self._report_at(queue, now_ms)
 
     async def _report_what_is_due(self) -> int:
@@ -321,51 +321,51 @@ class Allowances:
             return 0
         led = self._dispatcher.led
         if not coordinator or not all(self._replicas.leads(group) for group in led):
-            return AGAIN_MS
+            return RETRY_MS
         epoch, self._number, self._reports = self._epoch, self._number + 1, self._reports + 1
-        found_no_room = [queue for queue in due if self._uses[queue].found_no_room]
+        was_blocked = [queue for queue in due if self._uses[queue].was_blocked]
         led_terms = [(group, self._replicas.term_of(group)) for group in led] if is_new else None
-        entries = [self._entry(queue) for queue in due]
-        report = UsageReport(self._token, self._life, self._number, epoch, led_terms, entries)
+        entries = [self._queue_report(queue) for queue in due]
+        report = UsageReport(self._token, self._run_id, self._number, epoch, led_terms, entries)
         for queue in due:
             self._due.pop(queue, None)
-            self._uses[queue].found_no_room = False
+            self._uses[queue].was_blocked = False
         try:
-            answer = await self._put(coordinator, report)
-        except NO_ANSWER:
+            answer = await self._send_report(coordinator, report)
+        except RPC_ERRORS:
             self._unanswered += 1
-            self._report_again(due, found_no_room)
-            return AGAIN_MS
+            self._report_again(due, was_blocked)
+            return RETRY_MS
         if answer.result != DONE:
             is_known = answer.token == self._token and coordinator == self._coordinator_id
             self._token, self._coordinator_id, self._reported_epoch = answer.token, coordinator, -1
-            self._report_again(due, found_no_room)
+            self._report_again(due, was_blocked)
             # Whoever is asked for everything, and has just reported it, gains nothing by haste.
-            return AGAIN_MS if is_known and is_new else 0
+            return RETRY_MS if is_known and is_new else 0
         self._coordinator_id = coordinator
         if epoch == self._epoch:
             self._reported_epoch = epoch
             for queue, entry, given in zip(due, entries, answer.given, strict=True):
                 if queue in self._uses:
-                    self._take(queue, entry, given, now_ms)
+                    self._apply_allowance(queue, entry, given, now_ms)
         return 0
 
-    def _report_again(self, due: Sequence[QueueState], found_no_room: Sequence[QueueState]) -> None:
+    def _report_again(self, due: Sequence[QueueState], was_blocked: Sequence[QueueState]) -> None:
         for queue in due:
             if queue in self._uses:
                 self._report_in(queue, 0)
-        for queue in found_no_room:
+        for queue in was_blocked:
             if queue in self._uses:
-                self._uses[queue].found_no_room = True
+                self._uses[queue].was_blocked = True
 
-    async def _put(self, coordinator: int, report: UsageReport) -> AllowanceResponse:
+    async def _send_report(self, coordinator: int, report: UsageReport) -> AllowanceResponse:
         if coordinator == self._own_id:
             return self.on_report(coordinator, report)
-        return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), ANSWER_MS))
+        return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), REQUEST_TIMEOUT_MS))
 
-    def _entry(self, queue: QueueState) -> QueueReport:
+    def _queue_report(self, queue: QueueState) -> QueueReport:
         settings, use = queue.settings, self._uses[queue]
-        is_wanted = use.found_no_room or queue.has_demand
+        is_wanted = use.was_blocked or queue.has_demand
         ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
         returned = queue.drop_tokens() if settings.rate_per_s >= 0 and not ready else 0
         tokens = queue.tokens if settings.rate_per_s >= 0 else 0
@@ -374,7 +374,7 @@ class Allowances:
         idle_ms = queue.idle_ms() if settings.strict_burst else None
         return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
-    def _take(self, queue: QueueState, entry: QueueReport, given: QueueAllowance, sent_at_ms: int) -> None:
+    def _apply_allowance(self, queue: QueueState, entry: QueueReport, given: QueueAllowance, sent_at_ms: int) -> None:
         """Go by an answer."""
         use = self._uses[queue]
         if not given.is_limited:

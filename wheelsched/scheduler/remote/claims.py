@@ -34,9 +34,9 @@ from wheelsched.scheduler.remote.offers import (
     CLAIM_NOW,
     DELIVER,
     DEMAND,
-    NO_ANSWER,
     OFFER,
     RENEW_MS,
+    RPC_ERRORS,
     WITHDRAW,
     Delivery,
     Grant,
@@ -52,7 +52,7 @@ INTEREST_MS: Final = 5_000
 # Longer than an election: a promise outlives a change of leaders in one of the groups it is served from.
 PROMISE_MS: Final = 2_000
 # Longer than a delivery is asked for again.
-ANSWERS_KEPT_MS: Final = 30_000
+OUTCOMES_KEPT_MS: Final = 30_000
 # A claim that asks another node waits for its log, not for jobs.
 CLAIM_MS: Final = 2_000
 HINT_MS: Final = 1_500
@@ -74,7 +74,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 # Stands for this node among the ids of the others.
-_HERE: Final = -1
+_LOCAL: Final = -1
 
 
 class _Claim(Protocol):
@@ -83,7 +83,7 @@ class _Claim(Protocol):
     ) -> list[ClaimedJob]: ...
 
 
-class _Wanted(NamedTuple):
+class _ClaimRequest(NamedTuple):
     """The arguments of one claim."""
 
     tenant: str
@@ -107,7 +107,7 @@ class _Promise:
 
 
 @dataclass(slots=True)
-class _Known:
+class _CachedHint:
     """A hint, and how long it counts; brought forward by what is claimed from there."""
 
     ready: int
@@ -160,19 +160,19 @@ class RemoteClaims:
         self._nodes: list[int] = []  # the others; looked up each tick, for a claim comes more often
         # Of the waiters here.
         self._interest: dict[QueueState, int] = {}  # last claim, monotonic
-        self._told: dict[int, dict[QueueState, int]] = {}  # node -> places it knows of
-        self._untold: dict[int, dict[QueueState, None]] = {}
-        self._telling: set[int] = set()
+        self._sent_demand: dict[int, dict[QueueState, int]] = {}  # node -> places it knows of
+        self._unsent: dict[int, dict[QueueState, None]] = {}
+        self._sending: set[int] = set()
         self._flush_is_due = False
-        self._hints: dict[QueueState, dict[int, _Known]] = {}
+        self._hints: dict[QueueState, dict[int, _CachedHint]] = {}
         self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
         self._round_trip_ms: dict[int, int] = {}  # of the last demand, by node
         self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
         self._promises: dict[int, _Promise] = {}  # in the order in which they end
         self._promise_number = 0
-        self._answered: dict[int, tuple[bool, int]] = {}  # promise -> (jobs were taken, when), in order
+        self._outcomes: dict[int, tuple[bool, int]] = {}  # promise -> (jobs were taken, when), in order
         self._given_back = 0  # jobs
-        self._under_way: set[asyncio.Task[Any]] = set()
+        self._in_flight: set[asyncio.Task[Any]] = set()
         self.offers = Offers(self._claims, self._queues, request, clock, self._spawn, self.give_back)
         self._claims.remote = self
 
@@ -233,14 +233,14 @@ class RemoteClaims:
             work.close()
             return None
         task = self._tasks.create_task(work, name=name)
-        self._under_way.add(task)
-        task.add_done_callback(self._under_way.discard)
+        self._in_flight.add(task)
+        task.add_done_callback(self._in_flight.discard)
         return task
 
     async def settle(self, timeout_s: float) -> None:
         """After `drain`: wait for what is under way between this node and others, so long at most."""
-        if under_way := tuple(self._under_way):
-            await asyncio.wait(under_way, timeout=timeout_s)
+        if in_flight := tuple(self._in_flight):
+            await asyncio.wait(in_flight, timeout=timeout_s)
 
     # Claims.
 
@@ -249,34 +249,34 @@ class RemoteClaims:
     ) -> list[ClaimedJob]:
         """As `Attempts.claim`, of the jobs of all nodes, about the oldest first."""
         until_ms = self._clock.mono_ms() + wait_ms
-        wanted = _Wanted(tenant, list(queues), jobs_max, lease_ms, worker)
+        wanted = _ClaimRequest(tenant, list(queues), jobs_max, lease_ms, worker)
         asked: set[int] = set()
         jobs: list[ClaimedJob] = []
-        while not jobs and (node := self._ahead(self._known(tenant, queues), asked)) is not None:
+        while not jobs and (node := self._node_with_older_jobs(self._queue_states(tenant, queues), asked)) is not None:
             asked.add(node)
             jobs = await self._claim_from(wanted, {node: jobs_max})
         if not jobs:
-            asked.add(_HERE)
+            asked.add(_LOCAL)
             jobs = await self._claim_local(wanted, jobs_max, max(until_ms - self._clock.mono_ms(), 0) if wait_ms else 0)
-        memories = self._known(tenant, queues)
-        is_first = any(queue not in self._interest for queue in memories)
-        for queue in memories:
+        states = self._queue_states(tenant, queues)
+        is_first = any(queue not in self._interest for queue in states)
+        for queue in states:
             self._note_interest(queue)
         if len(jobs) >= jobs_max:
             return jobs
         if jobs:
             try:
-                return await self._fill(wanted, memories, jobs, asked, needs_hints=is_first and not wait_ms)
+                return await self._fill(wanted, states, jobs, asked, needs_hints=is_first and not wait_ms)
             except BaseException:
                 self.give_back(jobs)
                 raise
-        share_ms = self._patience_ms(SHARE_MS, SHARE_ROUND_TRIPS)
-        if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in memories)):
+        share_ms = self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS)
+        if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in states)):
             return []
-        return await self._search(wanted, memories)
+        return await self._search(wanted, states)
 
     async def _fill(
-        self, wanted: _Wanted, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
+        self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
     ) -> list[ClaimedJob]:
         """Add to a claim's `jobs` from the nodes not yet `asked`, so that batches do not shrink as the cluster grows."""
         if needs_hints:
@@ -285,7 +285,7 @@ class RemoteClaims:
         more = await self._claim_from(wanted, plan, has_jobs=True) if plan else []
         return wanted.in_order(jobs + more) if more else jobs
 
-    async def _search(self, wanted: _Wanted, queues: Sequence[QueueState]) -> list[ClaimedJob]:
+    async def _search(self, wanted: _ClaimRequest, queues: Sequence[QueueState]) -> list[ClaimedJob]:
         """Look on all nodes for a claim that has found nothing so far."""
         await self._refresh_hints(queues, has_jobs=False)
         asked: set[int] = set()
@@ -296,7 +296,7 @@ class RemoteClaims:
         if not any(self._lacks_share(queue) for queue in queues):
             return []
         # A share goes only to a node whose jobs a worker is waiting for, so the claim has to be a long poll for a moment.
-        return await self._claim_local(wanted, wanted.jobs_max, self._patience_ms(SHARE_MS, SHARE_ROUND_TRIPS))
+        return await self._claim_local(wanted, wanted.jobs_max, self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
     def _lacks_share(self, queue: QueueState) -> bool:
         """Whether some node has ready jobs that it may start only with a share of a cap or rate."""
@@ -304,26 +304,26 @@ class RemoteClaims:
             return False
         now_ms = self._clock.mono_ms()
         return bool(queue.ready_count) or any(
-            now_ms < known.until_ms and not known.is_empty for known in self._hints.get(queue, {}).values()
+            now_ms < cached.until_ms and not cached.is_empty for cached in self._hints.get(queue, {}).values()
         )
 
-    def _patience_ms(self, base_ms: int, round_trips: int) -> int:
+    def _wait_budget_ms(self, base_ms: int, round_trips: int) -> int:
         return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
 
     async def _refresh_hints(self, queues: Sequence[QueueState], *, has_jobs: bool) -> None:
         """Ask all nodes what they have ready. A slow node is waited for only while no jobs are in sight, and a silent one not at all."""
         if self._tasks is None:
             return
-        answers, now_ms = [], self._clock.mono_ms()
+        responses, now_ms = [], self._clock.mono_ms()
         for node in self._nodes:
             for queue in queues:
-                self._tell_soon(node, queue)
+                self._schedule_demand(node, queue)
             if queues and now_ms >= self._silent_until_ms.get(node, 0):
                 if node not in self._next_hints:
                     self._next_hints[node] = asyncio.get_running_loop().create_future()
-                answers.append(self._next_hints[node])
-        if answers:
-            _, late = await asyncio.wait(answers, timeout=self._patience_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
+                responses.append(self._next_hints[node])
+        if responses:
+            _, late = await asyncio.wait(responses, timeout=self._wait_budget_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
             if late and not has_jobs and not self._plan(queues, 1, set()):
                 await asyncio.wait(late, timeout=RENEW_MS / 1000)
 
@@ -332,16 +332,16 @@ class RemoteClaims:
         now_ms = self._clock.mono_ms()
         plan: dict[int, int] = {}
         for queue in queues:
-            sources = [(*first, self._hints[queue][first[2]].ready) for first in self._first_of(queue, now_ms, asked)]
-            if _HERE not in asked and (ready := min(queue.ready_count, queue.may_take())) and (head := queue.head()) is not None:
-                sources.append((*head, _HERE, ready))
+            sources = [(*first, self._hints[queue][first[2]].ready) for first in self._remote_heads(queue, now_ms, asked)]
+            if _LOCAL not in asked and (ready := min(queue.ready_count, queue.may_take())) and (head := queue.head()) is not None:
+                sources.append((*head, _LOCAL, ready))
             for _, _, node, ready in sorted(sources):
                 if count > 0:
                     plan[node] = plan.get(node, 0) + min(ready, count)
                     count -= ready
         return plan
 
-    def _claim_local(self, wanted: _Wanted, count: int, wait_ms: int) -> Coroutine[Any, Any, list[ClaimedJob]]:
+    def _claim_local(self, wanted: _ClaimRequest, count: int, wait_ms: int) -> Coroutine[Any, Any, list[ClaimedJob]]:
         return self._claim_here(
             wanted.tenant, wanted.queues, jobs_max=count, lease_ms=wanted.lease_ms, wait_ms=wait_ms, worker=wanted.worker
         )
@@ -353,16 +353,16 @@ class RemoteClaims:
         self.give_back(rest)
         return fitting
 
-    def _known(self, tenant: str, queues: Sequence[str]) -> list[QueueState]:
+    def _queue_states(self, tenant: str, queues: Sequence[str]) -> list[QueueState]:
         return [queue for name in queues if (queue := self._queues.get(tenant, name)) is not None]
 
-    def _ahead(self, queues: Sequence[QueueState], asked: set[int]) -> int | None:
+    def _node_with_older_jobs(self, queues: Sequence[QueueState], asked: set[int]) -> int | None:
         """A node whose jobs should be taken before those here, by what it said within a second or so: of the first queue that has any,
         in order of preference, the precise ones or those due earlier. Approximate, and enough that no node's jobs are left to age
         because workers ask another one."""
         now_ms = self._clock.mono_ms()
         for queue in queues:
-            first = min(self._first_of(queue, now_ms, asked), default=None)
+            first = min(self._remote_heads(queue, now_ms, asked), default=None)
             here = queue.head() if queue.ready_count and queue.may_take() else None
             if first is None and here is None:
                 continue
@@ -371,20 +371,20 @@ class RemoteClaims:
             return first[2]
         return None
 
-    def _first_of(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
+    def _remote_heads(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
         """(lane, fire_at, node) of those that have something ready."""
         return [
-            (known.lane, known.fire_at_ms, node)
-            for node, known in self._hints.get(queue, {}).items()
-            if known.ready > 0 and now_ms < known.until_ms and node not in asked
+            (cached.lane, cached.fire_at_ms, node)
+            for node, cached in self._hints.get(queue, {}).items()
+            if cached.ready > 0 and now_ms < cached.until_ms and node not in asked
         ]
 
-    async def _claim_from(self, wanted: _Wanted, plan: dict[int, int], *, has_jobs: bool = False) -> list[ClaimedJob]:
+    async def _claim_from(self, wanted: _ClaimRequest, plan: dict[int, int], *, has_jobs: bool = False) -> list[ClaimedJob]:
         """Claim from the nodes of a `plan` in parallel. Jobs that arrive after the caller hung up, or too late, are released.
 
         Once there are jobs to return, slower nodes are waited for only briefly: the leases of those jobs are running.
         """
-        spawned = [self._spawn(self._ask(node, wanted, count), "claim from another node") for node, count in plan.items()]
+        spawned = [self._spawn(self._claim_at(node, wanted, count), "claim from another node") for node, count in plan.items()]
         asking = [task for task in spawned if task is not None]
         try:
             # The tasks are not awaited themselves: they are cancelled when this node stops, and the caller is not.
@@ -393,38 +393,38 @@ class RemoteClaims:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 has_jobs = any(not task.cancelled() and task.result() for task in done)
             if pending:
-                await asyncio.wait(pending, timeout=self._patience_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
+                await asyncio.wait(pending, timeout=self._wait_budget_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
             parts = [task.result() for task in asking if task.done() and not task.cancelled()]
             asking = [task for task in asking if not task.done()]
         finally:
             for task in asking:
-                task.add_done_callback(self._give_back_asked)
+                task.add_done_callback(self._release_late_jobs)
         return parts[0] if len(parts) == 1 else wanted.in_order([job for part in parts for job in part])
 
-    def _give_back_asked(self, asking: asyncio.Task[list[ClaimedJob]]) -> None:
+    def _release_late_jobs(self, asking: asyncio.Task[list[ClaimedJob]]) -> None:
         if not asking.cancelled() and asking.exception() is None:
             self.give_back(asking.result())
 
-    async def _ask(self, node: int, wanted: _Wanted, count: int) -> list[ClaimedJob]:
-        memories = self._known(wanted.tenant, wanted.queues)
-        hints = [of_node[node] for queue in memories if node in (of_node := self._hints.get(queue, {}))]
+    async def _claim_at(self, node: int, wanted: _ClaimRequest, count: int) -> list[ClaimedJob]:
+        states = self._queue_states(wanted.tenant, wanted.queues)
+        hints = [by_node[node] for queue in states if node in (by_node := self._hints.get(queue, {}))]
         left = count
-        for known in hints:  # so that not all workers go for one job
-            taken = min(known.ready, left)
-            known.ready, left = known.ready - taken, left - taken
+        for cached in hints:  # so that not all workers go for one job
+            taken = min(cached.ready, left)
+            cached.ready, left = cached.ready - taken, left - taken
         try:
-            if node == _HERE:
+            if node == _LOCAL:
                 return await self._claim_local(wanted, count, 0)
             body = CLAIM_NOW.encode((wanted.tenant, wanted.queues, count, wanted.lease_ms, wanted.worker))
             jobs = CLAIM_NOW.decode_result(await self._request(node, CLAIM_NOW.name, body, CLAIM_MS))
-        except NO_ANSWER:
+        except RPC_ERRORS:
             jobs = []  # claimed for nobody, where it was: who asks and goes has the claim undone there
         if not jobs:
-            for known in hints:
-                known.ready = 0
+            for cached in hints:
+                cached.ready = 0
         for job in jobs:
-            for known in hints:
-                known.fire_at_ms = max(known.fire_at_ms, job.state.fire_at_ms)
+            for cached in hints:
+                cached.fire_at_ms = max(cached.fire_at_ms, job.state.fire_at_ms)
         return jobs
 
     # What `dispatch` tells of its waiters and queues.
@@ -434,8 +434,8 @@ class RemoteClaims:
             self._note_interest(queue)
             for node in self._nodes:
                 # One that knows of places offers what it has anyway, and hears of these in a second, or with its next offer.
-                if self._told.get(node, {}).get(queue, 0) <= 0:
-                    self._tell_soon(node, queue)
+                if self._sent_demand.get(node, {}).get(queue, 0) <= 0:
+                    self._schedule_demand(node, queue)
 
     def on_surplus(self, queue: QueueState) -> None:
         self.offers.on_surplus(queue)
@@ -454,35 +454,35 @@ class RemoteClaims:
     def _note_interest(self, queue: QueueState) -> None:
         if queue not in self._interest:
             for node in self._nodes:
-                self._tell_soon(node, queue)
+                self._schedule_demand(node, queue)
         self._interest[queue] = self._clock.mono_ms()
 
-    def _tell_soon(self, node: int, queue: QueueState) -> None:
+    def _schedule_demand(self, node: int, queue: QueueState) -> None:
         """In this turn of the loop, with whatever else comes up in it, and when the call before is answered."""
-        self._untold.setdefault(node, {})[queue] = None
+        self._unsent.setdefault(node, {})[queue] = None
         if not self._flush_is_due:
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         self._flush_is_due = False
-        for node in list(self._untold):
-            if node not in self._telling and self._spawn(self._tell(node), "tell demand") is not None:
-                self._telling.add(node)
+        for node in list(self._unsent):
+            if node not in self._sending and self._spawn(self._send_demand(node), "tell demand") is not None:
+                self._sending.add(node)
 
-    async def _tell(self, node: int) -> None:
+    async def _send_demand(self, node: int) -> None:
         try:
-            while queues := list(self._untold.pop(node, {})):
-                told = self._told.setdefault(node, {})
+            while queues := list(self._unsent.pop(node, {})):
+                sent = self._sent_demand.setdefault(node, {})
                 for queue in queues:
-                    told[queue] = queue.wanted_jobs
+                    sent[queue] = queue.wanted_jobs
                 demand = [(queue.tenant, queue.name, queue.wanted_jobs) for queue in queues]
                 answered, sent_ms = self._next_hints.pop(node, None), self._clock.mono_ms()
                 try:
                     hints = DEMAND.decode_result(await self._request(node, DEMAND.name, DEMAND.encode((demand,)), RENEW_MS))
-                except NO_ANSWER:
+                except RPC_ERRORS:
                     for queue in queues:
-                        told.pop(queue, None)
+                        sent.pop(queue, None)
                     # A failure that came at once, as from a node that is restarting, costs the next claim nothing.
                     now_ms = self._clock.mono_ms()
                     self._note_silent(node, now_ms + SILENT_MS if now_ms - sent_ms > FILL_MS else 0)
@@ -494,7 +494,7 @@ class RemoteClaims:
                 self._round_trip_ms[node] = self._clock.mono_ms() - sent_ms
                 self._take_hints(node, queues, hints)
         finally:
-            self._telling.discard(node)
+            self._sending.discard(node)
 
     def _note_silent(self, node: int, until_ms: int) -> None:
         self._silent_until_ms[node] = until_ms
@@ -505,28 +505,28 @@ class RemoteClaims:
     def _take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyHint]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
-            self._hints.setdefault(queue, {})[node] = _Known(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
+            self._hints.setdefault(queue, {})[node] = _CachedHint(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
 
     def _renew(self, now_ms: int) -> None:
         for queue, claimed_at_ms in list(self._interest.items()):
             if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
                 del self._interest[queue]
                 self._hints.pop(queue, None)
-                for told in self._told.values():
-                    told.pop(queue, None)
-        for node in self._told.keys() - set(self._nodes):
-            del self._told[node]
-            self._untold.pop(node, None)
+                for sent in self._sent_demand.values():
+                    sent.pop(queue, None)
+        for node in self._sent_demand.keys() - set(self._nodes):
+            del self._sent_demand[node]
+            self._unsent.pop(node, None)
             self._note_silent(node, 0)
-            for known in self._hints.values():
-                known.pop(node, None)
+            for cached in self._hints.values():
+                cached.pop(node, None)
         for node in self._nodes:
             for queue in self._interest:
-                self._tell_soon(node, queue)
-        for promise, (_, answered_at_ms) in list(self._answered.items()):
-            if now_ms - answered_at_ms <= ANSWERS_KEPT_MS:
+                self._schedule_demand(node, queue)
+        for promise, (_, answered_at_ms) in list(self._outcomes.items()):
+            if now_ms - answered_at_ms <= OUTCOMES_KEPT_MS:
                 break
-            del self._answered[promise]
+            del self._outcomes[promise]
         self.offers.forget(now_ms)
 
     # Promises to the waiters here.
@@ -550,7 +550,7 @@ class RemoteClaims:
             jobs_max = min(waiter.jobs_max, left)
             left -= jobs_max
             grants.append(Grant(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
-        self._told.setdefault(sender, {})[queue] = queue.wanted_jobs
+        self._sent_demand.setdefault(sender, {})[queue] = queue.wanted_jobs
         return OfferResponse(self._epoch, queue.wanted_jobs, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
@@ -569,9 +569,9 @@ class RemoteClaims:
         """Whether the jobs were taken, now or when they came before."""
         promise = self._promises.pop(number, None)
         if promise is None:
-            return self._answered.get(number, (False, 0))[0]
+            return self._outcomes.get(number, (False, 0))[0]
         is_taken = self._claims.end_promise(promise.waiter, jobs)
-        self._answered[number] = (is_taken, self._clock.mono_ms())
+        self._outcomes[number] = (is_taken, self._clock.mono_ms())
         return is_taken
 
     def _end_promises(self, now_ms: int) -> None:

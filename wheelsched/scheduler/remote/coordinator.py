@@ -73,12 +73,13 @@ class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a node reports. `token`: the coordinator's, as it was last heard of; `life`: which life of the process it is; `epoch`: counts up
+    """What a node reports. `token`: the coordinator's, as it was last heard of; `run_id`: which life of the process it is;
+    `epoch`: counts up
     with every group won or lost, and those are in `led` with their terms; None: as reported before. With `led` come all queues
     that have a cap or a rate."""
 
     token: int
-    life: int
+    run_id: int
     number: int
     epoch: int
     led: list[tuple[int, int]] | None
@@ -112,20 +113,20 @@ class _Allotment:
         "epoch",
         "is_recalled",
         "led",
-        "life",
         "limit",
         "node",
         "open",
         "raised_at_ms",
         "ready",
         "reported_at_ms",
+        "run_id",
         "tokens",
         "used",
     )
 
     def __init__(self, node: int) -> None:
         self.node = node
-        self.life = self.epoch = -1
+        self.run_id = self.epoch = -1
         self.led: dict[int, int] = {}
         self.open: dict[int, int] = {}
         self.limit = 0  # the highest it may take its allowance to be
@@ -150,7 +151,7 @@ class _Allotment:
         return self.ready > 0 and self.limit < self.wants
 
 
-class _Remains:
+class _Residue:
     """What may run in groups that a node led, and that nobody has reported since."""
 
     __slots__ = ("bound", "node", "open")
@@ -168,7 +169,7 @@ class _Ledger:
         self._group_count = group_count
         self.is_capped = is_capped
         self.allotments: dict[int, _Allotment] = {}
-        self.remains: list[_Remains] = []
+        self.residues: list[_Residue] = []
         self.heard: dict[int, int] = {}  # group -> the latest term that was reported
         self._rate = rate
         self._bucket = 0.0
@@ -180,7 +181,7 @@ class _Ledger:
 
     def total(self) -> int:
         """The most that may run now."""
-        return sum(allotment.bound for allotment in self.allotments.values()) + sum(remains.bound for remains in self.remains)
+        return sum(allotment.bound for allotment in self.allotments.values()) + sum(residue.bound for residue in self.residues)
 
     # What is reported.
 
@@ -188,13 +189,13 @@ class _Ledger:
         """The node reports nothing of the queue any more."""
         allotment = self.allotments.pop(node, None)
         if allotment is not None and allotment.open and allotment.bound:
-            self.remains.append(_Remains(node, allotment.open, allotment.bound))
+            self.residues.append(_Residue(node, allotment.open, allotment.bound))
 
-    def take_down(self, node: int, life: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _Allotment | None:
+    def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _Allotment | None:
         """What a node reports; None where it leads nothing that others have not taken over."""
         allotment = self.allotments.get(node)
-        if allotment is None or (allotment.life, allotment.epoch) != (life, epoch):
-            allotment = self._begin(node, life, epoch, led, entry, allotment)
+        if allotment is None or (allotment.run_id, allotment.epoch) != (run_id, epoch):
+            allotment = self._begin(node, run_id, epoch, led, entry, allotment)
             if allotment is None:
                 return None
         allotment.limit = max(entry.allowance, 0)
@@ -206,7 +207,7 @@ class _Ledger:
         return allotment
 
     def _begin(
-        self, node: int, life: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
+        self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
     ) -> _Allotment | None:
         """A allotment for another epoch."""
         if before is not None:
@@ -215,9 +216,9 @@ class _Ledger:
             gained = any(before.led.get(group) != term for group, term in led.items())
             # What it lost and what is left were under one bound, and what is left can only have become less since. Jobs under way are not
             # taken off: they may be on their way into what was lost. Nor is anything where it won groups: what runs there came with them.
-            left = 0 if gained or before.life != life else entry.running
+            left = 0 if gained or before.run_id != run_id else entry.running
             if lost and before.bound > left:
-                self.remains.append(_Remains(node, lost, before.bound - left))
+                self.residues.append(_Residue(node, lost, before.bound - left))
             del self.allotments[node]
         for group, term in led.items():
             if term >= self.heard.get(group, 0):
@@ -228,7 +229,7 @@ class _Ledger:
         if not open_:
             return None
         allotment = self.allotments[node] = _Allotment(node)
-        allotment.life, allotment.epoch, allotment.led, allotment.open = life, epoch, led, open_
+        allotment.run_id, allotment.epoch, allotment.led, allotment.open = run_id, epoch, led, open_
         if before is not None:
             allotment.dealt_at_ms, allotment.raised_at_ms = before.dealt_at_ms, before.raised_at_ms
         return allotment
@@ -237,16 +238,16 @@ class _Ledger:
         for allotment in self.allotments.values():
             if allotment.open.get(group, term) < term:
                 del allotment.open[group]
-        for remains in self.remains:
-            known = remains.open.get(group)
+        for residue in self.residues:
+            known = residue.open.get(group)
             # In the same term it is the same process that leads again, and reports everything itself.
-            if known is not None and (known < term or (known == term and remains.node == node)):
-                del remains.open[group]
+            if known is not None and (known < term or (known == term and residue.node == node)):
+                del residue.open[group]
 
     def _sweep(self) -> None:
         for node in [node for node, allotment in self.allotments.items() if not allotment.open]:
             del self.allotments[node]
-        self.remains = [remains for remains in self.remains if remains.open]
+        self.residues = [residue for residue in self.residues if residue.open]
 
     # What is given.
 
@@ -254,16 +255,16 @@ class _Ledger:
         """What each node should have: as much as it wants where that is possible, else an even part; and an even part of what nobody wants,
         so that a job need not wait for an answer where there is room."""
         lowest = min(allotment.bound for allotment in self.allotments.values())
-        order = sorted(self.allotments, key=lambda node: self._turn(self.allotments[node], lowest, now_ms))
+        order = sorted(self.allotments, key=lambda node: self._rank(self.allotments[node], lowest, now_ms))
         targets = dict.fromkeys(order, 0)
-        left = max(cap - sum(remains.bound for remains in self.remains), 0)
-        left = _pour(targets, {node: min(self.allotments[node].wants, cap) for node in order}, left)
+        left = max(cap - sum(residue.bound for residue in self.residues), 0)
+        left = _fill_evenly(targets, {node: min(self.allotments[node].wants, cap) for node in order}, left)
         for node in order:
             targets[node] += left // len(order)
         return targets
 
     @staticmethod
-    def _turn(allotment: _Allotment, lowest: int, now_ms: int) -> tuple[int, int, int]:
+    def _rank(allotment: _Allotment, lowest: int, now_ms: int) -> tuple[int, int, int]:
         """Whoever was given more than others just now keeps it for a while; then come those that have the least, by how long ago they were
         given any; last who has had more for longest. What was taken back and still runs counts: else it is given again meanwhile."""
         if allotment.bound <= lowest:
@@ -288,12 +289,12 @@ class _Ledger:
             return wanted, is_wanted
         if free < 0 or wanted <= held:
             return held, is_wanted
-        allotment.limit = max(held, min(wanted, allotment.bound + max(free - self._ahead(allotment, target, now_ms), 0)))
+        allotment.limit = max(held, min(wanted, allotment.bound + max(free - self._reserved_for_others(allotment, target, now_ms), 0)))
         if allotment.limit > held:
             allotment.raised_at_ms = now_ms
         return allotment.limit, is_wanted
 
-    def _ahead(self, allotment: _Allotment, targets: dict[int, int], now_ms: int) -> int:
+    def _reserved_for_others(self, allotment: _Allotment, targets: dict[int, int], now_ms: int) -> int:
         """What is free and kept for nodes whose turn is before this one's; they were asked, or report by themselves."""
         ahead = 0
         for node, target in targets.items():  # in the order of turns
@@ -323,8 +324,8 @@ class _Ledger:
             # One that is backlogged too uses what it has.
             is_old = allotment.bound > 0 and now_ms - allotment.reported_at_ms >= FRESH_MS and backlogged and node not in backlogged
             # Who got its room before others wanted any would tell of an end only with its next renewal.
-            is_untold = allotment.bound > 0 and not allotment.is_recalled and any(other != node for other in backlogged)
-            if is_over or is_old or is_untold or (free > 0 and node in short):
+            is_unnotified = allotment.bound > 0 and not allotment.is_recalled and any(other != node for other in backlogged)
+            if is_over or is_old or is_unnotified or (free > 0 and node in short):
                 allotment.asked_at_ms = now_ms
                 asked.append(node)
         return asked
@@ -388,8 +389,8 @@ class _Ledger:
         return tokens
 
     def _can_use_tokens(self, allotment: _Allotment, now_ms: int) -> bool:
-        has_place = not self.is_capped or allotment.limit > allotment.used
-        return has_place and allotment.ready > 0 and now_ms - allotment.reported_at_ms <= WAITING_MS
+        has_slot = not self.is_capped or allotment.limit > allotment.used
+        return has_slot and allotment.ready > 0 and now_ms - allotment.reported_at_ms <= WAITING_MS
 
 
 class _StrictLedger(_Ledger):
@@ -455,15 +456,15 @@ class _StrictLedger(_Ledger):
         return tokens, bucket.wait_ms() if is_urgent else max(bucket.wait_ms(), TOKENS_AGAIN_MS)
 
 
-def _pour(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
+def _fill_evenly(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
     """Give everybody as much as wanted, evenly where that is too much; those named first get what cannot be divided. What is left over."""
     unserved = [node for node in targets if wants[node] > targets[node]]
     while unserved and left:
         level = max(left // len(unserved), 1)
         for node in unserved:
-            poured = min(level, wants[node] - targets[node], left)
-            targets[node] += poured
-            left -= poured
+            added = min(level, wants[node] - targets[node], left)
+            targets[node] += added
+            left -= added
         unserved = [node for node in unserved if wants[node] > targets[node]]
     return left
 
@@ -471,10 +472,10 @@ def _pour(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
 class _Node:
     """What a node reported of itself."""
 
-    __slots__ = ("epoch", "led", "life", "number")
+    __slots__ = ("epoch", "led", "number", "run_id")
 
-    def __init__(self, life: int, number: int, epoch: int, led: dict[int, int]) -> None:
-        self.life = life
+    def __init__(self, run_id: int, number: int, epoch: int, led: dict[int, int]) -> None:
+        self.run_id = run_id
         self.number = number
         self.epoch = epoch
         self.led = led
@@ -511,15 +512,15 @@ class Coordinator:
         if report.token != self.token:
             return AllowanceResponse(self.token, REPORT_ALL, [])
         known = self._nodes.get(node)
-        if known is not None and known.life == report.life and report.number <= known.number:
+        if known is not None and known.run_id == report.run_id and report.number <= known.number:
             return AllowanceResponse(self.token, LATE, [])
         if report.led is not None:
             self._leave_unreported(node, report.entries, now_ms)
-            known = self._nodes[node] = _Node(report.life, report.number, report.epoch, dict(report.led))
-        elif known is None or (known.life, known.epoch) != (report.life, report.epoch):
+            known = self._nodes[node] = _Node(report.run_id, report.number, report.epoch, dict(report.led))
+        elif known is None or (known.run_id, known.epoch) != (report.run_id, report.epoch):
             return AllowanceResponse(self.token, REPORT_ALL, [])
         known.number = report.number
-        return AllowanceResponse(self.token, DONE, [self._settle(node, known, entry, now_ms) for entry in report.entries])
+        return AllowanceResponse(self.token, DONE, [self._allocate(node, known, entry, now_ms) for entry in report.entries])
 
     def _leave_unreported(self, node: int, entries: Iterable[QueueReport], now_ms: int) -> None:
         reported = {(entry.tenant, entry.queue) for entry in entries}
@@ -527,7 +528,7 @@ class Coordinator:
             if name not in reported:
                 ledger.leave(node, now_ms)
 
-    def _settle(self, node: int, known: _Node, entry: QueueReport, now_ms: int) -> QueueAllowance:
+    def _allocate(self, node: int, known: _Node, entry: QueueReport, now_ms: int) -> QueueAllowance:
         name = (entry.tenant, entry.queue)
         cap, rate = self._limits(*name)
         if cap < 0 and rate < 0:
@@ -552,7 +553,7 @@ class Coordinator:
             ledger.set_strict_rate(rate, burst, now_ms)  # this also fills the bucket before the report changes what is out
         else:
             ledger.set_rate(rate, now_ms)
-        allotment = ledger.take_down(node, known.life, known.epoch, known.led, entry, now_ms)
+        allotment = ledger.record(node, known.run_id, known.epoch, known.led, entry, now_ms)
         given = QueueAllowance(0)
         if allotment is not None:
             allowance, is_wanted = ledger.give(allotment, cap, now_ms) if cap >= 0 else (0, False)

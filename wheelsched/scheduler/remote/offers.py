@@ -32,12 +32,12 @@ QUIET_MS: Final = 1_000
 DELIVER_MS: Final = 1_000
 # A delivery is asked for again until its answer comes: the other side remembers what it answered, and for longer than that.
 DELIVER_TRIES_MS: Final = 5_000
-DELIVER_AGAIN_MS: Final = 50
+DELIVER_RETRY_MS: Final = 50
 # How long workers of another node may wait while those here are served.
 STARVED_MS: Final = 1_000
 
 # A node that did not answer, refused, or answered what cannot be read, since it runs another release.
-NO_ANSWER: Final = (WheelschedError, msgspec.DecodeError)
+RPC_ERRORS: Final = (WheelschedError, msgspec.DecodeError)
 
 log = structlog.get_logger()
 
@@ -75,10 +75,10 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The answer to an offer. `epoch`: which life of the process promised it; `places`: what is still wanted beyond it."""
+    """The answer to an offer. `epoch`: which life of the process promised it; `slots`: what is still wanted beyond it."""
 
     epoch: int
-    places: int
+    slots: int
     grants: list[Grant]
 
 
@@ -100,23 +100,23 @@ DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[Delivery]
 class _Demand:
     """What one node wants of one queue, as this one knows."""
 
-    __slots__ = ("is_offered", "places", "quiet_until_ms", "since_ms", "stated", "until_ms")
+    __slots__ = ("is_offered", "quiet_until_ms", "since_ms", "slots", "until_ms", "update_count")
 
     def __init__(self) -> None:
-        self.places = 0
+        self.slots = 0
         self.until_ms = 0
-        self.stated = 0  # times it was told
+        self.update_count = 0  # times it was told
         self.is_offered = False  # an offer to it is not answered yet
         self.quiet_until_ms = 0
         self.since_ms = 0  # wanting, and offered nothing
 
     def is_wanting(self, now_ms: int) -> bool:
-        return self.places > 0 and self.quiet_until_ms <= now_ms < self.until_ms
+        return self.slots > 0 and self.quiet_until_ms <= now_ms < self.until_ms
 
-    def want(self, places: int, now_ms: int) -> None:
-        if self.places <= 0:
+    def want(self, slots: int, now_ms: int) -> None:
+        if self.slots <= 0:
             self.since_ms = now_ms
-        self.places = places
+        self.slots = slots
 
 
 class Offers:
@@ -153,16 +153,16 @@ class Offers:
         """Take down what a node wants, and offer it what is ready at once; what there is beyond that."""
         now_ms = self._clock.mono_ms()
         hints = []
-        for tenant, name, places in wanted:
+        for tenant, name, slots in wanted:
             # A queue is known by its first job, which may be still to come.
-            queue = self._queues.get(tenant, name) if places <= 0 else self._queues.ensure(tenant, name)
+            queue = self._queues.get(tenant, name) if slots <= 0 else self._queues.ensure(tenant, name)
             if queue is None:
                 hints.append(ReadyHint(0, is_empty=True))
                 continue
             demand = self._demand.setdefault(queue, {}).setdefault(sender, _Demand())
-            demand.want(places, now_ms)
+            demand.want(slots, now_ms)
             demand.until_ms = now_ms + DEMAND_MS
-            demand.stated += 1
+            demand.update_count += 1
             self._note_wanted(queue)
             if queue.ready_count:
                 self._claims.serve(queue)
@@ -176,17 +176,17 @@ class Offers:
         return ReadyHint(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else ReadyHint(ready, *head)
 
     def _note_wanted(self, queue: QueueState) -> None:
-        of_nodes = self._demand.get(queue, {})
-        queue.remote_demand = sum(demand.places > 0 and not demand.is_offered for demand in of_nodes.values())
+        by_node = self._demand.get(queue, {})
+        queue.remote_demand = sum(demand.slots > 0 and not demand.is_offered for demand in by_node.values())
 
     def forget(self, now_ms: int) -> None:
-        for queue, of_nodes in list(self._demand.items()):
-            over = [node for node, demand in of_nodes.items() if now_ms >= demand.until_ms and not demand.is_offered]
-            for node in over:
-                del of_nodes[node]
-            if not of_nodes:
+        for queue, by_node in list(self._demand.items()):
+            expired = [node for node, demand in by_node.items() if now_ms >= demand.until_ms and not demand.is_offered]
+            for node in expired:
+                del by_node[node]
+            if not by_node:
                 del self._demand[queue]
-            if over:
+            if expired:
                 self._note_wanted(queue)
 
     # Offers.
@@ -215,59 +215,59 @@ class Offers:
         """Put jobs aside for a node and tell it; False where nothing may be taken now."""
         if self.is_closed:
             return False
-        of_nodes = self._demand[queue]
-        demand = of_nodes.pop(node)
-        of_nodes[node] = demand  # behind the others
-        taken = self._claims.take_for_offer(queue, min(count, demand.places, OFFER_JOBS_MAX))
-        if not taken:
+        by_node = self._demand[queue]
+        demand = by_node.pop(node)
+        by_node[node] = demand  # behind the others
+        reservation = self._claims.take_for_offer(queue, min(count, demand.slots, OFFER_JOBS_MAX))
+        if not reservation:
             return False
         demand.is_offered = True
         self._note_wanted(queue)
         self.made += 1
-        self._spawn(self._carry_out(node, demand, queue, taken), "offer")
+        self._spawn(self._run_offer(node, demand, queue, reservation), "offer")
         return True
 
-    async def _carry_out(self, node: int, demand: _Demand, queue: QueueState, taken: Reservation) -> None:
+    async def _run_offer(self, node: int, demand: _Demand, queue: QueueState, reservation: Reservation) -> None:
         """From an offer to its delivery."""
         try:
-            granted = await self._ask_to_take(node, demand, queue, _count(taken))
+            granted = await self._send_offer(node, demand, queue, _count(reservation))
         except asyncio.CancelledError:
-            self._claims.put_back(queue, taken)
+            self._claims.put_back(queue, reservation)
             raise
         parts: list[tuple[Grant, Reservation]] = []
         for grant in granted.grants:
-            part, taken = _split(taken, grant.jobs_max)
+            part, reservation = _split(reservation, grant.jobs_max)
             parts.append((grant, part))
         # Even nothing at all: it serves the queue, and jobs that came meanwhile may have waited for this answer.
-        self._claims.put_back(queue, taken)
+        self._claims.put_back(queue, reservation)
         if parts:
             await self._claim_and_deliver(node, granted.epoch, queue, parts)
 
-    async def _ask_to_take(self, node: int, demand: _Demand, queue: QueueState, count: int) -> OfferResponse:
+    async def _send_offer(self, node: int, demand: _Demand, queue: QueueState, count: int) -> OfferResponse:
         self._number += 1
-        number, stated = self._number, demand.stated
+        number, update_count = self._number, demand.update_count
         granted: OfferResponse | None = None
         try:
             body = OFFER.encode((Offer(number, queue.tenant, queue.name, count),))
             granted = OFFER.decode_result(await self._request(node, OFFER.name, body, OFFER_MS))
-        except NO_ANSWER as error:
+        except RPC_ERRORS as error:
             if isinstance(error, OutcomeUnknown):
                 self.unanswered += 1
                 self._spawn(self._withdraw(node, number), "withdraw an offer")
             demand.quiet_until_ms = self._clock.mono_ms() + QUIET_MS
         finally:
             demand.is_offered = False
-            places = 0 if granted is None else granted.places
+            slots = 0 if granted is None else granted.slots
             # What it told while the offer was under way may be newer than its answer, or older: believed is the larger one, for a
             # place too many costs a round trip, and one too few a second.
-            demand.want(max(demand.places, places) if demand.stated != stated else places, self._clock.mono_ms())
+            demand.want(max(demand.slots, slots) if demand.update_count != update_count else slots, self._clock.mono_ms())
             if granted is not None and granted.grants:
                 demand.since_ms = self._clock.mono_ms()
             self._note_wanted(queue)
         return granted or OfferResponse(0, 0, [])
 
     async def _withdraw(self, node: int, number: int) -> None:
-        with suppress(*NO_ANSWER):  # what it promised ends by itself
+        with suppress(*RPC_ERRORS):  # what it promised ends by itself
             await self._request(node, WITHDRAW.name, WITHDRAW.encode((number,)), RENEW_MS)
 
     # Deliveries.
@@ -280,7 +280,7 @@ class Offers:
             await asyncio.wait(claims, return_when=asyncio.FIRST_COMPLETED)
             deliveries = [task.result() for task in claims if task.done()]
             claims = [task for task in claims if not task.done()]
-            for chunk in _in_messages(deliveries):
+            for chunk in _split_into_requests(deliveries):
                 if claims:
                     self._spawn(self._deliver(node, epoch, chunk), "deliver")
                 else:
@@ -299,21 +299,21 @@ class Offers:
     async def _deliver(self, node: int, epoch: int, deliveries: list[Delivery]) -> None:
         body = DELIVER.encode((epoch, deliveries))
         until_ms = self._clock.mono_ms() + DELIVER_TRIES_MS
-        may_have_come = False
+        may_have_arrived = False
         refused: list[int] | None = None
         while True:
             try:
                 refused = DELIVER.decode_result(await self._request(node, DELIVER.name, body, DELIVER_MS))
                 break
             except Unavailable:
-                if not may_have_come:
+                if not may_have_arrived:
                     break  # nothing was sent
-            except NO_ANSWER:
-                may_have_come = True
+            except RPC_ERRORS:
+                may_have_arrived = True
             if self._clock.mono_ms() >= until_ms or not any(delivery.jobs for delivery in deliveries):
                 break
-            await self._clock.sleep_until(self._clock.mono_ms() + DELIVER_AGAIN_MS)
-        if refused is None and may_have_come:
+            await self._clock.sleep_until(self._clock.mono_ms() + DELIVER_RETRY_MS)
+        if refused is None and may_have_arrived:
             # A worker may be at it already: released, another one would begin beside it. If nobody is, the lease runs out.
             log.warning("delivery_unknown", node=node, jobs=sum(len(delivery.jobs) for delivery in deliveries))
             return
@@ -324,14 +324,14 @@ class Offers:
                 self.delivered += len(delivery.jobs)
 
 
-def _count(taken: Reservation) -> int:
-    return sum(len(records) for _, records in taken) // TIMER_BYTES
+def _count(reservation: Reservation) -> int:
+    return sum(len(records) for _, records in reservation) // TIMER_BYTES
 
 
-def _split(taken: Reservation, count: int) -> tuple[Reservation, Reservation]:
+def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservation]:
     """The first `count` records, and the rest. Each piece keeps one priority, as `QueueState.take` gave it."""
-    first, rest = Reservation.under(taken.epoch), Reservation.under(taken.epoch)
-    for lane, records in taken:
+    first, rest = Reservation.under(reservation.epoch), Reservation.under(reservation.epoch)
+    for lane, records in reservation:
         size = min(count * TIMER_BYTES, len(records))
         count -= size // TIMER_BYTES
         if size:
@@ -341,7 +341,7 @@ def _split(taken: Reservation, count: int) -> tuple[Reservation, Reservation]:
     return first, rest
 
 
-def _in_messages(deliveries: Sequence[Delivery]) -> list[list[Delivery]]:
+def _split_into_requests(deliveries: Sequence[Delivery]) -> list[list[Delivery]]:
     """Deliveries by calls that are not too large; each fits by itself."""
     messages: list[list[Delivery]] = []
     held: list[ClaimedJob] = []

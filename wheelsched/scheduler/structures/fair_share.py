@@ -95,8 +95,8 @@ class DeficitRoundRobin:
 
     def __init__(self) -> None:
         self._weights: dict[str, int] = {}
-        self._places: dict[str, int] = {}  # order of turns: of adding
-        self._next_place = 0
+        self._positions: dict[str, int] = {}  # order of turns: of adding
+        self._next_position = 0
         self._cursor = 0  # place whose turn it is
         self._unused = 0  # what is left of that turn, when it was cut short; else 0
 
@@ -111,16 +111,16 @@ class DeficitRoundRobin:
         if weight < 1:
             raise ValueError(f"weight {weight} of {key!r} is below 1")
         self._weights[key] = weight
-        if key not in self._places:
-            self._places[key] = self._next_place
-            self._next_place += 1
-        elif self._places[key] == self._cursor:
+        if key not in self._positions:
+            self._positions[key] = self._next_position
+            self._next_position += 1
+        elif self._positions[key] == self._cursor:
             self._unused = min(self._unused, weight)
 
     def remove(self, key: str) -> None:
         """Forget a key; KeyError if it is unknown. O(1)."""
         del self._weights[key]
-        if self._places.pop(key) == self._cursor:
+        if self._positions.pop(key) == self._cursor:
             self._unused = 0
 
     def allot(self, n: int, available: Mapping[str, int]) -> dict[str, int]:
@@ -134,7 +134,7 @@ class DeficitRoundRobin:
         wanting = self._in_turn(available)
         left = min(n, sum(available.values()))
         allotted = dict.fromkeys(wanting, 0)
-        if left and self._places[wanting[0]] != self._cursor:
+        if left and self._positions[wanting[0]] != self._cursor:
             self._unused = 0  # the key that was cut short has no work now: its deficit ends, as in the paper
         while left:
             if not self._unused:
@@ -148,14 +148,16 @@ class DeficitRoundRobin:
 
     def check(self) -> None:
         """Raise AssertionError unless places and the deficit agree with the keys."""
-        assert self._weights.keys() == self._places.keys()
-        assert len(set(self._places.values())) == len(self._places)
-        assert self._unused == 0 or any(place == self._cursor and self._unused <= self._weights[key] for key, place in self._places.items())
+        assert self._weights.keys() == self._positions.keys()
+        assert len(set(self._positions.values())) == len(self._positions)
+        assert self._unused == 0 or any(
+            position == self._cursor and self._unused <= self._weights[key] for key, position in self._positions.items()
+        )
 
     def _in_turn(self, available: Mapping[str, int]) -> list[str]:
         """The keys with work in the order of their turns, from the cursor on."""
-        in_order = sorted((key for key, count in available.items() if count), key=self._places.__getitem__)
-        return sorted(in_order, key=lambda key: self._places[key] < self._cursor)
+        in_order = sorted((key for key, count in available.items() if count), key=self._positions.__getitem__)
+        return sorted(in_order, key=lambda key: self._positions[key] < self._cursor)
 
     def _allot_rounds(self, n: int, wanting: list[str], available: Mapping[str, int], allotted: dict[str, int]) -> int:
         """Hand out the rounds in which everybody takes a full turn at once; how many claims that was."""
@@ -172,5 +174,5 @@ class DeficitRoundRobin:
         allotted[key] += taken
         cut = taken == n < min(turn, missing)
         self._unused = turn - taken if cut else 0
-        self._cursor = self._places[key] + (0 if cut else 1)
+        self._cursor = self._positions[key] + (0 if cut else 1)
         return taken

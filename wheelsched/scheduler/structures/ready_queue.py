@@ -80,8 +80,8 @@ class ReadyQueue:
     def check(self) -> None:
         """Raise AssertionError unless heap order, bound and mark hold. O(n)."""
         assert len(self._heap) <= self.bound
-        for place, record in enumerate(self._heap):
-            assert record >= self._heap[(place - 1) >> 1 if place else 0]
+        for index, record in enumerate(self._heap):
+            assert record >= self._heap[(index - 1) >> 1 if index else 0]
             assert self._mark is None or record[:2] < self._mark
 
     def _spill(self) -> None:
