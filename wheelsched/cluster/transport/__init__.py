@@ -1,21 +1,33 @@
-"""The other nodes: connections to them, what is said on them, and whether their clocks agree with ours.
+"""The network layer between the nodes of a cluster.
 
-`Transport` carries Raft messages, forwarded calls and snapshots between nodes, by raft id. It implements
-`cluster/replication/peers.py` and knows
-neither groups nor jobs: who wants what comes in is given to it as `Handlers`.
+`Transport` carries Raft messages, RPCs and snapshots between nodes, which it addresses by raft id, and measures their clock offsets. It
+implements the `Peers` protocol of `cluster/replication/peers.py`. It knows nothing about jobs or the contents of a group, and passes
+whatever arrives to the callbacks in `Handlers`.
 
-Promises. Nothing is accepted before both sides know each other: same cluster, same counts, common protocol, and where so configured a
-certificate or a shared secret. A frame is handed on only if its checksum holds and every field has its type; the first that fails ends
-the connection. A request ends in an answer, in `NotConnected` or `Busy` (nothing was done), or in `OutcomeUnknown`, never later than
-its deadline by more than a sweep. A piece of a snapshot is handed on once, in order, and acknowledged after it was taken. Whatever
-waits is bounded: Raft messages beyond the bound are dropped and counted, requests refused, snapshots held back.
+Guarantees:
 
-Decided: one connection of our own to each peer, because a cut in one direction is invisible on a shared one; answers come back on the
-connection of the question. A connection of its own for each snapshot, so that heartbeats do not queue behind state. msgpack arrays of
-fixed shape, fields added at the end only: a node reads the release before its own and the one after.
+- No traffic is accepted before the handshake has shown that both nodes have the same cluster, the same group and partition counts and a
+  common protocol version, and, if configured, a valid certificate or the shared secret.
+- A frame is delivered only if its checksum matches and every field has the right type. The first invalid frame closes the connection.
+- A request ends with a response, with `NotConnected` or `Busy` (it was not executed), or with `OutcomeUnknown`. It overruns its deadline by
+  at most one sweep interval.
+- Each snapshot chunk is delivered once, in order, and is acknowledged only after the handler has processed it.
+- Every queue is bounded. When one is full, Raft messages are dropped and counted, requests are rejected, and snapshots wait.
 
-Read `transport.py` first; `frames.py` is the format, `handshake.py` who may talk, `peer.py` what waits for one node, `snapshots.py` both
-ends of a snapshot, `offsets.py` the clocks. `setup.py` makes a transport from settings.
+Design:
+
+- Each node dials its own connection to each peer, because a shared connection would hide a partition in one direction. A response returns
+  on the connection that carried its request.
+- Each snapshot has a separate connection, so that heartbeats never queue behind bulk data.
+- Frame bodies are msgpack arrays whose fields are only ever appended, so a node can talk to the previous release and the next.
+
+Read `transport.py` first. The other modules are:
+
+- `options.py`, `setup.py`, `stats.py`, `errors.py`: what a transport is built from, and what it reports and raises.
+- `frames.py`, `connection.py`, `link.py`: the wire format, and a single connection.
+- `dialer.py`, `listener.py`, `handshake.py`, `handshake_exchange.py`: opening connections and authenticating the peer.
+- `peer.py`, `outbound_rpc.py`, `inbound_rpc.py`: the send queues for each peer, and both ends of an RPC.
+- `snapshot_stream.py`, `clock_offsets.py`: both ends of a snapshot transfer, and clock measurement.
 """
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets

@@ -1,10 +1,10 @@
-"""How far the clocks of the other nodes are from ours, as NTP measures it (RFC 5905, sections 8 and 10).
+"""Estimates the offsets between this node's clock and its peers' clocks, as NTP does (RFC 5905, sections 8 and 10).
 
-A round trip bounds the offset: whatever the way there and the way back took, the other clock is within half the round trip of the
-middle. So the quickest of the last rounds says most, and slow ones say nothing. Kept is not the offset but the other wall clock against
-our *monotonic* one: a step of our own wall clock is then seen at once, in every peer's offset, and not eight rounds later.
+The error of a sample is at most half its round trip, however the delay was divided between the two directions. So the fastest recent sample
+is the most accurate, and slow samples are discarded.
 
-Pure: all times come in.
+A sample compares the peer's wall clock with this node's *monotonic* clock. A step of the local wall clock therefore shows in every peer's
+offset immediately, instead of eight samples later. This module reads no clock; callers pass in all times.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-# NTP's clock filter holds eight. A round a second or two, so a peer's step shows when it is beyond doubt, below, not after eight.
+# NTP's clock filter also keeps eight samples. They arrive once or twice a second, but `add` detects a clear step in a peer's clock without
+# waiting for eight new ones.
 SAMPLES_MAX: Final = 8
-# Half of this is the error; above it a sample could not tell an offset of `OFF_MS` from none.
+# A sample's error is half its round trip, so a slower one could not distinguish an offset of `OFF_MS` from zero.
 ROUND_TRIP_MS_MAX: Final = 250
-# Crystals part by 20 to 100 us a second: 6 ms in this time.
+# Clocks drift apart by 20 to 100 microseconds a second, so by at most 6 ms in this time.
 AGE_MS_MAX: Final = 60_000
 OFF_MS: Final = 250
 
@@ -29,12 +30,12 @@ class _Sample:
     at_mono_ms: int
 
     def agrees(self, other: _Sample) -> bool:
-        """Whether one position of the peer's clock explains both. A millisecond for rounding on each side."""
+        """Return whether both samples fit one offset within their error bounds, allowing 1 ms of rounding on each side."""
         return abs(self.ahead_ms - other.ahead_ms) <= (self.round_trip_ms + other.round_trip_ms) // 2 + 2
 
 
 class ClockOffsets:
-    """Offsets of the peers of one node, of a cluster of `node_count`, itself included."""
+    """The clock offsets of this node's peers. `node_count` is the size of the cluster, including this node."""
 
     __slots__ = ("_samples", "node_count")
 
@@ -44,30 +45,34 @@ class ClockOffsets:
         self._samples: dict[int, deque[_Sample]] = {}
 
     def add(self, peer: int, *, sent_mono_ms: int, received_at_ms: int, answered_at_ms: int, back_mono_ms: int) -> None:
-        """One round: sent and back by our monotonic clock, received and answered by the peer's wall clock."""
+        """Record one ping round trip.
+
+        `sent_mono_ms`, `back_mono_ms`: when the ping left and the pong arrived, by this node's monotonic clock.
+        `received_at_ms`, `answered_at_ms`: when the ping arrived and the pong left, by the peer's wall clock.
+        """
         round_trip_ms = (back_mono_ms - sent_mono_ms) - (answered_at_ms - received_at_ms)
-        # Below zero: the peer's clock stepped between receipt and answer.
+        # A negative duration means that the peer's clock stepped between receiving the ping and replying.
         if not 0 <= round_trip_ms <= ROUND_TRIP_MS_MAX or answered_at_ms < received_at_ms:
             return
         ahead_ms = (received_at_ms + answered_at_ms - sent_mono_ms - back_mono_ms) // 2
         sample = _Sample(ahead_ms, round_trip_ms, back_mono_ms)
         samples = self._samples.setdefault(peer, deque(maxlen=SAMPLES_MAX))
         if any(not sample.agrees(other) for other in samples):
-            # No clock that ran evenly can have given both: it stepped in between, and the older ones speak of before.
+            # The samples contradict each other, so the peer's clock has stepped and the older ones are obsolete.
             samples.clear()
         samples.append(sample)
 
     def forget(self, peer: int) -> None:
-        """The peer left, or was restarted."""
+        """Discard the samples of a peer that has left or restarted."""
         self._samples.pop(peer, None)
 
     def round_trip_ms(self, peer: int) -> int | None:
-        """Of the last round that was quick enough; None where there is none."""
+        """Return the round trip of the peer's latest usable sample, or None if there is none."""
         samples = self._samples.get(peer)
         return samples[-1].round_trip_ms if samples else None
 
     def offset_ms(self, peer: int, *, wall_ms: int, mono_ms: int) -> int | None:
-        """How far the peer's wall clock is ahead of ours; None where nothing recent is known."""
+        """Return how far the peer's wall clock is ahead of this node's, or None if there is no recent sample."""
         recent = [sample for sample in self._samples.get(peer, ()) if mono_ms - sample.at_mono_ms <= AGE_MS_MAX]
         if not recent:
             return None
@@ -75,23 +80,25 @@ class ClockOffsets:
         return best.ahead_ms + mono_ms - wall_ms
 
     def offsets_ms(self, *, wall_ms: int, mono_ms: int) -> dict[int, int]:
-        """Of every peer of which something recent is known, in order of raft ids."""
+        """Return the offset of every peer that has a recent sample, ordered by raft id."""
         found = {peer: self.offset_ms(peer, wall_ms=wall_ms, mono_ms=mono_ms) for peer in sorted(self._samples)}
         return {peer: offset for peer, offset in found.items() if offset is not None}
 
     def majority_offset_ms(self, *, wall_ms: int, mono_ms: int) -> int | None:
-        """How far the median clock of the cluster, ours among them, is ahead of ours; None unless more than half are known.
+        """Return how far the cluster's median clock is ahead of this node's, or None unless a majority of clocks is known.
 
-        More than half of the clocks known are at it or beyond it, so it is confirmed by most of them. With an even number the one
-        nearer to ours counts."""
+        The median includes this node's clock. More than half of the known clocks are at least that far off, so a majority of them confirms
+        the result. With an even count, the middle value nearer to this node's clock is used.
+        """
         known = sorted([0, *self.offsets_ms(wall_ms=wall_ms, mono_ms=mono_ms).values()])
         if 2 * len(known) <= self.node_count:
             return None
         return min(known[(len(known) - 1) // 2], known[len(known) // 2], key=abs)
 
     def is_off(self, *, wall_ms: int, mono_ms: int) -> bool:
-        """Whether ours differs by more than 250 ms from more than half of the cluster: then it is we who should stop dispatching.
+        """Return whether this node's clock differs by more than `OFF_MS` from a majority of the cluster.
 
-        Of two nodes neither can be told to be wrong."""
+        Such a node should stop dispatching. In a two-node cluster this is never true, because either clock could be the wrong one.
+        """
         offsets = self.offsets_ms(wall_ms=wall_ms, mono_ms=mono_ms).values()
         return 2 * sum(abs(offset) > OFF_MS for offset in offsets) > self.node_count

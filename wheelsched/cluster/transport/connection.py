@@ -1,4 +1,4 @@
-"""One connection between two nodes: frames out, all of a loop turn in one write; frames in, each checked before anybody sees it."""
+"""A framed connection between two nodes. It batches each loop iteration's frames into one write, and validates incoming frames."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any, Final, cast
 
 from wheelsched.cluster.transport.frames import HELLO_BYTES_MAX, FrameError, FrameKind, FrameReader, encode_frame
 
-# Above this a queue behind the connection is not drawn from: what waits there can still be replaced or dropped.
+# Above this many buffered bytes, frames stay in the peer's send queues, where they can still be replaced or dropped.
 HIGH_WATER_BYTES: Final = 1024 * 1024
-# Answers and acknowledgements are not queued elsewhere; a peer that takes none of them for so long does not read.
+# Responses and acknowledgements bypass the send queues. If this much piles up, the peer is not reading and is disconnected.
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 _HANDSHAKE_FRAMES_MAX: Final = 4
 
@@ -23,11 +23,14 @@ class ConnectionEnded(Exception):
 
 
 class PeerConnection(asyncio.Protocol):
-    """A connection. Until `finish_handshake` is called its frames are awaited one by one with `next_frame`; from then on
-    they go to `on_frame`.
+    """The asyncio protocol for one connection to a peer.
 
-    `on_fault` is called with what a callback raised and nobody handles: the node is broken and must stop. `on_end` is called once, with
-    the wire; then `ended_because` says why."""
+    During the handshake, frames are read one at a time with `next_frame`. After `finish_handshake`, they are passed to a callback.
+
+    `on_fault`: receives any unexpected exception from a callback. The node must then stop.
+    `on_end`: is called once when the connection has closed. `ended_because` then holds the reason.
+    `on_made`: is called when the connection is ready for the handshake.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class PeerConnection(asyncio.Protocol):
         self.is_established = False
         self.version = 0
         self.ended_because = ""
-        self.is_refused = False  # ended by what the peer sent: a frame that cannot be read
+        self.is_refused = False  # closed because the peer sent an invalid frame
         self.opened_at_mono_ms = self.heard_at_mono_ms = mono_ms()
         self.sent_bytes = self.received_bytes = 0
 
@@ -68,23 +71,23 @@ class PeerConnection(asyncio.Protocol):
 
     @property
     def waiting_bytes(self) -> int:
-        """Written and not yet taken by the system."""
+        """The number of bytes that have been written but not yet accepted by the operating system."""
         return self._out_bytes + (self._transport.get_write_buffer_size() if self._transport is not None else 0)
 
     def extra(self, name: str) -> Any:
-        """What the connection knows of itself, like its certificate or addresses."""
+        """Return a detail of the underlying socket, such as the peer's certificate or address, or None if it is closed."""
         return self._transport.get_extra_info(name) if self._transport is not None else None
 
     async def wait_ended(self) -> None:
-        """At once for one that was never made."""
+        """Wait until the connection has closed. Return immediately if it was never opened."""
         if self._transport is None:
             return
         await asyncio.shield(self._ended)
 
-    # ---- greeting
+    # ---- handshake
 
     async def next_frame(self) -> tuple[int, bytes]:
-        """(kind, body). Raises `ConnectionEnded`."""
+        """Wait for the next handshake frame and return its (kind, body). Raise `ConnectionEnded` if the connection closes."""
         assert not self.is_established
         while not self._inbox:
             if not self.is_open:
@@ -94,8 +97,11 @@ class PeerConnection(asyncio.Protocol):
         return self._inbox.popleft()
 
     def finish_handshake(self, version: int, bytes_max: int, on_frame: OnFrame, on_writable: Callable[[PeerConnection], None]) -> None:
-        """The greeting is over: frames of `version` go to `on_frame` from here on, those that already came among them.
-        `on_writable` is asked for more each time the wire writes."""
+        """Switch to normal operation with the agreed protocol `version` and the frame size limit `bytes_max`.
+
+        `on_frame`: receives every frame from now on, including those that are already buffered.
+        `on_writable`: is called before each write, so that it can add queued frames.
+        """
         self.version, self._reader.bytes_max = version, bytes_max
         self._on_frame, self._on_writable = on_frame, on_writable
         self.is_established = True
@@ -107,10 +113,10 @@ class PeerConnection(asyncio.Protocol):
             self.is_refused = True
             self.abort(str(error))
 
-    # ---- out
+    # ---- writing
 
     def write(self, kind: FrameKind, body: bytes) -> None:
-        """Write a frame with what else this turn of the loop writes. Nothing happens on a connection that ended."""
+        """Buffer a frame to be sent with the others from this loop iteration. Do nothing if the connection is closed."""
         if not self.is_open:
             return
         self._put(encode_frame(kind, body, self.version))
@@ -118,7 +124,7 @@ class PeerConnection(asyncio.Protocol):
             self.abort(f"the peer is reading too slowly: {self.waiting_bytes:,} bytes are queued for it")
 
     def wake(self) -> None:
-        """Ask `on_writable` for frames at the end of this turn."""
+        """Schedule a flush, which asks `on_writable` for frames, after the current loop iteration."""
         if not self._flush_due and self._transport is not None:
             self._flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
@@ -129,7 +135,7 @@ class PeerConnection(asyncio.Protocol):
         self.wake()
 
     def _flush(self) -> None:
-        """Write what is there, and what `on_writable` adds, until nothing is left or the system takes no more."""
+        """Write the buffered frames and those that `on_writable` adds, until none are left or the socket applies backpressure."""
         while self._transport is not None:
             if self.is_established and self._on_writable is not None and not (self.is_paused or self._is_closing):
                 try:
@@ -143,13 +149,13 @@ class PeerConnection(asyncio.Protocol):
             self._out_bytes = 0
             self.sent_bytes += len(data)
             self._transport.write(data)
-        # Only now: what was put meanwhile needs no turn of its own.
+        # Clear the flag last, so that frames added during the flush do not schedule another one.
         self._flush_due = False
 
-    # ---- the end
+    # ---- closing
 
     def close(self, because: str) -> None:
-        """Let what is written go out, then end."""
+        """Flush the buffered frames, then close the connection."""
         if self.is_open:
             assert self._transport is not None
             self._flush()
@@ -158,7 +164,7 @@ class PeerConnection(asyncio.Protocol):
             self._transport.close()
 
     def abort(self, because: str) -> None:
-        """End at once."""
+        """Close the connection immediately, discarding unsent data."""
         if self._transport is not None:
             self._is_closing = True
             self.ended_because = self.ended_because or because
@@ -169,7 +175,7 @@ class PeerConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=HIGH_WATER_BYTES)
-        # With TLS this is when it is agreed; before, there is nobody to greet.
+        # With TLS, this runs only after the TLS handshake has completed, so our own handshake can start.
         if self._on_made is not None:
             self._on_made(self)
 

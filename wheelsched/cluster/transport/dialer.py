@@ -49,6 +49,7 @@ class Dialer:
         self._on_not_connected = on_not_connected
 
     async def keep_connected(self, peer: Peer) -> None:
+        """Dial the peer, and dial it again whenever the attempt fails or the connection closes. Run until cancelled."""
         attempt = 0
         while True:
             connection = await self.dial(peer)
@@ -59,14 +60,16 @@ class Dialer:
             await self.back_off(attempt)
 
     async def back_off(self, attempt: int) -> None:
-        """Wait before the next attempt, twice as long each time, up to two seconds and half of that by chance: nodes that lost each
-        other at the same moment do not come back at the same moment."""
+        """Sleep before the next attempt. The delay doubles with each attempt, up to `backoff_ms_max`.
+
+        Half of the delay is random, so that nodes that disconnected together do not all reconnect together.
+        """
         longest_ms = min(self._options.backoff_ms_max, self._options.backoff_ms_min << min(attempt - 1, 16))
         wait_ms = longest_ms // 2 + int(self._rng.random() * (longest_ms / 2))
         await self._clock.sleep_until(self._clock.mono_ms() + wait_ms)
 
     async def dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
-        """Connect and greet; None where that fails, said once for each reason."""
+        """Connect to the peer and run the handshake. Return None on failure, and log the reason unless it repeats the last one."""
         host, port = peer.next_address()
         connection = self._new_connection()
         link = self._links[connection] = Link(connection, is_caller=True, peer=peer, bulk=bulk)
@@ -96,6 +99,7 @@ class Dialer:
                     lambda: connection, host, port, ssl=tls.caller if tls else None, server_hostname="" if tls else None
                 )
         except BaseException:
-            # `_on_end` may never hear of it: cancelled just after `connection_made`, uvloop closes without `connection_lost`.
+            # `Transport._on_end` may never run: if cancelled just after `connection_made`, uvloop closes the socket without calling
+            # `connection_lost`.
             self._links.pop(connection, None)
             raise

@@ -1,4 +1,4 @@
-"""What can become of a call to another node. `OutcomeUnknown` (sent, no answer) is that of `core/errors.py`."""
+"""The errors for a request that a peer did not execute. One that was sent but got no response raises `core.errors.OutcomeUnknown`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from wheelsched.core.errors import Unavailable
 
 
 class NotConnected(Unavailable):
-    """Nothing was sent to the node; another one may be asked."""
+    """The request was not sent, so it is safe to retry it on any node."""
 
 
 class Busy(Unavailable):
-    """The node is reached and has too much to do: nothing was done."""
+    """The peer is connected but overloaded. The request was not executed."""

@@ -1,12 +1,12 @@
-"""What nodes write to each other: framed msgpack arrays.
+"""The wire format between nodes: length-prefixed frames whose bodies are msgpack arrays.
 
     length (4)  kind (1)  flags (1)  version (2)  crc (4)  body
 
-`length` counts the body; `crc` (zlib's CRC-32) covers the eight bytes before it and the body, so that no part of a frame is trusted
-unchecked. All big-endian. Bodies are arrays whose fields are only ever added at the end, with a default: what a later release adds is
-passed over, what an earlier one lacks has its default. Nothing is ever unpickled, and no length is believed beyond `BODY_BYTES_MAX`.
+All header fields are big-endian. `length` is the size of the body, and may not exceed `BODY_BYTES_MAX`. `crc` is zlib's CRC-32 of the eight
+bytes before it and of the body, so every part of a frame is checked.
 
-Pure: bytes in, frames out.
+Fields are only ever appended to a body, and with a default. A node therefore ignores the fields that a later release adds, and uses
+defaults for those that an earlier release lacks. Nothing is ever unpickled. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ import msgspec
 
 from wheelsched.raft import AnyMessage
 
-# A batch of API calls may be 32 MiB; it is split by group before it is forwarded. The largest message is 1 MiB, or one entry.
+# An API batch may be 32 MiB, but it is split by group before it is forwarded. The largest Raft message is 1 MiB or one entry.
 BODY_BYTES_MAX: Final = 8 * 1024 * 1024
 CHUNK_BYTES_MAX: Final = 1024 * 1024
-# Before a peer has shown who it is, it is believed less.
+# A lower frame size limit applies until the peer has authenticated itself.
 HELLO_BYTES_MAX: Final = 256 * 1024
 
 MAGIC: Final = "wheelsched"
@@ -37,7 +37,7 @@ assert CHUNK_BYTES_MAX < BODY_BYTES_MAX
 
 
 class FrameKind(IntEnum):
-    """Numbers are never used again for something else."""
+    """The type of a frame. A number must never be reused for a different type."""
 
     HELLO = 1
     WELCOME = 2
@@ -55,23 +55,28 @@ class FrameKind(IntEnum):
 
 
 class FrameError(Exception):
-    """These bytes are not what a node of this cluster sends; the connection they came by has to end."""
+    """The peer sent bytes that violate the protocol, so the connection must be closed."""
 
 
-# What anybody may say of himself goes into logs and into `/v1/cluster`. Names have 128 characters at most.
+# Strings from an unauthenticated peer appear in logs and in `/v1/cluster`, so their length is limited. Node names have at most 128
+# characters.
 Short = Annotated[str, msgspec.Meta(max_length=200)]
 
 
 class FrameBody(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base of all bodies but the batch of Raft messages, which is a plain list of (group, message)."""
+    """The base class of all frame bodies except the Raft batch, which is a plain list of (group, message) pairs."""
 
 
 class Hello(FrameBody, frozen=True, array_like=True, gc=False):
-    """Who speaks, to whom, and what has to agree. The first frame in both directions (`WELCOME` answers `HELLO`).
+    """The first frame in each direction (`HELLO`, then `WELCOME`): the sender's identity and the values that must match.
 
-    `cluster_id`: empty while the node belongs to none yet. `expects`: raft id of the node that is meant to listen. `incarnation`: drawn
-    when the data directory was made; another one under the same name means that the data was lost. `settings`: (key, value) of what
-    all nodes share, in the order of the tree. `proof`: of the shared secret, in `WELCOME`."""
+    `cluster_id`: empty until the node has joined a cluster.
+    `expects`: the raft id of the node that the sender believes it is talking to.
+    `incarnation`: a random id of the data directory. A different one under the same name means that the node lost its data.
+    `settings`: the (key, value) pairs of the cluster-wide settings, in the order of the settings tree.
+    `bulk`: the connection is for a snapshot.
+    `proof`: proves knowledge of the shared secret. Only `WELCOME` has it.
+    """
 
     magic: Short
     protocol_min: int
@@ -93,13 +98,16 @@ class Hello(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class Confirm(FrameBody, frozen=True, array_like=True, gc=False):
-    """The caller accepts the answer to its hello and proves the secret in turn."""
+    """Completes the handshake. The caller's frame carries its proof of the shared secret, and the listener's is empty."""
 
     proof: bytes = b""
 
 
 class Refusal(FrameBody, frozen=True, array_like=True, gc=False):
-    """Why the sender will not talk; the connection ends. `raft_id`: with "other-raft-id", the one that the receiver's name stands for."""
+    """Tells the peer why its handshake was rejected, just before the connection closes.
+
+    With the code "other-raft-id", `raft_id` is the id that the cluster has for the receiver's name.
+    """
 
     code: Short
     reason: Annotated[str, msgspec.Meta(max_length=4_000)]
@@ -107,7 +115,7 @@ class Refusal(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class RequestFrame(FrameBody, frozen=True, array_like=True, gc=False):
-    """`timeout_ms`: what is left of the caller's patience; an instant would need equal clocks."""
+    """An RPC request. `timeout_ms` is the caller's remaining time, because an absolute deadline would need synchronized clocks."""
 
     number: int
     method: str
@@ -116,19 +124,23 @@ class RequestFrame(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class ResponseStatus(IntEnum):
+    """The outcome of an RPC."""
+
     OK = 0
-    ERROR = 1  # the handler refused or failed; `body` is an encoded `ErrorBody`
-    REFUSED = 2  # nothing was done; `body` is an `ErrorBody`, too
+    ERROR = 1  # the handler raised an error; `body` is an encoded `ErrorBody`
+    REFUSED = 2  # the request was not executed; `body` is an encoded `ErrorBody`
 
 
 class ResponseFrame(FrameBody, frozen=True, array_like=True, gc=False):
+    """The response to the request with the same `number`."""
+
     number: int
     status: ResponseStatus
     body: bytes
 
 
 class ErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
-    """A `WheelschedError` on its way to the caller."""
+    """The wire form of a `WheelschedError`."""
 
     code: str
     detail: str
@@ -138,20 +150,20 @@ class ErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class CancelFrame(FrameBody, frozen=True, array_like=True, gc=False):
-    """Nobody waits for the answer to this request any more."""
+    """Cancels a request whose caller no longer waits for the response."""
 
     number: int
 
 
 class Ping(FrameBody, frozen=True, array_like=True, gc=False):
-    """`sent_at_ms`: wall time of the sender (NTP's t0)."""
+    """A keepalive that also measures the clock offset. `sent_at_ms` is the sender's wall time (t0 in NTP)."""
 
     number: int
     sent_at_ms: int
 
 
 class Pong(FrameBody, frozen=True, array_like=True, gc=False):
-    """The ping's own number and time, and the wall time of the answering node at its receipt and at the answer (t1, t2)."""
+    """The reply to a `Ping`. It echoes the ping, and adds the responder's wall times at receipt and reply (t1 and t2 in NTP)."""
 
     number: int
     sent_at_ms: int
@@ -160,10 +172,14 @@ class Pong(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class Chunk(FrameBody, frozen=True, array_like=True, gc=False):
-    """A piece of a snapshot, opaque here. `sequence` counts from 0; the last one is empty and marked.
+    """One chunk of a snapshot. The transport does not interpret `data`.
 
-    `stream` is drawn for each time that a snapshot is sent: a sender that was restarted may use its snapshot ids again. `crc` is made
-    where the piece is made, and checked before it is handed on: it outlives the frame when a piece is sent again."""
+    `stream`: a random id of this transfer, needed because a restarted sender may reuse snapshot ids.
+    `sequence`: counts from 0.
+    `last`: marks the final chunk, which is empty.
+    `crc`: computed when the chunk is created and verified before delivery. Unlike the frame's checksum, it also covers the time that the
+        chunk is kept for resending.
+    """
 
     group: int
     snapshot_id: int
@@ -175,12 +191,16 @@ class Chunk(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class ChunkVerdict(IntEnum):
-    WRITTEN = 0  # this piece and all before it
-    INSTALLED = 1  # the whole snapshot
-    REFUSED = 2  # start anew, if at all
+    """The receiver's result for a snapshot chunk."""
+
+    WRITTEN = 0  # this chunk and all earlier ones are written
+    INSTALLED = 1  # the whole snapshot is installed
+    REFUSED = 2  # the transfer failed; a retry must start from the first chunk
 
 
 class ChunkAck(FrameBody, frozen=True, array_like=True, gc=False):
+    """Acknowledges the chunks of a transfer up to `sequence`, or rejects the transfer."""
+
     group: int
     stream: int
     sequence: int
@@ -189,7 +209,7 @@ class ChunkAck(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class Abandon(FrameBody, frozen=True, array_like=True, gc=False):
-    """The sender will not finish this snapshot."""
+    """Tells the receiver that the sender will not finish a snapshot."""
 
     group: int
     stream: int
@@ -213,7 +233,7 @@ _DECODERS: Final = {kind: msgspec.msgpack.Decoder(body) for kind, body in _BODIE
 _RAFT: Final = msgspec.msgpack.Decoder(list[tuple[int, AnyMessage]])
 _PROBLEM: Final = msgspec.msgpack.Decoder(ErrorBody)
 _ENCODER: Final = msgspec.msgpack.Encoder()
-# `RecursionError`: arrays in arrays, a few bytes each, in a field that is passed over.
+# Deeply nested arrays in an ignored field take only a few bytes per level and raise `RecursionError`.
 _UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 B = TypeVar("B", bound=FrameBody)
@@ -224,7 +244,7 @@ def chunk_crc(group: int, snapshot_id: int, sequence: int, data: bytes) -> int:
 
 
 def encode_frame(kind: int, body: bytes, version: int) -> bytes:
-    """One frame. Raises ValueError for a body above the bound: whoever makes bodies splits or refuses before it comes to this."""
+    """Return a frame with its header. Raise `ValueError` if the body is too large; callers must split or reject it earlier."""
     if len(body) > BODY_BYTES_MAX:
         raise ValueError(f"a frame has {len(body):,} bytes, but the limit is {BODY_BYTES_MAX:,}")
     head = _HEAD.pack(len(body), kind, 0, version)
@@ -240,12 +260,12 @@ def encode(kind: FrameKind, body: FrameBody, version: int) -> bytes:
 
 
 def encode_raft_batch(pairs: Sequence[tuple[int, AnyMessage]]) -> bytes:
-    """The body of a frame of Raft messages."""
+    """Encode (group, message) pairs as the body of a `RAFT` frame."""
     return _ENCODER.encode(pairs)
 
 
 def decode_raft_batch(body: bytes | memoryview) -> list[tuple[int, AnyMessage]]:
-    """Raises `FrameError`."""
+    """Decode the body of a `RAFT` frame. Raise `FrameError` if it is malformed."""
     try:
         return _RAFT.decode(body)
     except _UNREADABLE as error:
@@ -253,7 +273,7 @@ def decode_raft_batch(body: bytes | memoryview) -> list[tuple[int, AnyMessage]]:
 
 
 def decode_body(kind: FrameKind, body: bytes | memoryview, expected: type[B]) -> B:
-    """Raises `FrameError`."""
+    """Decode the body of a frame of the given kind. Raise `FrameError` if it is malformed."""
     try:
         decoded = _DECODERS[kind].decode(body)
     except _UNREADABLE as error:
@@ -263,7 +283,7 @@ def decode_body(kind: FrameKind, body: bytes | memoryview, expected: type[B]) ->
 
 
 def decode_problem(body: bytes) -> ErrorBody:
-    """Raises `FrameError`."""
+    """Decode the body of an error response. Raise `FrameError` if it is malformed."""
     try:
         return _PROBLEM.decode(body)
     except _UNREADABLE as error:
@@ -271,21 +291,25 @@ def decode_problem(body: bytes) -> ErrorBody:
 
 
 class FrameReader:
-    """Cuts a stream of bytes into frames, whatever the pieces it comes in.
+    """Splits a byte stream into frames, regardless of how the bytes are divided between reads.
 
-    `bytes_max` bounds a body; it starts low and is raised when the peer has shown who it is. After a `FrameError` the stream has lost
-    its footing: nothing more can be read from it."""
+    `bytes_max` limits the size of a body. A connection starts with a low limit and raises it after the handshake. After a `FrameError`, the
+    frame boundaries are lost and the reader must not be used again.
+    """
 
     __slots__ = ("_buffer", "_needed", "bytes_max")
 
     def __init__(self, bytes_max: int = BODY_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
         self._buffer = bytearray()
-        # Nothing is looked at before this many bytes are there: a frame of 8 MiB comes in a hundred pieces.
+        # Do not parse again until the buffer has this many bytes, because an 8 MiB frame arrives in about a hundred reads.
         self._needed = HEADER_BYTES
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, memoryview]]:
-        """(kind, version, body) of each frame that is complete now. Take all that is yielded before feeding again. O(bytes)."""
+        """Add received bytes and yield (kind, version, body) for each complete frame, in linear time.
+
+        Exhaust the iterator before calling `feed` again.
+        """
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed:

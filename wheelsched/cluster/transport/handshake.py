@@ -1,17 +1,19 @@
-"""Who may talk to whom: what two hellos must agree on, and what each side proves. Pure; `transport.py` carries it.
+"""The rules of the handshake: what two nodes must agree on, and how each proves that it knows the shared secret.
 
-    caller                               listener
-    HELLO    who I am, whom I expect  ->
-             <-                          WELCOME  who I am, proof of the secret    (or REFUSAL, and the end)
+This module does no I/O; `handshake_exchange.py` sends and receives the frames.
+
+    caller                                  listener
+    HELLO    identity, expected peer  ->
+                                      <-    WELCOME  identity, proof of the secret   (or REFUSAL, then close)
     CONFIRM  proof of the secret      ->
-             <-                          CONFIRM  come in                      (or REFUSAL, and the end)
+                                      <-    CONFIRM  accepted                        (or REFUSAL, then close)
 
-Anybody may come to the port of a node, or answer at the address of one that is down. So nothing that is said before the secret is proven
-changes what a node does: a refusal is logged, and tried again. Whether the caller is a member is judged after its proof, and what it is
-told then, that it was removed or has another raft id, it believes because the listener has given its own.
+Anyone can connect to a node's port, or listen at the address of a node that is down. So a node never acts on what it receives before the
+secret is proven: it only logs such a refusal and retries. The listener checks the caller's membership after the caller's proof. By then the
+listener has given its own proof, so the caller can trust a reply that it was removed or has a different raft id.
 
-Identity, versions and counts must agree; other shared settings that differ are a warning on both sides: were they refused, no setting
-could be changed node by node.
+Identities, protocol versions, and group and partition counts must be compatible. Any other difference in the cluster-wide settings is only
+a warning on both sides, so that settings can be changed one node at a time.
 """
 
 from __future__ import annotations
@@ -33,11 +35,14 @@ NONCE_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What a node says of itself. `settings`: what all nodes share (`core/settings.py`, `shared_settings`).
+    """What this node announces and proves about itself in a handshake.
 
-    `cluster_id`: empty while the node belongs to none: then it may ask and be asked, but has no part in consensus. `secret`: proven by
-    each to the other; empty: no proof is asked for. `versions`: the protocol versions spoken, which are format numbers, from the data
-    directory's format to the newest one that the node offers."""
+    `cluster_id`: empty until the node joins a cluster. Until then it can exchange RPCs, but no Raft data.
+    `settings`: the cluster-wide settings, from `core.settings.shared_settings`.
+    `secret`: the shared secret that each side proves to the other. If it is empty, no proof is required.
+    `versions`: the lowest and highest supported protocol version. These are format numbers, from the data directory's format to the newest
+        that the node offers.
+    """
 
     cluster_name: str
     name: str
@@ -82,7 +87,7 @@ def make_hello(identity: Identity, *, expects: int, nonce: bytes, bulk: bool) ->
 
 
 def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
-    """Why the two cannot talk, in words that name both sides; None where they can."""
+    """Return why the two nodes are incompatible, in a message that names both, or None if they are compatible."""
     if theirs.magic != MAGIC:
         return Refusal("magic", f"the peer is not a wheelsched node; it sent {theirs.magic[:32]!r}")
     if agreed_version(mine, theirs) is None:
@@ -136,13 +141,16 @@ def _is_format_0(hello: Hello) -> bool:
 
 
 def agreed_version(mine: Hello, theirs: Hello) -> int | None:
-    """The highest protocol version that both speak."""
+    """Return the highest protocol version that both nodes support, or None if there is none."""
     highest = min(mine.protocol_max, theirs.protocol_max)
     return highest if highest >= max(mine.protocol_min, theirs.protocol_min) else None
 
 
 def differing_settings(mine: Hello, theirs: Hello) -> tuple[str, ...]:
-    """Each shared setting that differs, with both values. One that a side does not know is of another release and says nothing."""
+    """Describe each cluster-wide setting that differs between the nodes, with both values.
+
+    A setting that only one node has is ignored, because it only means that the nodes run different releases.
+    """
     if mine.settings_hash == theirs.settings_hash:
         return ()
     there = dict(theirs.settings)
@@ -152,7 +160,7 @@ def differing_settings(mine: Hello, theirs: Hello) -> tuple[str, ...]:
 
 
 def advertised_address(theirs: Hello) -> tuple[str, int] | None:
-    """Where the other node is by its own settings, host and port; None where they do not tell."""
+    """Return the peer's (host, port) according to its own settings, or None if they do not list it."""
     try:
         nodes = msgspec.json.decode(dict(theirs.settings).get("cluster.nodes", "[]"), type=tuple[NodeAddress, ...])
     except msgspec.DecodeError:
@@ -161,8 +169,10 @@ def advertised_address(theirs: Hello) -> tuple[str, int] | None:
 
 
 def proof_of(secret: bytes, *, caller: Hello, listener: Hello, by_caller: bool) -> bytes:
-    """Shows that its maker knows the secret and saw both nonces; empty without a secret. Who calls and who listens is in it, so that
-    one side's proof cannot be played back as the other's."""
+    """Return an HMAC showing that its sender knows the secret and saw both nonces, or empty bytes if there is no secret.
+
+    The HMAC covers the sender's role, so that one side's proof cannot be replayed as the other's.
+    """
     if not secret:
         return b""
     parts = [b"caller" if by_caller else b"listener", caller.nonce, listener.nonce]
@@ -179,7 +189,10 @@ def secret_refusal(theirs: Hello) -> Refusal:
 
 
 def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) -> Refusal | None:
-    """A certificate of the right authority must also be that of the node which shows it: as a DNS name or the common name."""
+    """Return a refusal unless the peer's certificate has its node name as a DNS name or as the common name.
+
+    TLS has already verified that the cluster's authority signed the certificate.
+    """
     names = {value for kind, value in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"}
     names |= {value for part in (certificate or {}).get("subject", ()) for kind, value in part if kind == "commonName"}
     if theirs.name in names:

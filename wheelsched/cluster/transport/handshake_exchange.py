@@ -98,7 +98,7 @@ class HandshakeExchange:
         self._note_settings(peer, mine, theirs)
         link.peer = peer
         if not theirs.bulk:
-            # One that is there already is its predecessor, whose end the network kept from us.
+            # An existing connection is a stale one whose closure never reached this node.
             if peer.accepted is not None:
                 peer.accepted.abort("the node reconnected")
             peer.accepted = connection
@@ -117,10 +117,12 @@ class HandshakeExchange:
         return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
 
     def _membership_refusal(self, theirs: Hello) -> Refusal | None:
+        """Return a refusal if the sender of `theirs` is not a current peer under that name and raft id."""
         peer = self._peers.get(theirs.raft_id)
         if peer is None or peer.address.name != theirs.name:
             namesakes = [node for node, other in self._peers.items() if other.address.name == theirs.name]
-            # A blank node knows no other id than that of its settings, be it the one that went with its data the time before.
+            # A node with an empty data directory derives its raft id from its settings, which may give the id of its removed predecessor.
+            # It is offered the current id below instead.
             if theirs.raft_id in self._local.tombstones and (theirs.cluster_id or not namesakes):
                 return Refusal(
                     "removed",
@@ -141,14 +143,17 @@ class HandshakeExchange:
         return None
 
     async def _admit(self, link: Link, theirs: Hello, refusal: Refusal | None) -> None:
-        """The last checks, the slow ones among them. Raises `ConnectionEnded` where one fails."""
+        """Check the peer's certificate and membership, and call the `admit` handler, which may wait for the disk.
+
+        If a check fails or `refusal` is already set, send the refusal and raise `ConnectionEnded`.
+        """
         link.hello = theirs
         if refusal is None and self._local.tls is not None:
             refusal = certificate_refusal(theirs, link.connection.extra("peercert"))
         refusal = refusal or self._membership_refusal(theirs)
         if refusal is None and (reason := await self._admit_peer(theirs)) is not None:
             refusal = Refusal("not-admitted", reason)
-        # Looked at again: the list of peers may have changed meanwhile.
+        # Check again, because the list of peers may have changed during the await.
         refusal = refusal or self._membership_refusal(theirs)
         self._reject(link.connection, refusal)
 
@@ -159,8 +164,10 @@ class HandshakeExchange:
             raise ConnectionEnded(refusal.reason)
 
     async def _expect_frame(self, connection: PeerConnection, kind: FrameKind, *, is_proven: bool = False) -> bytes:
-        """The next frame of the greeting. `is_proven`: the other side has shown that it belongs to the cluster; of anybody else a refusal
-        is a reason to log and no more."""
+        """Return the body of the next handshake frame, which must be of `kind`. Raise `ConnectionEnded` if it is a refusal.
+
+        `is_proven` means that the peer has authenticated itself. Only then does this node act on a refusal; otherwise it is only logged.
+        """
         found, body = await connection.next_frame()
         if found == FrameKind.REFUSAL:
             refusal = decode_body(FrameKind.REFUSAL, body, Refusal)
@@ -172,7 +179,7 @@ class HandshakeExchange:
         return body
 
     def _apply_refusal(self, refusal: Refusal) -> None:
-        """Some refusals change what this node does: one stops it, one gives it another name among the others."""
+        """Record a refusal that this node must act on: it was removed from the cluster, or it must use a different raft id."""
         if refusal.code == "removed" and self._local.identity.cluster_id:
             self._local.removed_because = refusal.reason
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
@@ -186,6 +193,9 @@ class HandshakeExchange:
 
 
 def _check_open(connection: PeerConnection) -> None:
-    """What ended while something was awaited must not be taken for connected: nobody would be told of its end again."""
+    """Raise `ConnectionEnded` if the connection closed during an await.
+
+    Its `on_end` callback has already run, so if it were recorded as connected, nothing would ever clear that record.
+    """
     if not connection.is_open:
         raise ConnectionEnded(connection.ended_because)

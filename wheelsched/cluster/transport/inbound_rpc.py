@@ -1,4 +1,4 @@
-"""The requests of one peer that are under way here, each in a task of its own, and how a refusal travels back."""
+"""Handles the requests that arrive from a peer, each in its own task, and converts errors to and from their wire form."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from wheelsched.core.schemas.problem import from_problem
 
 log = structlog.get_logger(__name__)
 
-# Method, number and the like go beside the body of a request or answer.
+# Leave space in the frame for the method name, the request number and the other envelope fields.
 REQUEST_BODY_BYTES_MAX: Final = BODY_BYTES_MAX - 1024
 _RESPONSE_BYTES_MAX: Final = BODY_BYTES_MAX - 1024
-# How long an answer can be waited for, whatever the caller says: the longest wait of a claim is a minute.
+# The upper bound on the timeout that a caller may ask for. The longest legitimate wait, a claim's long poll, is one minute.
 _TIMEOUT_MS_MAX: Final = 10 * 60_000
 
 
 class InboundRpcs:
-    """Ends with its connection: who asked is then no more, and what it asked for is cancelled."""
+    """The requests in progress on one inbound connection. They are all cancelled when the connection closes."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class InboundRpcs:
         deadline = self._mono_ms() + min(request.timeout_ms, _TIMEOUT_MS_MAX)
         task = self._start(self._serve(request), f"request {request.method}")
         self._tasks[request.number] = task, deadline
-        # Not in a `finally` of the task: where the cancel came with the same read of the socket, it never begins.
+        # A `finally` in the task would not do: if the cancel frame arrives in the same socket read, the task never starts.
         task.add_done_callback(lambda _: self._tasks.pop(request.number, None))
 
     def cancel(self, number: int) -> None:
@@ -76,7 +76,10 @@ class InboundRpcs:
             found[0].cancel()
 
     def sweep(self, now_mono_ms: int) -> None:
-        """Cancel what nobody waits for any more, a second late at most; its caller said so already, if it lives. O(under way)."""
+        """Cancel the requests whose deadline has passed. This scans all requests, so it runs at most once a second.
+
+        A caller that is still alive has already sent a cancel frame, so this only covers callers that could not.
+        """
         if now_mono_ms < self._swept_mono_ms + 1_000:
             return
         self._swept_mono_ms = now_mono_ms
@@ -103,7 +106,7 @@ class InboundRpcs:
         except InvariantBroken:
             raise
         except Exception:
-            # As at the edge of the API: one request failed, and the log says why.
+            # As in the HTTP API, an unexpected exception fails only this request, and the details go to the log.
             log.exception("peer_request_failed", method=request.method)
             return ResponseStatus.ERROR, encode_body(
                 ErrorBody(WheelschedError.code, f"{request.method} failed; see that node's log for the reason")
@@ -115,19 +118,19 @@ class InboundRpcs:
 
 
 def check_request(method: str, body: bytes, name: str) -> None:
-    """Raise `PayloadTooLarge` where a request to the node `name` does not fit into a message."""
+    """Raise `PayloadTooLarge` if a request to the node called `name` does not fit in one frame."""
     if len(body) + len(method) > REQUEST_BODY_BYTES_MAX:
         raise PayloadTooLarge(f"{method} to {name} has {len(body):,} bytes, but the limit is {REQUEST_BODY_BYTES_MAX:,}; split the request")
 
 
 def check_response(method: str, body: bytes) -> None:
-    """Raise `PayloadTooLarge` where an answer does not fit into a message."""
+    """Raise `PayloadTooLarge` if a response does not fit in one frame."""
     if len(body) > _RESPONSE_BYTES_MAX:
         raise PayloadTooLarge(f"the response to {method} has {len(body):,} bytes, but the limit is {_RESPONSE_BYTES_MAX:,}")
 
 
 def error_of(response: ResponseFrame, name: str) -> WheelschedError:
-    """The error that the other side answered with. Raises `FrameError`."""
+    """Return the exception that an error response encodes. Raise `FrameError` if it cannot be decoded."""
     problem = decode_problem(response.body)
     if response.status is ResponseStatus.REFUSED:
         return Busy(f"{name}: {problem.detail}", retry_after_s=problem.retry_after_s)

@@ -13,17 +13,17 @@ from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 
 @dataclass(slots=True)
 class Link:
-    """What the transport knows of a connection, beside the wire itself."""
+    """A connection together with the transport's state for it: its direction, its peer and the work in progress on it."""
 
     connection: PeerConnection
     is_caller: bool
     peer: Peer | None = None
-    hello: Hello | None = None  # the other side's
+    hello: Hello | None = None  # received from the other side
     bulk: OutgoingSnapshot | None = None
-    inbound_rpcs: InboundRpcs | None = None  # the peer's requests that are under way here
-    pings: dict[int, int] = field(default_factory=dict)  # number -> when sent, monotonic
+    inbound_rpcs: InboundRpcs | None = None  # the peer's requests that this node is handling
+    pings: dict[int, int] = field(default_factory=dict)  # ping number -> monotonic send time
     ping_due_mono_ms: int = 0
-    address: str = ""  # of the other end
+    address: str = ""  # the remote host of an accepted connection
 
     @property
     def peer_name(self) -> str:

@@ -44,11 +44,11 @@ class Listener:
         self._new_connection = new_connection
         self._establish = establish
         self._server: asyncio.Server | None = None
-        self._refused: dict[str, str] = {}  # who was refused last, and why
+        self._refused: dict[str, str] = {}  # peer name -> the last rejection reason that was logged
         self.failed_handshakes = 0
 
     async def bind(self) -> int:
-        """Bind the socket; its port. `run` does it if nobody did. Raises OSError, naming the address."""
+        """Bind the socket, unless it is already bound, and return its port. Raise `OSError`, naming the address, on failure."""
         if self._server is None:
             host, port = self._address
             loop = asyncio.get_running_loop()
@@ -58,7 +58,7 @@ class Listener:
                 )
             except OSError as error:
                 raise OSError(error.errno, f"cannot listen for peers on {host}:{port}: {error.strerror}") from error
-            if self.port:  # somebody else bound one meanwhile
+            if self.port:  # a concurrent call bound a socket first
                 server.close()
             else:
                 self._server = server
@@ -75,7 +75,7 @@ class Listener:
 
     @property
     def port(self) -> int:
-        """Of the listening socket; 0 before `listen`."""
+        """The port of the listening socket, or 0 before `bind`."""
         return int(self._server.sockets[0].getsockname()[1]) if self._server is not None and self._server.sockets else 0
 
     async def start_serving(self) -> None:
@@ -97,12 +97,13 @@ class Listener:
             if not link.is_caller and not link.connection.is_established and link.connection.is_open
         ]
         if len(unfinished) >= self._options.handshakes_max:
-            # The oldest goes: a peer greets in milliseconds, and those who say nothing must not keep it out.
+            # A real peer finishes its handshake in milliseconds, so evict the oldest. Idle connections must not lock peers out.
             unfinished[0].abort("too many connections have not completed the handshake")
         link = self._links[connection] = Link(connection, is_caller=False, address=str((connection.extra("peername") or ("unknown",))[0]))
         return link
 
     async def run_handshake(self, link: Link) -> None:
+        """Run the handshake on an accepted connection. If it fails, abort the connection and log the reason."""
         connection = link.connection
         try:
             await self._establish(link)
@@ -110,7 +111,8 @@ class Listener:
             connection.abort(str(error))
             self.failed_handshakes += 1
             who = link.hello.name if link.hello is not None else ""
-            # A peer comes back every other second; each reason is said once. Who says nothing at all is a probe of the port.
+            # A rejected peer retries every two seconds, so log each reason only once. A connection that sent nothing is a port probe and is
+            # not logged.
             if connection.received_bytes and self._refused.get(who) != str(error):
                 self._refused = {**(self._refused if len(self._refused) < _REFUSED_KEPT else {}), who: str(error)}
                 log.warning("peer_refused", peer=who or "unknown", address=link.address, reason=str(error))

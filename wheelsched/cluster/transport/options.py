@@ -24,15 +24,19 @@ def _ignore(*_arguments: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """Who takes what comes in. What they raise, refusals of `on_request` apart, stops the node: it is broken.
+    """The callbacks through which the transport delivers what it receives.
 
-    `on_raft(sender, batch)`: (group, message) pairs of one frame, in the order sent; checked: each entry is what its proposer made.
-    `on_request(sender, method, body)`: the answer's body; a `WheelschedError` reaches the caller as it is. Cancelled when the caller
-    has gone or its time is over. `on_snapshot_chunk(sender, group, snapshot_id, sequence, data, last)`: see `IncomingSnapshots`.
-    `on_snapshot_lost(sender, group, snapshot_id)`: no more of it will come. `on_unreachable(node)`: messages to it were lost.
-    `on_not_connected(node, reason)`: an attempt to connect failed, each time; the bootstrap wants to know who refuses it and why.
-    `admit(hello)`: called on both sides before anything else is exchanged; why not, or None. The place to make a peer's incarnation
-    durable and to refuse another one.
+    An exception from a callback is treated as a bug and stops the node, except for an ordinary request failure in `on_request`.
+
+    `on_raft(sender, batch)`: receives the (group, message) pairs of one frame, in the order sent. Every entry's checksum has been verified.
+    `on_request(sender, method, body)`: returns the response body. A `WheelschedError` is passed to the caller unchanged. The handler is
+        cancelled if the caller disconnects or the request times out.
+    `on_snapshot_chunk(sender, group, snapshot_id, sequence, data, last)`: stores a chunk; see `IncomingSnapshots`.
+    `on_snapshot_lost(sender, group, snapshot_id)`: reports that the rest of a snapshot will not arrive.
+    `on_unreachable(node)`: reports that messages to the node were lost.
+    `on_not_connected(node, reason)`: reports each failed connection attempt, so that bootstrap can tell who rejects this node and why.
+    `admit(hello)`: returns a reason to reject the peer, or None. Both sides call it before any traffic is exchanged. This is where a node
+        durably records a peer's incarnation and rejects a different one.
     """
 
     on_raft: OnRaft
@@ -46,8 +50,11 @@ class Handlers:
 
 @dataclass(frozen=True, slots=True)
 class TransportOptions:
-    """Times in milliseconds. A peer that is silent for `silence_ms` is taken for gone: ten pings, and longer than the slowest write of
-    `HIGH_WATER_BYTES` on a link that is fit for this."""
+    """The transport's timeouts, in milliseconds, and its limits.
+
+    A peer that sends nothing for `silence_ms` is considered dead. The default spans ten pings, and is longer than writing
+    `HIGH_WATER_BYTES` takes on any link that is fast enough for a cluster.
+    """
 
     snapshot_bytes_per_s: int = 50 * 1024 * 1024
     snapshots_out_max: int = 2
@@ -60,12 +67,12 @@ class TransportOptions:
     backoff_ms_max: int = 2_000
     sweep_ms: int = 50
     handshakes_max: int = 64
-    requests_max: int = 10_000  # of one peer, under way here
+    requests_max: int = 10_000  # requests from one peer that this node handles at once
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """Contexts for calling and for listening, both with our certificate and the cluster's authority."""
+    """The TLS contexts for dialing and for listening. Both hold this node's certificate and the cluster's certificate authority."""
 
     caller: ssl.SSLContext
     listener: ssl.SSLContext

@@ -48,15 +48,17 @@ class OutboundRpcs:
             peer.pending_requests.pop(number, None)
 
     def on_response(self, peer: Peer, response: ResponseFrame) -> None:
+        """Complete the request that a response belongs to."""
         request = peer.pending_requests.get(response.number)
         if request is None or request.future.done():
-            return  # it comes too late
+            return  # the request has already timed out or been cancelled
         if response.status is ResponseStatus.OK:
             request.future.set_result(response.body)
         else:
             request.future.set_exception(error_of(response, peer.address.name))
 
     def fail_all(self, peer: Peer, because: str) -> None:
+        """Fail all pending requests to a peer: unsent ones with `NotConnected`, and sent ones with `OutcomeUnknown`."""
         for request in list(peer.pending_requests.values()):
             if request.future.done():
                 continue
@@ -71,6 +73,7 @@ class OutboundRpcs:
         peer.drop_requests()
 
     def sweep(self, now_mono_ms: int) -> None:
+        """Fail the requests whose deadline has passed."""
         while self._deadlines and self._deadlines[0][0] <= now_mono_ms:
             _, node, number = heapq.heappop(self._deadlines)
             peer = self._peers.get(node)
@@ -88,6 +91,6 @@ class OutboundRpcs:
                 )
 
     def _cancel(self, peer: Peer, request: PendingRequest) -> None:
-        """Nobody waits any more: a claim must not be made for a caller that has gone."""
+        """Tell the peer to cancel a request that was already sent, so that it does not claim jobs for a caller that has gone."""
         if not request.frame and peer.connection is not None:
             peer.connection.write(FrameKind.CANCEL, encode_body(CancelFrame(request.number)))

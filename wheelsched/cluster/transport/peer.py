@@ -1,7 +1,8 @@
-"""What this node knows of one other: the connections to and from it, what waits to be sent, the calls under way.
+"""The state that this node keeps for each peer: its connections, its send queues and its pending requests.
 
-Two classes of traffic share the connection to a peer, each with a bound of its own. Raft messages go first and may be lost: when too
-many wait, the oldest appends fall, because their entries are sent again anyway. Requests are refused at the door when too many wait.
+Two kinds of traffic share the connection to a peer, each with its own bounded queue. Raft messages have priority and may be lost: if their
+queue is full, the oldest appends are dropped, because Raft resends their entries anyway. If the request queue is full, new requests are
+rejected.
 """
 
 from __future__ import annotations
@@ -16,22 +17,26 @@ from wheelsched.cluster.transport.connection import HIGH_WATER_BYTES, PeerConnec
 from wheelsched.cluster.transport.frames import BODY_BYTES_MAX, FrameKind, encode_raft_batch
 from wheelsched.raft import AnyMessage, Append
 
-# 32 MiB in flight to a peer are seconds of a fast link. The number bounds a flood of small ones: a quarter of a second of 1,000 groups.
+# The limits of the Raft queue for one peer. A fast link sends 32 MiB within seconds. The count bounds a flood of small messages, and is
+# what 1,000 groups produce in a quarter of a second.
 RAFT_BYTES_MAX: Final = 32 * 1024 * 1024
 RAFT_MESSAGES_MAX: Final = 20_000
-# A frame of messages is cut near this, so that others get their turn; an append alone may be larger.
+# Batches of Raft messages are split at about this size, so that other frames can go between them. A single append may be larger.
 RAFT_FRAME_BYTES: Final = 1024 * 1024
 REQUESTS_BYTES_MAX: Final = 32 * 1024 * 1024
-# As many claims may wait at a leader as one node forwards long polls.
+# The limit on pending requests to one peer. It allows for all the long polls that a node may forward to a leader.
 REQUESTS_MAX: Final = 10_000
-# Of a message and of an entry, beside the payload: array heads and a few integers.
+# The estimated encoding overhead of a message and of an entry: array headers and a few integers.
 _MESSAGE_BYTES, _ENTRY_BYTES = 48, 32
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """Where a node listens for its peers. `fallback`: where it may be instead, host and port, if its machine got another address; who
-    answers there has to show that it is that node, so a wrong one does no harm."""
+    """The address on which a node listens for its peers.
+
+    `fallback` is a second (host, port) to try, in case the node has moved. A wrong address is harmless, because the handshake verifies
+    which node answers.
+    """
 
     name: str
     host: str
@@ -41,7 +46,7 @@ class PeerAddress:
 
 @dataclass(slots=True)
 class PendingRequest:
-    """A request that waits for its answer. `frame` is there as long as nothing was sent."""
+    """A request that is waiting for its response. `frame` holds the encoded request until it is sent, and is empty afterwards."""
 
     number: int
     method: str
@@ -51,16 +56,16 @@ class PendingRequest:
 
 
 class Peer:
-    """One other node. Changed on the loop only."""
+    """The connections, send queues and counters for one other node. Use it only from the event loop."""
 
     def __init__(self, node: int, address: PeerAddress) -> None:
         self.node = node
         self.address = address
-        self.advertised: tuple[str, int] | None = None  # where it is by its own settings, since it called us
+        self.advertised: tuple[str, int] | None = None  # the address in the peer's own settings, from its last inbound handshake
         self._misses = 0
-        self.connection: PeerConnection | None = None  # ours to it, greeted
-        self.accepted: PeerConnection | None = None  # its to us, greeted
-        self.has_cluster = False  # whether `connection` leads to a member, and not to a blank node
+        self.connection: PeerConnection | None = None  # the established outbound connection
+        self.accepted: PeerConnection | None = None  # the established inbound connection
+        self.has_cluster = False  # whether both ends of `connection` have joined the cluster
         self.connected = asyncio.Event()
         self.pending_requests: dict[int, PendingRequest] = {}
         # Counted over all connections.
@@ -68,17 +73,17 @@ class Peer:
         self.sent_messages = self.received_messages = self.dropped_messages = 0
         self.ended_sent_bytes = self.ended_received_bytes = 0
         self.last_refusal = ""
-        self.refusals: dict[tuple[str, int], str] = {}  # by where it was called, each said once
+        self.refusals: dict[tuple[str, int], str] = {}  # the last failure logged for each address, to avoid repeating it
         self.settings_differ: tuple[str, ...] = ()
         self._raft: deque[tuple[int, AnyMessage]] = deque()
         self._raft_bytes = 0
         self._requests: deque[PendingRequest] = deque()
         self._requests_bytes = 0
 
-    # ---- where it is
+    # ---- addresses
 
     def next_address(self) -> tuple[str, int]:
-        """Host and port to call: one after the other of those that it may have, until it is found."""
+        """Return the (host, port) to dial. Each failed attempt moves on to the peer's next known address."""
         address = self.address
         addresses = dict.fromkeys(
             candidate for candidate in ((address.host, address.port), address.fallback, self.advertised) if candidate is not None
@@ -88,7 +93,7 @@ class Peer:
     def on_dial_failed(self) -> None:
         self._misses += 1
 
-    # ---- what waits
+    # ---- send queues
 
     @property
     def queued_messages(self) -> int:
@@ -99,7 +104,7 @@ class Peer:
         return self._raft_bytes + self._requests_bytes
 
     def add_messages(self, messages: Sequence[tuple[int, AnyMessage]]) -> int:
-        """Queue Raft messages; how many were dropped to make room."""
+        """Queue Raft messages, and return how many messages were dropped because the queue was full."""
         for pair in messages:
             self._raft.append(pair)
             self._raft_bytes += message_bytes(pair[1])
@@ -108,7 +113,10 @@ class Peer:
         return self._drop_oldest()
 
     def _drop_oldest(self) -> int:
-        """Drop the oldest appends, and if that is not enough the oldest of all, down to three quarters: one pass for many."""
+        """Shrink the Raft queue to three quarters of its limits, and return the number of messages dropped.
+
+        Drop the oldest appends first, then the oldest messages of any kind. The spare quarter spreads the cost over many later additions.
+        """
         before = len(self._raft)
         for only_appends in (True, False):
             kept: deque[tuple[int, AnyMessage]] = deque()
@@ -127,7 +135,7 @@ class Peer:
         return 4 * self._raft_bytes <= 3 * RAFT_BYTES_MAX and 4 * count <= 3 * RAFT_MESSAGES_MAX
 
     def add_request(self, request: PendingRequest) -> bool:
-        """Queue a request; False where too many wait."""
+        """Queue a request. Return False if the queue is full."""
         if len(self.pending_requests) >= REQUESTS_MAX or (
             self._requests and self._requests_bytes + len(request.frame) > REQUESTS_BYTES_MAX
         ):
@@ -138,25 +146,26 @@ class Peer:
         return True
 
     def drop_messages(self) -> int:
-        """Forget the queued Raft messages: what waits for a connection is out of date when there is one."""
+        """Discard the queued Raft messages, which would be stale after a reconnect, and return their number."""
         dropped = len(self._raft)
         self._raft.clear()
         self._raft_bytes = 0
         return dropped
 
     def drop_requests(self) -> None:
-        """Forget the queued requests; their callers are told by whoever ends their calls."""
+        """Discard the queued requests. `OutboundRpcs.fail_all` notifies their callers."""
         self._requests.clear()
         self._requests_bytes = 0
 
-    # ---- to the connection
+    # ---- writing to the connection
 
     def fill(self, connection: PeerConnection) -> int:
-        """Hand queued frames to the connection, up to what it should hold; how many messages were too large and dropped.
+        """Move queued frames to the connection until its buffer is full. Return the number of messages dropped as too large.
 
-        Messages before requests: elections wait for nobody."""
+        Raft messages go before requests, so that an election never waits behind other traffic.
+        """
         dropped = 0
-        # Up to above the mark: only a connection that was told to pause is told to go on.
+        # Fill past the high-water mark, because asyncio calls `resume_writing` only after it has called `pause_writing`.
         while (self._raft or self._requests) and connection.waiting_bytes <= HIGH_WATER_BYTES:
             if self._raft:
                 dropped += self._put_messages(connection)
@@ -189,7 +198,7 @@ class Peer:
 
 
 def message_bytes(message: AnyMessage) -> int:
-    """About the size of a message on the wire; the same each time it is asked."""
+    """Estimate the encoded size of a message. The queue's accounting relies on getting the same result each time."""
     if isinstance(message, Append) and message.entries:
         return _MESSAGE_BYTES + sum([len(entry.payload) + _ENTRY_BYTES for entry in message.entries])
     return _MESSAGE_BYTES

@@ -1,4 +1,7 @@
-"""A transport from the settings of a node. Reads certificate, key and secret files: before the loop runs, or on a thread."""
+"""Builds a transport from a node's settings.
+
+These functions read certificate, key and secret files, so call them before the event loop starts or on a thread.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,14 @@ def make_transport(
     raft_id: int = 0,
     formats: tuple[int, int] = (OLDEST_SERVED, NEWEST_FORMAT),
 ) -> Transport:
-    """The transport of a node of `cluster.nodes`. `rng` draws nonces too, so it must be one that nobody can guess. `raft_id`: of a node
-    that took the place of another of its name; 0: the one that its name stands for. `formats`: see `Identity.versions`.
+    """Build the transport for a node that is listed in `cluster.nodes`.
 
-    Raises ValueError, naming the setting, where a file cannot be used."""
+    `rng`: also generates handshake nonces, so it must be unpredictable.
+    `raft_id`: the id of a node that replaced another of the same name, or 0 to derive the id from the name.
+    `formats`: see `Identity.versions`.
+
+    Raise `ValueError`, naming the setting, if a file cannot be used.
+    """
     cluster = settings.cluster
     ids = raft_ids(node.id for node in cluster.nodes)
     own = next(node for node in cluster.nodes if node.id == settings.node.id)
@@ -62,7 +69,10 @@ def make_transport(
 
 
 def read_tls(settings: TlsSettings) -> Tls:
-    """Mutual TLS 1.3. Host names are not checked: a certificate must name the node's id, which `handshake.py` does."""
+    """Load the contexts for mutual TLS 1.3.
+
+    Host names are not checked. Instead, `handshake.certificate_refusal` checks that a certificate names the node's id.
+    """
     contexts = []
     for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
         context = ssl.SSLContext(protocol)
@@ -76,7 +86,7 @@ def read_tls(settings: TlsSettings) -> Tls:
 
 
 def follow_tls(transport: Transport, files: FileWatcher, settings: TlsSettings) -> None:
-    """New certificates and authorities count for connections from then on."""
+    """Watch the certificate, key and authority files, and use their new contents for new connections."""
 
     def reload() -> None:
         transport.tls = read_tls(settings)
@@ -85,7 +95,7 @@ def follow_tls(transport: Transport, files: FileWatcher, settings: TlsSettings) 
 
 
 def read_secret(file: str) -> bytes:
-    """The content of the file without the white space around it."""
+    """Return the secret in `file` without surrounding whitespace. Raise `ValueError` if it is unreadable or too short."""
     try:
         secret = secret_of(read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX))
     except OSError as error:

@@ -1,7 +1,8 @@
-"""Snapshots in pieces, each numbered and checked: a window of four under way, throttled, resumed where a broken connection left off.
+"""Transfers snapshots as numbered, checksummed chunks, with a sliding window, a rate limit and resumption after a reconnect.
 
-The sender keeps what is not acknowledged, at most the window, and after a reconnect sends it again; the receiver passes over what it
-has. So neither side needs to remember more than a number, and a receiver that lost its memory says so and gets the snapshot anew.
+The sender keeps the unacknowledged chunks, at most `WINDOW` of them, and resends them after a reconnect. The receiver skips those it
+already has, so it only needs to remember a sequence number. A receiver that has lost that state rejects the transfer, and the snapshot is
+sent again from the start.
 """
 
 from __future__ import annotations
@@ -30,11 +31,13 @@ from wheelsched.core.clock import Clock
 
 log = structlog.get_logger(__name__)
 
-# Per snapshot. At 1 MiB and a millisecond of round trip this is 4 GiB/s: the throttle decides, not the window.
+# The unacknowledged chunks allowed per snapshot. With 1 MiB chunks and a 1 ms round trip this permits 4 GiB/s, so the throttle sets the
+# speed, not the window.
 WINDOW: Final = 4
-# A sender keeps its RocksDB snapshot this long after the last acknowledgement: a receiver that restarts may go on.
+# The sender keeps its RocksDB snapshot this long after the last acknowledgement, so that a restarting receiver can continue.
 SENDER_TIMEOUT_MS: Final = 600_000
-# A receiver whose sender is gone keeps what it has this long: a reconnect takes seconds, and it may block another snapshot.
+# The receiver keeps a partial snapshot this long after the sender disconnects. A reconnect takes only seconds, and the partial snapshot may
+# block another one.
 RECEIVER_TIMEOUT_MS: Final = 60_000
 
 OnChunk = Callable[[int, int, int, int, bytes, bool], Awaitable[bool]]
@@ -42,7 +45,7 @@ Dial = Callable[[int], Awaitable[PeerConnection | None]]
 
 
 class Throttle:
-    """Bytes a second for all that take from it, in the order they come. One piece may go ahead of its time."""
+    """A first-come, first-served byte rate limit shared by all outgoing snapshots. It allows a burst of one chunk."""
 
     def __init__(self, bytes_per_s: int, clock: Clock) -> None:
         assert bytes_per_s > 0
@@ -51,16 +54,18 @@ class Throttle:
         self._free_us = 0
 
     async def take(self, count: int) -> None:
-        """Return when `count` bytes may be sent."""
+        """Wait until `count` bytes may be sent."""
         start_us = max(self._clock.mono_ms() * 1_000, self._free_us)
         self._free_us = start_us + count * 1_000_000 // self._bytes_per_s
         await self._clock.sleep_until(start_us // 1_000)
 
 
 class OutgoingSnapshot:
-    """One snapshot on its way to one node. `result`: whether the other side installed it; cancelling it gives up.
+    """The sending side of one snapshot transfer.
 
-    `dial(attempt)` waits as the attempt demands, counted from 0, and connects: None where that failed."""
+    `result`: resolves to whether the peer installed the snapshot. Cancelling it abandons the transfer.
+    `dial(attempt)`: backs off according to `attempt`, which counts from 0, then returns a connection, or None on failure.
+    """
 
     def __init__(
         self,
@@ -86,17 +91,18 @@ class OutgoingSnapshot:
         self._mono_ms = mono_ms
         self._unacked: deque[Chunk] = deque()
         self._sequence = 0
-        self._attempt = 0  # since something was acknowledged
-        self._is_read = False  # the last piece was taken from `chunks`
+        self._attempt = 0  # connection attempts since the last acknowledgement
+        self._is_read = False  # `chunks` is exhausted
         self._verdict: bool | None = None
-        self._is_waiting = True  # for one of the slots: its time does not run yet
-        self._progress_mono_ms = self._open_mono_ms = mono_ms()  # the last acknowledgement; when a connection was last seen to stand
+        self._is_waiting = True  # still waiting for a slot, so the timeouts do not apply yet
+        # The times of the last acknowledgement and of the last check that found the connection open.
+        self._progress_mono_ms = self._open_mono_ms = mono_ms()
         self._wake = asyncio.Event()
         self._connection: PeerConnection | None = None
         result.add_done_callback(lambda _: self._wake.set())
 
     async def run(self) -> None:
-        """Send until there is a verdict, then resolve `result`; what the iterator raises goes there, too."""
+        """Send until the transfer succeeds or fails, then resolve `result`. An exception from `chunks` is set on `result`."""
         try:
             async with self._slots:
                 self._is_waiting = False
@@ -142,12 +148,14 @@ class OutgoingSnapshot:
         self._wake.set()
 
     def on_end(self) -> None:
-        """The connection ended."""
+        """Wake the sender because its connection has closed."""
         self._wake.set()
 
     def sweep(self, now_mono_ms: int) -> None:
-        """Give up where nothing was acknowledged for too long, and on a node that is gone for longer than it would keep what it has: the
-        log of the group is kept all that time, and others wait for the slot."""
+        """Give up if nothing was acknowledged for too long, or if the peer has been disconnected longer than it keeps partial data.
+
+        A stalled transfer is costly: the group's log cannot be compacted, and other snapshots wait for the slot.
+        """
         if self._is_waiting or self._verdict is not None:
             return
         if self._connection is not None and self._connection.is_open:
@@ -158,7 +166,7 @@ class OutgoingSnapshot:
             self._wake.set()
 
     async def _send_on(self, connection: PeerConnection) -> None:
-        """Send on one connection until it ends or there is a verdict."""
+        """Send chunks on one connection until it closes or the transfer is over."""
         self._connection = connection
         sent = -1  # highest sequence sent on this connection
         while connection.is_open and self._verdict is None and not self.result.done():
@@ -186,7 +194,7 @@ class OutgoingSnapshot:
         return chunk
 
     def _abandon(self) -> None:
-        """Tell the other side, unless it knows, and end the connection."""
+        """Close the connection. If the transfer has no result yet, first tell the receiver that it is abandoned."""
         connection, self._connection = self._connection, None
         if connection is not None and connection.is_open:
             if self._verdict is None:
@@ -199,7 +207,7 @@ class OutgoingSnapshot:
 
 
 class _Incoming:
-    """A snapshot that comes in from one sender for one group."""
+    """The state of a snapshot that one sender is transferring for one group."""
 
     __slots__ = (
         "chunks",
@@ -218,7 +226,7 @@ class _Incoming:
     def __init__(self, sender: int, first: Chunk, connection: PeerConnection) -> None:
         self.sender, self.group, self.snapshot_id, self.stream = sender, first.group, first.snapshot_id, first.stream
         self.connection = connection
-        self.expected = 0  # sequence of the next piece
+        self.expected = 0  # sequence number of the next chunk
         self.handled = -1  # highest sequence that is written
         self.verdict = ChunkVerdict.WRITTEN
         self.heard_at_mono_ms = 0
@@ -227,11 +235,12 @@ class _Incoming:
 
 
 class IncomingSnapshots:
-    """All snapshots that come in; as many are written at once as there are slots, the others wait with their first pieces.
+    """The receiving side of all snapshot transfers. At most `slots` are written at once, and the rest wait.
 
-    `on_chunk(sender, group, snapshot_id, sequence, data, last)` writes a piece and returns whether it may go on; for the last one,
-    which is empty, whether the whole is installed. It is never called twice for a piece. `on_lost(sender, group, snapshot_id)` says that
-    no more will come."""
+    `on_chunk(sender, group, snapshot_id, sequence, data, last)`: writes a chunk and returns whether the transfer may continue. For the last
+        chunk, which is empty, it returns whether the snapshot was installed. It is never called twice for a chunk.
+    `on_lost(sender, group, snapshot_id)`: reports that the rest of a snapshot will not arrive.
+    """
 
     def __init__(
         self,
@@ -254,7 +263,7 @@ class IncomingSnapshots:
         return sum(incoming.verdict is ChunkVerdict.WRITTEN for incoming in self._incoming.values())
 
     def on_frame(self, connection: PeerConnection, sender: int, kind: int, body: memoryview) -> None:
-        """Raises `FrameError`."""
+        """Handle a `CHUNK` or `ABANDON` frame. Raise `FrameError` if it violates the protocol."""
         if kind == FrameKind.CHUNK:
             self._take(connection, sender, decode_body(FrameKind.CHUNK, body, Chunk))
         else:
@@ -264,7 +273,7 @@ class IncomingSnapshots:
                 self._forget(incoming, "the sender abandoned the snapshot")
 
     def sweep(self, now_mono_ms: int) -> None:
-        """Forget what nobody will finish."""
+        """Discard the transfers whose sender has not reconnected in time."""
         for incoming in list(self._incoming.values()):
             if incoming.connection.is_open:
                 incoming.heard_at_mono_ms = now_mono_ms
@@ -276,7 +285,7 @@ class IncomingSnapshots:
         incoming = self._incoming.get(key)
         if incoming is None or incoming.stream != chunk.stream:
             if chunk.sequence:
-                # Of a life of this process before, or of a snapshot that was given up: the beginning is gone.
+                # The earlier chunks were received before this process restarted, or belong to a transfer that was discarded.
                 self._respond(connection, chunk, ChunkVerdict.REFUSED, "the earlier chunks are missing; send the snapshot again")
                 return
             if incoming is not None:
@@ -285,7 +294,7 @@ class IncomingSnapshots:
             incoming.task = self._start(self._install(incoming), f"snapshot {chunk.snapshot_id} of group {chunk.group}")
         incoming.connection, incoming.heard_at_mono_ms = connection, self._mono_ms()
         if chunk.sequence < incoming.expected or incoming.verdict is not ChunkVerdict.WRITTEN:
-            # Sent again after a reconnect; perhaps its acknowledgement was lost.
+            # The chunk was resent after a reconnect, so its acknowledgement may have been lost.
             if incoming.handled >= 0:
                 self._acknowledge(incoming)
             return
@@ -314,7 +323,7 @@ class IncomingSnapshots:
                 elif chunk.last:
                     incoming.verdict = ChunkVerdict.INSTALLED
                 self._acknowledge(incoming)
-        # What is remembered now is the verdict, for a sender that comes back to ask.
+        # Keep the entry with its verdict, in case the sender reconnects because it missed the acknowledgement.
         incoming.task = None
 
     def _acknowledge(self, incoming: _Incoming) -> None:

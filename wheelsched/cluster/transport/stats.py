@@ -12,7 +12,11 @@ from wheelsched.cluster.transport.peer import Peer
 
 @dataclass(frozen=True, slots=True)
 class PeerStatistics:
-    """`connected`: ours to it; `accepted`: its to us. Bytes and messages count from the start of this process."""
+    """The connection state and traffic counters for one peer. Counters start when this process starts.
+
+    `connected`: this node's outbound connection to the peer is established.
+    `accepted`: the peer's connection to this node is established.
+    """
 
     node: int
     name: str
@@ -35,6 +39,8 @@ class PeerStatistics:
 
 @dataclass(frozen=True, slots=True)
 class TransportStatistics:
+    """A snapshot of the transport's state: its peers, its clock offset, its error counters and its snapshot transfers."""
+
     port: int
     peers: tuple[PeerStatistics, ...]
     majority_offset_ms: int | None

@@ -1,8 +1,10 @@
-"""The connections of a node to all others: one listening socket, one connection of our own to each peer, one more for each snapshot.
+"""The `Transport`, which owns all of a node's connections and routes the frames that arrive on them.
 
-Raft messages and requests go out on our own connection only and their answers come back on it; so a cut in one direction is seen, where
-a shared connection would look healthy to one side. Snapshots have connections of their own: behind a megabyte of state no heartbeat
-waits. Every wait has a bound, and all bounds are looked at in one place, `_sweep`, by the injected clock.
+A node has one listening socket, one outbound connection to each peer, and one more for each snapshot that it is sending. Raft messages and
+requests leave only on the outbound connection, and responses return on it. This reveals a partition in one direction, whereas a shared
+connection would look healthy to one side. Snapshots use separate connections so that heartbeats do not wait behind megabytes of state.
+
+Every wait has a deadline. `_sweep` checks the deadlines against the injected clock.
 """
 
 from __future__ import annotations
@@ -55,9 +57,11 @@ _DEFAULT_OPTIONS: Final = TransportOptions()
 
 
 class Transport:
-    """Implements `cluster/replication/peers.py`. Nodes are named by raft id.
+    """Carries Raft messages, RPCs and snapshots between this node and its peers, which are identified by raft id.
 
-    `run` owns everything; before it runs and after it ended nothing is connected, messages are dropped and requests refused."""
+    It implements the `Peers` protocol of `cluster/replication/peers.py`. Connections exist only while `run` is running. At other times,
+    messages are dropped and requests are rejected.
+    """
 
     def __init__(
         self,
@@ -75,7 +79,7 @@ class Transport:
         self._handlers = handlers
         self._clock = clock
         self._rng = rng
-        self.tls = tls  # may be replaced; what connects from then on goes by it
+        self.tls = tls  # may be replaced; only new connections use the new contexts
         self._options = options
         self._peers: dict[int, Peer] = {}
         self._dial_tasks: dict[int, asyncio.Task[None]] = {}
@@ -95,10 +99,10 @@ class Transport:
         )
         self.offsets = ClockOffsets(len(peers) + 1)
         self._counts = {"frames_refused": 0, "frames_unknown": 0, "messages_unsound": 0}
-        # Nodes that were removed, by raft id: told so, that they stop calling.
+        # The names of removed nodes, by raft id. The handshake tells such a node that it was removed, so that it stops dialing.
         self.tombstones: Mapping[int, str] = {}
-        self.removed_because = ""  # what a peer told this node, once it was removed
-        self.offered_raft_id = 0  # what a blank node was told to call itself, by a cluster that has another id for its name
+        self.removed_because = ""  # set when a peer reports that this node was removed from the cluster
+        self.offered_raft_id = 0  # the raft id that the cluster has for this node's name, if it differs and this node has not joined yet
         self._outbound_rpcs = OutboundRpcs(self._peers, self._numbers, clock)
         self._handshake = HandshakeExchange(self, self._peers, handlers.admit, rng)
         self._dialer = Dialer(
@@ -116,19 +120,22 @@ class Transport:
         )
         self._set_peers(peers)
 
-    # ---- life
+    # ---- lifecycle and configuration
 
     async def listen(self) -> int:
-        """Bind the socket; its port. `run` does it if nobody did. Raises OSError, naming the address."""
+        """Bind the listening socket and return its port. `run` calls this if it has not been called yet.
+
+        Raise `OSError`, with the address in the message, if the socket cannot be bound.
+        """
         return await self._listener.bind()
 
     @property
     def port(self) -> int:
-        """Of the listening socket; 0 before `listen`."""
+        """The port of the listening socket, or 0 before `listen`."""
         return self._listener.port
 
     async def run(self) -> None:
-        """Connect and serve until cancelled; raises what a handler raised."""
+        """Connect to the peers and serve them until cancelled. If a handler fails, stop and raise its exception."""
         await self.listen()
         self._failure = asyncio.get_running_loop().create_future()
         try:
@@ -141,12 +148,12 @@ class Transport:
                         log.info("peers_not_authenticated", port=self.port, advice="set cluster.tls or cluster.secret_file")
                     await self._failure
                 finally:
-                    # In one go, and before the tasks are cancelled: nothing may start a task in a group that ends.
+                    # Stop synchronously, before the tasks are cancelled, so that nothing starts a task in a group that is shutting down.
                     self._stop()
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from group
         finally:
-            # An aborted connection ends in the next turn of the loop; its socket is not left to the garbage collector.
+            # An aborted connection closes in the next loop iteration. Wait for that, so that no socket is left to the garbage collector.
             for connection in list(self._links):
                 await connection.wait_ended()
 
@@ -160,13 +167,13 @@ class Transport:
             self._outbound_rpcs.fail_all(peer, "this node stops")
 
     def adopt(self, cluster_id: bytes) -> None:
-        """This node belongs to a cluster from now on: every connection is made anew, and says so."""
+        """Set the cluster id and close all connections, so that new handshakes announce it."""
         self.identity = replace(self.identity, cluster_id=cluster_id)
         for connection in list(self._links):
             connection.close("this node joined its cluster")
 
     def set_shared_settings(self, settings: Mapping[str, str]) -> None:
-        """These are the shared ones now; the next greeting says so."""
+        """Replace the cluster-wide settings that future handshakes send for comparison."""
         self.identity = replace(self.identity, settings=settings)
 
     def require_format(self, format_version: int) -> None:
@@ -175,7 +182,7 @@ class Transport:
         self.identity = replace(self.identity, versions=(max(lowest, format_version), highest))
 
     def take_raft_id(self, raft_id: int) -> None:
-        """A blank node calls itself so from now on."""
+        """Change the raft id of this node, which must not belong to a cluster yet, and close all connections."""
         assert not self.identity.cluster_id and raft_id not in self._peers
         self.identity = replace(self.identity, raft_id=raft_id)
         self.offered_raft_id = 0
@@ -183,7 +190,7 @@ class Transport:
             connection.close("this node's raft id changed")
 
     def set_peers(self, peers: Mapping[int, PeerAddress]) -> None:
-        """All other nodes, from now on; connections to those that left or moved end."""
+        """Replace the set of peers. Close the connections to nodes that left or changed address, and dial the new ones."""
         self._set_peers(peers)
         self._dial_new_peers()
 
@@ -223,7 +230,7 @@ class Transport:
         return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        # The group has taken note and ends; a task that is started from now on would be one that nobody cancels.
+        # The task group is already shutting down, and would never cancel a task that started after this point.
         if not task.cancelled() and task.exception() is not None:
             self._stop()
 
@@ -231,10 +238,13 @@ class Transport:
         if self._failure is not None and not self._failure.done():
             self._failure.set_exception(error)
 
-    # ---- what the node asks for
+    # ---- sending
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
-        """Queue (group, message) pairs; all of a turn leave in one write. Dropped, and counted, while there is no connection."""
+        """Queue (group, message) pairs for a node. Everything queued in one loop iteration is sent in one write.
+
+        While there is no connection, the messages are dropped and counted.
+        """
         peer = self._peers.get(node)
         if peer is None:
             return
@@ -245,9 +255,11 @@ class Transport:
         peer.connection.wake()
 
     def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
-        """Send a snapshot in pieces of at most 1 MiB; True: the other side installed all of it. Cancel the result to give up.
+        """Start sending a snapshot, and return a future that is True if the peer installed all of it.
 
-        What `chunks` raises is raised by the result. `chunks` is closed in every case."""
+        Each chunk may be at most 1 MiB. Cancel the future to abandon the transfer. If `chunks` raises, the future raises the same
+        exception. The transfer closes `chunks` however it ends.
+        """
         result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         peer = self._peers.get(node)
         if peer is None or self._tasks is None:
@@ -276,12 +288,15 @@ class Transport:
             self._outgoing.discard(snapshot)
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
-        """Ask another node; its answer. Raises `NotConnected` or `Busy` where nothing was done, `OutcomeUnknown` where the question
-        was sent and no answer came, and what the other side's handler raised. Cancelling it cancels the handler, too."""
+        """Send a request to a node and return the body of its response. Cancelling the call also cancels the remote handler.
+
+        Raise `NotConnected` or `Busy` if the request was not executed, and `OutcomeUnknown` if it was sent but no response arrived. An
+        error from the remote handler is raised here.
+        """
         return await self._outbound_rpcs.request(node, method, body, timeout_ms)
 
     async def wait_connected(self, node: int) -> None:
-        """Return when our connection to the node stands. Raises `NotConnected` for a node that is no peer."""
+        """Wait until the outbound connection to the node is established. Raise `NotConnected` if the node is not a peer."""
         peer = self._peers.get(node)
         if peer is None:
             raise NotConnected(f"there is no node with raft id {node} in this cluster")
@@ -345,7 +360,7 @@ class Transport:
         )
         link.connection.finish_handshake(version, BODY_BYTES_MAX, self._on_inbound_frame, lambda _: None)
 
-    # ---- connections
+    # ---- closed connections and send queues
 
     def _on_end(self, connection: PeerConnection) -> None:
         link = self._links.pop(connection, None)
@@ -392,7 +407,7 @@ class Transport:
     # ---- frames
 
     def _on_outbound_frame(self, connection: PeerConnection, kind: int, body: memoryview) -> None:
-        """On a connection of ours."""
+        """Handle a frame that arrived on a connection that this node dialed."""
         link = self._links[connection]
         match kind:
             case FrameKind.RESPONSE:
@@ -406,7 +421,7 @@ class Transport:
                 self._counts["frames_unknown"] += 1
 
     def _on_inbound_frame(self, connection: PeerConnection, kind: int, body: memoryview) -> None:
-        """On a connection of a peer."""
+        """Handle a frame that arrived on a connection that a peer dialed."""
         link = self._links[connection]
         assert link.peer is not None and link.hello is not None and link.inbound_rpcs is not None
         match kind:
@@ -414,7 +429,7 @@ class Transport:
                 self._on_raft(link.peer, link.hello, body)
             case FrameKind.PING:
                 ping = decode_body(FrameKind.PING, body, Ping)
-                # Answered within the turn: receipt and answer are one instant.
+                # The pong is written immediately, so the receive time and the send time are the same.
                 now_ms = machine_wall_ms(self._clock)
                 connection.write(FrameKind.PONG, encode_body(Pong(ping.number, ping.sent_at_ms, now_ms, now_ms)))
             case FrameKind.REQUEST:
@@ -443,7 +458,8 @@ class Transport:
             if isinstance(message, Append):
                 for entry in message.entries:
                     if not is_sound(group, entry):
-                        # The frame is whole, so it is the other side's memory or disk: not one entry of this goes into a log.
+                        # The frame's checksum matched, so the corruption is in the sender's memory or disk. Drop the whole message, so that
+                        # none of its entries reaches a log.
                         log.error("entry_unsound", peer=peer.address.name, group=group, index=entry.index, term=entry.term)
                         unsound += 1
                         break
@@ -465,17 +481,18 @@ class Transport:
                 back_mono_ms=self._clock.mono_ms(),
             )
 
-    # ---- time
+    # ---- timeouts
 
     async def _sweep(self) -> None:
-        """Pings, and everything whose time is over."""
+        """Periodically send pings and enforce the deadlines of connections, requests and snapshots."""
         due_mono_ms = self._clock.mono_ms()
         while True:
             due_mono_ms += self._options.sweep_ms
             await self._clock.sleep_until(due_mono_ms)
             now_mono_ms = self._clock.mono_ms()
             if now_mono_ms - due_mono_ms > self._options.silence_ms // 5:
-                # It was us who slept, a stopped process or a long turn; what the peers sent meanwhile is still to be read.
+                # This process was suspended or its loop was blocked. The peers' data is still unread, so do not count that time as their
+                # silence.
                 for connection in self._links:
                     connection.heard_at_mono_ms = connection.opened_at_mono_ms = now_mono_ms
             due_mono_ms = now_mono_ms
