@@ -124,7 +124,7 @@ class PlayedLocal:
         group = self.world.groups[order.group]
         if not group.is_led() or group.leader != self.node:
             raise NotLeader("not the leader")
-        group.order(order)
+        group.start_step(order)
         self.world.orders.append(order)
 
 
