@@ -1,9 +1,16 @@
-"""Who belongs to the cluster and who holds what.
+"""Cluster membership: which nodes belong to the cluster, and which of them hold and lead each Raft group.
 
-Promises. A raft id is one data directory for ever. A node takes part only once its directory is on record. A change under way is in the log
-of the meta group, and whoever leads that goes on with it.
+Guarantees:
 
-Read `members.py` first, the table of members. `identity.py` is who this node is and whom it met, `bootstrap.py` how nodes become a cluster
-and join one, `membership.py` the driver that brings the groups to the table (`planning.py` decides, purely; `reports.py` is what nodes tell
-each other for that), `admin.py` the operator's side, `parts.py` puts them together.
+- A raft id belongs to one data directory forever, and is never reused.
+- A node takes part in consensus only after its data directory has been durably recorded.
+- Every change in progress is recorded in the meta group's log, so a new leader of that group continues it.
+
+Read `table.py` first, which holds the member table and the changes that operators can request. The other modules are:
+
+- `identity.py`: this node's durable identity, and the data directories that it has seen for its peers.
+- `bootstrap.py`, `placement.py`: forming or joining a cluster, and the initial placement of replicas.
+- `reconciler.py`, `planner.py`, `reports.py`: the loop that moves replicas to match the table, its pure decisions, and its RPCs.
+- `admin.py`: the operations and the cluster view behind the HTTP API.
+- `service.py`: connects all of these on a node.
 """

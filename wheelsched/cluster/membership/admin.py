@@ -1,4 +1,4 @@
-"""The cluster as an operator sees and changes it, from whatever node is asked."""
+"""The operator's view of the cluster and the operations that change it, for both multi-node and single-node deployments."""
 
 from __future__ import annotations
 
@@ -24,8 +24,13 @@ _REMEDY: Final = "this is a single node with no peer address; add it to cluster.
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """`is_up`: it answered just now. `leads`, `holds`: data groups. `clock_offset_ms`: ahead of the node that was asked; None where that is
-    not known."""
+    """The status of one node, as shown to operators.
+
+    `leaves`, `is_gone`: the node is being removed; it has been declared lost.
+    `is_up`: the node responded when this view was built.
+    `leads`, `holds`: the number of data groups that it leads, and that it has a replica of.
+    `clock_offset_ms`: how far its clock is ahead of the node that built the view, or None if unknown.
+    """
 
     name: str
     raft_id: int
@@ -47,7 +52,7 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaView:
-    """`lag`: entries it does not hold yet, None where that is not known. `role`: voter or learner."""
+    """The status of one replica. `role` is "voter" or "learner"; `lag` is the number of entries it lacks, or None if unknown."""
 
     name: str
     role: str
@@ -58,7 +63,7 @@ class ReplicaView:
 
 @dataclass(frozen=True, slots=True)
 class ChangeView:
-    """`fault`: what keeps it from going on."""
+    """A group's membership change in progress: the node being added, the node being removed, and the error blocking it, if any."""
 
     enter: str | None
     leave: str | None
@@ -67,7 +72,7 @@ class ChangeView:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """`leader` None: nobody answers as one. What follows from a leader is 0 or empty then."""
+    """The status of one Raft group. If no node reports being its leader, `leader` is None and the leader's figures are 0 or empty."""
 
     name: str
     leader: str | None
@@ -83,6 +88,8 @@ class GroupView:
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
+    """The status of the whole cluster: all of its nodes and groups."""
+
     cluster_id: bytes
     version: int
     replication_factor: int
@@ -91,7 +98,10 @@ class ClusterView:
 
 
 class ClusterAdmin:
-    """What `api` asks of a node of several. Changes return when they are recorded; what follows from them `view` shows."""
+    """The cluster operations that the HTTP API calls on any node of a multi-node cluster.
+
+    A change returns as soon as it is recorded in the member table. `view` shows the progress of the resulting replica moves.
+    """
 
     def __init__(
         self,
@@ -102,14 +112,14 @@ class ClusterAdmin:
         own_id: int,
         offset_ms: Callable[[int], int | None],
     ) -> None:
-        """`offset_ms(node)`: how far its clock is ahead of ours."""
+        """Use `offset_ms(node)` to find how far a node's clock is ahead of this node's."""
         self._table = table
         self._changes = changes
         self._membership = membership
         self._own_id = own_id
         self._offset_ms = offset_ms
 
-    # ---- changes. They raise `NotFound`, `NameTaken`, `InvalidRequest`; `Unavailable` and `OutcomeUnknown` as any change.
+    # ---- changes. These raise `NotFound`, `NameTaken` or `InvalidRequest`, and like any write, `Unavailable` or `OutcomeUnknown`.
 
     async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
         return self._member(await self._changes.add(name, http, peer, author=author), None)
@@ -124,7 +134,7 @@ class ClusterAdmin:
         return self._member(await self._changes.remove(name, force=force, author=author), None)
 
     async def transfer(self, group: str, name: str) -> None:
-        """Hand the leadership of a group to a node; begun on return, and it may fail silently."""
+        """Start transferring a group's leadership to the named node. The transfer may still fail after this returns."""
         state = await self._plan_input()
         member = self._table.named(name)
         found = next((row for row in state.groups.values() if group_name(row.group) == group), None)
@@ -142,7 +152,7 @@ class ClusterAdmin:
     # ---- the view
 
     async def view(self) -> ClusterView:
-        """All nodes are asked, and waited for a second at most."""
+        """Collect a report from every node, waiting at most one second, and return the status of the cluster."""
         state = await self._plan_input()
         cluster = self._table.cluster
         assert cluster is not None
@@ -209,7 +219,7 @@ class ClusterAdmin:
         )
 
     def _replicas(self, row: GroupRow, seen: GroupReport | None, state: PlanInput) -> tuple[ReplicaView, ...]:
-        """As the leader sees them; as recorded, where there is none."""
+        """Return a group's replicas as its leader reports them, or as the table records them if there is no leader."""
         voters = {*seen.voters, *seen.outgoing} if seen is not None else set(row.voters)
         members = seen.members() if seen is not None else {*row.voters, *row.learners}
         states = {replica.node: replica.state for replica in seen.replicas} if seen is not None else {}
@@ -227,7 +237,7 @@ class ClusterAdmin:
 
 
 class SingleNodeAdmin:
-    """As `ClusterAdmin`: there is a view, and nothing to change."""
+    """The counterpart of `ClusterAdmin` for a single node with no peer address. It provides the view and rejects all changes."""
 
     def __init__(
         self, settings: Settings, replicas: MultiRaft, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], Health]

@@ -1,10 +1,14 @@
-"""How a cluster comes to be from the list in the settings alone, and how a node joins one that exists.
+"""Forms a new cluster from the node list in the settings, or joins an existing one.
 
-A blank node waits until it is connected with *all* nodes of the list, and asks each: to what do you belong, and which data directory of
-mine did you meet first? Waiting for all, not for a majority, is what makes it safe: with a majority, a node that was wiped could vote a
-second time in a term. Where nobody knows another one of it, it writes the same first state as all others, without another word: cluster
-id, first members and log starts follow from the list. A node that was added later (`wheelsched cluster add`) has an entry in the table
-of members instead, which is bound to its data directory by the meta group's log before it takes part.
+A *blank* node is one that belongs to no cluster yet. It asks *every* listed node which cluster that node belongs to, and which data
+directory it first saw for the blank node. A majority would not be safe, because a node whose disk was wiped could then vote twice in one
+term.
+
+If no node knows a different data directory for it, the node becomes a *founder*. All founders write the same initial state without further
+coordination, because the cluster id, the first members and the start of each log are derived from the list.
+
+A node that is added later (`wheelsched cluster add`) has a row in the member table instead. Before it takes part, that row is bound to its
+data directory through the meta group's log.
 """
 
 from __future__ import annotations
@@ -31,16 +35,16 @@ log = structlog.get_logger(__name__)
 
 ASK, JOIN = "bootstrap", "join"
 REQUEST_TIMEOUT_MS, RETRY_MS, REPORT_MS = 2_000, 100, 5_000
-# A place that an operator gave a moment ago is known to all nodes a turn of their drivers later.
+# How long a rejection is retried. A row that an operator has just added reaches every node within one pass of its reconciler.
 RETRY_FOR_MS: Final = 3_000
 
 
 class StartRefused(StoreRefused):
-    """This node must not start with the data directory it has; the message names the remedy."""
+    """This node must not start with its current data directory. The message gives the remedy."""
 
 
 class BootstrapPeers(Protocol):
-    """What is asked of the transport."""
+    """The part of `Transport` that bootstrapping uses."""
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes: ...
 
@@ -59,7 +63,7 @@ class BootstrapPeers(Protocol):
 
 
 class BootstrapRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Asked by a blank node of every other one."""
+    """The identity that a node without a cluster sends to each other node, to bootstrap or to join."""
 
     name: str
     raft_id: int
@@ -67,9 +71,13 @@ class BootstrapRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`cluster_id`: empty of a node that is blank itself. `recorded`: the incarnation met first under the asker's raft id. `founding`: what
-    a blank node would make, or what its cluster was made from, None of one that joined. `is_member`: the asker is in the table of members
-    and was never bound to another data directory."""
+    """What a node knows about its cluster and about the sender of a `BootstrapRequest`.
+
+    `cluster_id`: empty if the responder has no cluster yet either.
+    `recorded`: the first incarnation that the responder saw under the requester's raft id.
+    `founding`: the initial cluster that the responder founded or would found, or None if it joined later.
+    `is_member`: the requester is in the member table, and its row is not bound to a different data directory.
+    """
 
     name: str
     cluster_id: bytes
@@ -79,7 +87,7 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`refusal` empty: the asker is bound to its entry in the table of members, and these are all of them."""
+    """The result of a join request. If `refusal` is empty, the requester's row is now bound to it; `members` lists all members."""
 
     cluster_id: bytes
     refusal: str = ""
@@ -87,35 +95,39 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Table(Protocol):
-    """The table of members, as this node has it."""
+    """The operations on the member table that are needed to let a node join."""
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
-        """Whether the node was added and may still join with this data directory."""
+        """Return whether the node has been added and may still join with this data directory."""
         ...
 
     async def bind(self, name: str, raft_id: int, incarnation: bytes) -> str:
-        """Bind it to the directory through the meta group's log; why not, or empty. Raises `Unavailable`, `OutcomeUnknown`."""
+        """Bind the node's row to its data directory through the meta group's log.
+
+        Return the reason for a rejection, or an empty string on success. May raise `Unavailable` or `OutcomeUnknown`.
+        """
         ...
 
     def rows(self) -> Sequence[MemberRow]:
-        """All members."""
+        """Return all live members."""
         ...
 
 
 class BootstrapHandler:
-    """This node's side of the questions that blank nodes ask."""
+    """Serves the bootstrap and join requests of nodes that do not belong to a cluster yet."""
 
     METHODS: Final = frozenset((ASK, JOIN))
 
     def __init__(self, identity: LocalIdentity, settings: Settings, *, table: Table | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
-        self.table = table  # set once there is one
+        self.table = table  # set once the member table exists
 
     async def answer(self, method: str, body: bytes, catch_up: Callable[[], Awaitable[None]] | None = None) -> bytes:
-        """For `Handlers.on_request`. Raises `InvalidRequest` for a question that cannot be read.
+        """Handle a bootstrap or join request and return the encoded response. Raise `InvalidRequest` if it cannot be decoded.
 
-        `catch_up()` returns once this node's table is current, or raises `Unavailable`."""
+        `catch_up()` must return once this node's member table is current, or raise `Unavailable`.
+        """
         try:
             request = msgspec.msgpack.decode(body, type=BootstrapRequest)
         except msgspec.DecodeError as error:
@@ -125,7 +137,7 @@ class BootstrapHandler:
         identity, table = self._identity, self.table
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
         if not identity.is_blank and request.raft_id not in founders:
-            # The asker may have been added, and a "no" would make it exit. Only a node with the current table may say no.
+            # The requester may have just been added, and a rejection would make it exit. So only a node with a current table may reject it.
             if table is None:
                 raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
             if catch_up is not None and not table.awaits(request.name, request.raft_id, request.incarnation):
@@ -157,10 +169,14 @@ async def bootstrap(
     report_ms: int = REPORT_MS,
     patience_ms: int = RETRY_FOR_MS,
 ) -> None:
-    """Return when this node belongs to its cluster; at once where it does already.
+    """Found or join the cluster, and return once this node belongs to it. Raise `StartRefused` if it must not start.
 
-    `transport` runs, and `BootstrapHandler` takes its questions. `without`: names that are not waited for, an operator's word that they
-    never took part. `patience_ms`: how long a refusal has to last. Raises `StartRefused`."""
+    The transport must already be running, with bootstrap requests routed to a `BootstrapHandler`.
+
+    `without`: nodes not to wait for. The operator vouches that they have never taken part.
+    `report_ms`: how often to log which nodes are still missing.
+    `patience_ms`: how long a rejection must persist before it is final.
+    """
     if not identity.is_blank:
         return
     unknown = sorted(set(without) - {node.id for node in settings.cluster.nodes})
@@ -172,6 +188,8 @@ async def bootstrap(
 
 
 class _Bootstrap:
+    """One run of the bootstrap procedure on a node that has no cluster yet."""
+
     def __init__(
         self,
         identity: LocalIdentity,
@@ -220,7 +238,7 @@ class _Bootstrap:
                 await self._transport.wait_connected(node)
                 response = await self._ask(node)
                 if not self._is_founder_with(response) and not await self._join(node, response):
-                    return  # another answer was first
+                    return  # joined an existing cluster, possibly through another peer
             except StartRefused:
                 now_ms = self._clock.mono_ms()
                 refused_mono_ms = now_ms if refused_mono_ms is None else refused_mono_ms
@@ -229,7 +247,7 @@ class _Bootstrap:
                 await self._clock.sleep_until(now_ms + RETRY_MS)
                 continue
             except (Unavailable, OutcomeUnknown):
-                # It went, or it is not ready to response: asking changes nothing, so it may be asked again.
+                # The peer disconnected or is not ready. The request is idempotent, so retry it.
                 await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
                 continue
             self._missing.pop(node, None)
@@ -249,16 +267,17 @@ class _Bootstrap:
         return msgspec.msgpack.encode(BootstrapRequest(identity.name, identity.raft_id, identity.incarnation))
 
     def _is_founder_with(self, response: BootstrapResponse) -> bool:
-        """Whether this node may make the cluster that the answering one makes or belongs to; False: it may have to join it.
+        """Return whether this node may found the same cluster as the responder. If not, it may have to join instead.
 
-        Raises `StartRefused`."""
+        Raise `StartRefused` if the responder knows a different data directory for this node, or has conflicting settings.
+        """
         identity = self._identity
         if response.recorded not in (b"", identity.incarnation):
             raise StartRefused(lost_data(identity.name, recorder=response.name, recorder_is_blank=not response.cluster_id))
         if identity.raft_id not in {node.raft_id for node in self._founding.nodes}:
-            return False  # its place is that of a node which was replaced, and which may have voted
+            return False  # this node replaces an earlier one, which may have voted
         if response.cluster_id:
-            # It waited for all, this node among them; or for all but this one, which it meets for the first time.
+            # The responder has already founded the cluster, either after hearing from this node or with `--without` this node.
             return response.cluster_id == self._founding.cluster_id
         differences = self._founding.differences(response.founding) if response.founding is not None else ["its list of nodes is unknown"]
         if differences:
@@ -269,7 +288,7 @@ class _Bootstrap:
         return True
 
     async def _join(self, node: int, response: BootstrapResponse) -> bool:
-        """Take the place that was made for this node in a cluster that exists."""
+        """Join the responder's cluster by binding the row that an operator added for this node."""
         identity = self._identity
         if identity.restored is not None and response.cluster_id:
             raise StartRefused(
@@ -290,7 +309,7 @@ class _Bootstrap:
             raise StartRefused(joined.refusal)
         if identity.is_blank:
             await identity.join(joined.cluster_id)
-            # The list in the settings may be of another time, and name nodes that were replaced.
+            # The list in the settings may be out of date and name nodes that have been replaced.
             others = (row for row in joined.members if row.raft_id != identity.raft_id)
             self._transport.set_peers({row.raft_id: PeerAddress(row.name, *split_address(row.peer)) for row in others})
             log.info("cluster_joined", cluster_id=joined.cluster_id.hex(), by=response.name)
@@ -298,7 +317,10 @@ class _Bootstrap:
         return False
 
     async def _take_offers(self) -> None:
-        """A name whose node was replaced stands for another raft id. Who was told so by mistake is not bound to it, and asks on."""
+        """Adopt the raft id that a peer offers when this node replaces an earlier one with the same name.
+
+        A wrong offer is harmless: the node is not bound to the id yet, and keeps asking.
+        """
         while True:
             await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
             offered = self._transport.offered_raft_id
@@ -308,7 +330,7 @@ class _Bootstrap:
                 self._transport.take_raft_id(offered)
 
     async def _report(self) -> None:
-        """Tell every few seconds who is waited for: the usual reason is a node that was not started, or an address that is wrong."""
+        """Periodically log which nodes have not responded. Usually they have not been started, or their address is wrong."""
         while True:
             notify_systemd(f"STATUS=waiting for {', '.join(self._missing.values())}")
             await self._clock.sleep_until(self._clock.mono_ms() + self._report_ms)

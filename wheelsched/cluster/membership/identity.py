@@ -1,8 +1,8 @@
-"""Who this node is, and whom it has met: one row of its store, durable before anybody relies on it.
+"""This node's identity and the identities that it has seen for its peers, kept in one durable row of the store.
 
-A node that lost its data must not come back as the one it was: it would vote a second time in a term it voted in (thesis 3.8; RethinkDB
-2.2.3, Jepsen 2016). So every data directory has an incarnation, 16 bytes drawn when it was made, and each node keeps the first that it
-met under a raft id. Raft ids are never used again, so nothing ever has to be forgotten here.
+A node that lost its data must not rejoin under its old identity, because it could vote twice in one term (Raft thesis, section 3.8;
+Jepsen's 2016 analysis of RethinkDB 2.2.3). So each data directory has an *incarnation*, 16 random bytes chosen when it is created, and each
+node records the first incarnation that it sees for each raft id. Raft ids are never reused, so these records never need to be removed.
 """
 
 from __future__ import annotations
@@ -27,11 +27,13 @@ INCARNATION_BYTES: Final = 16
 
 
 class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
-    """The identity row with what a node of several adds to it.
+    """The stored identity of a data directory, extended with the fields that a node in a cluster needs.
 
-    `cluster_id`: empty while the node belongs to none. `founding`: of a node that was there when the cluster was made; none: it joined
-    later. `known`: the first incarnation met, by raft id, its own not among them. `restored`: what the cluster is to be made from that its
-    rows were restored for; the rows are those of the groups that this node holds by it."""
+    `cluster_id`: empty until the node belongs to a cluster.
+    `founding`: the initial cluster if this node was one of its founders, or None if it joined later.
+    `known`: the first incarnation seen for each other node, by raft id.
+    `restored`: the initial cluster that a backup was restored for. The store has the groups that this cluster assigns to this node.
+    """
 
     cluster_id: bytes = b""
     raft_id: int = 0
@@ -41,7 +43,7 @@ class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
 
 
 class LocalIdentity:
-    """The identity of this node, in memory and in `store`."""
+    """This node's identity row, cached in memory and written through to the store."""
 
     def __init__(self, store: Store, row: IdentityRow) -> None:
         self._store = store
@@ -50,7 +52,10 @@ class LocalIdentity:
 
     @classmethod
     def load(cls, store: Store) -> LocalIdentity | None:
-        """What is on record; None for a store that has no identity yet. Raises `StoreCorrupt`, `StoreRefused` for what cannot be used."""
+        """Return the stored identity, or None if the store has none yet.
+
+        Raise `StoreCorrupt` if the row is unreadable, or `StoreRefused` if its format is too new.
+        """
         data = store.get(RAFT_META, IDENTITY_KEY)
         if data is None:
             return None
@@ -66,7 +71,7 @@ class LocalIdentity:
 
     @classmethod
     def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> LocalIdentity:
-        """A blank one, in the store but not yet durable."""
+        """Write a new identity that belongs to no cluster. The write is not synced yet."""
         incarnation = rng.getrandbits(8 * INCARNATION_BYTES).to_bytes(INCARNATION_BYTES, "big")
         identity = cls(store, IdentityRow(OLDEST_SERVED, cluster_name, group_count, node_id, incarnation))
         identity._write()
@@ -74,8 +79,10 @@ class LocalIdentity:
 
     @classmethod
     def open(cls, store: Store, settings: Settings, rng: Rng) -> LocalIdentity:
-        """The identity of a node of `cluster.nodes`, made where there is none. Raises `StoreRefused` for data that was restored for other
-        settings."""
+        """Load or create the identity of a node that is listed in `cluster.nodes`.
+
+        Raise `StoreRefused` if the data was restored from a backup for different settings.
+        """
         cluster, name = settings.cluster, settings.node.id
         identity = cls.load(store) or cls.create(store, cluster_name=cluster.name, group_count=cluster.group_count, node_id=name, rng=rng)
         if identity.is_blank:
@@ -84,7 +91,7 @@ class LocalIdentity:
             identity.take_raft_id(raft_ids(node.id for node in cluster.nodes)[name])
         return identity
 
-    # ---- who
+    # ---- this node
 
     @property
     def name(self) -> str:
@@ -108,15 +115,15 @@ class LocalIdentity:
 
     @property
     def restored(self) -> InitialCluster | None:
-        """What its rows were restored for; None of a node that was not."""
+        """The initial cluster that this node's data was restored for, or None if it was not restored from a backup."""
         return self._row.restored
 
     def wanted_founding(self, settings: Settings) -> InitialCluster:
-        """What this node would make a cluster from."""
+        """Return the initial cluster that this node would found with these settings."""
         return InitialCluster.of(settings, origin=self.restored.origin if self.restored is not None else "")
 
     def _check_restored(self, settings: Settings) -> None:
-        # By another list of nodes this one would hold other groups than were written here, and begin those it lacks as empty ones.
+        # With a different node list, this node would be assigned other groups than were restored here, and would start them empty.
         assert self.restored is not None
         if differences := self.restored.differences(self.wanted_founding(settings)):
             raise StoreRefused(
@@ -126,48 +133,52 @@ class LocalIdentity:
 
     @property
     def is_blank(self) -> bool:
-        """Whether it belongs to no cluster: nothing was ever voted, promised or stored."""
+        """Whether this node belongs to no cluster yet, and so has never voted or stored anything as a member of one."""
         return not self._row.cluster_id
 
     @property
     def was_single_node(self) -> bool:
-        """Whether it has the data of a node that was alone until now: others can join that, and it can join nobody."""
+        """Whether this node has data from running on its own. Other nodes can join it, but it cannot join another cluster."""
         return self.is_blank and self.restored is None and bool(self._store.scan(RAFT_META, b"H", b"I", 1))
 
     def take_raft_id(self, raft_id: int) -> None:
-        """The id that stands for this node from now on. Only while it is blank: one that has voted keeps its id for ever."""
+        """Set this node's raft id. This is allowed only before it joins a cluster, because a node that has voted keeps its id."""
         assert self.is_blank
         self._row = msgspec.structs.replace(self._row, raft_id=raft_id)
 
     # ---- groups
 
     def first_configuration(self, group: int) -> Configuration:
-        """For `MultiRaft`: a group's members when the cluster was made; nobody where this node was none of them, so that it waits for a
-        snapshot and neither votes nor stands until it has one."""
+        """Return the configuration that `MultiRaft` starts a group with: its members when the cluster was founded.
+
+        If this node was not among them, return an empty configuration. The replica then waits for a snapshot, and neither votes nor
+        campaigns until it has one.
+        """
         founding = self._row.founding
         configuration = founding.configuration(group) if founding is not None else Configuration()
         return configuration if self.raft_id in configuration.members() else Configuration()
 
     def joining(self, groups: Iterable[int]) -> list[int]:
-        """For `RaftLog`: those of the groups that exist elsewhere and were never held here from their beginning."""
+        """Return the groups of which this node was not an initial member. `RaftLog` must not start these as new groups."""
         return [group for group in groups if not self.first_configuration(group).members()]
 
-    # ---- whom
+    # ---- peers
 
     def known(self, raft_id: int) -> bytes:
-        """The incarnation first met under a raft id; empty for none."""
+        """Return the first incarnation seen for a raft id, or empty bytes if there is none."""
         return self.incarnation if raft_id == self.raft_id else self._row.known.get(raft_id, b"")
 
     async def admit(self, hello: Hello) -> str | None:
-        """For `Handlers`: why a node that greets is not let in, or None once it is on record.
+        """Record a peer during the handshake (`Handlers.admit`). Return a reason to reject it, or None.
 
-        One that belongs to no cluster may ask whatever it is: it has no part in consensus, and so it hears from `bootstrap` in full why
-        it cannot start."""
+        A peer without a cluster is always admitted. It cannot take part in consensus, and `bootstrap` gives it the full reason if it must
+        not start.
+        """
         reason = await self.note_peer(hello.raft_id, hello.name, hello.incarnation)
         return None if not hello.cluster_id else reason
 
     async def note_peer(self, raft_id: int, name: str, incarnation: bytes) -> str | None:
-        """Put the first incarnation met under a raft id on record, durably; why another one is refused."""
+        """Durably record the first incarnation seen for a raft id. Return a reason to reject the peer if it shows a different one."""
         assert raft_id != self.raft_id
         first = self._row.known.get(raft_id)
         if first is None:
@@ -176,28 +187,28 @@ class LocalIdentity:
         elif first != incarnation:
             return lost_data(name, recorder=self.name, recorder_is_blank=self.is_blank)
         if raft_id not in self._durable:
-            # Also where another greeting wrote it a moment ago: nobody may rely on it before it is on disk.
+            # Sync even if a concurrent handshake wrote the record, because nothing may rely on it before it is on disk.
             await self._store.sync()
             self._durable.add(raft_id)
         return None
 
-    # ---- belonging
+    # ---- becoming part of a cluster
 
     def restore(self, founding: InitialCluster) -> None:
-        """This node has the rows of its groups for a cluster that is made of them; in the store but not yet durable."""
+        """Record that this node's groups were restored from a backup for the cluster `founding`. The write is not synced yet."""
         assert self.is_blank
         self._row = msgspec.structs.replace(self._row, restored=founding)
         self._write()
 
     async def found(self, founding: InitialCluster) -> None:
-        """This node is one of those that the cluster is made of; durable on return."""
+        """Durably record that this node is a founder of the cluster."""
         assert self.is_blank and self.raft_id in {node.raft_id for node in founding.nodes}
         self._row = msgspec.structs.replace(self._row, cluster_id=founding.cluster_id, founding=founding)
         self._write()
         await self._store.sync()
 
     async def join(self, cluster_id: bytes) -> None:
-        """This node came later, under a raft id that is its own alone; durable on return."""
+        """Durably record that this node has joined an existing cluster, under a raft id that no other node has had."""
         assert self.is_blank and cluster_id
         self._row = msgspec.structs.replace(self._row, cluster_id=cluster_id, founding=None)
         self._write()
@@ -210,7 +221,7 @@ class LocalIdentity:
 
 
 def check_single_node(store: Store) -> None:
-    """Raise `StoreRefused` where the data is that of a node of several: alone it would change what the others go on to change."""
+    """Raise `StoreRefused` if the data belongs to a cluster. Run as a single node, it would diverge from the other replicas."""
     identity = LocalIdentity.load(store)
     if identity is not None and not identity.is_blank:
         raise StoreRefused(
@@ -220,7 +231,7 @@ def check_single_node(store: Store) -> None:
 
 
 def lost_data(name: str, *, recorder: str, recorder_is_blank: bool) -> str:
-    """Why a node that comes back with another data directory is refused, and what helps."""
+    """Return the error message, with a remedy, for a node that has come back with a different data directory."""
     if recorder_is_blank:
         remedy = f"{recorder} has stored nothing yet, so stop it, remove its data directory as well, and start both nodes"
     else:

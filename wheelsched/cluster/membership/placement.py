@@ -1,7 +1,7 @@
-"""Who holds what when a cluster is made. Pure: the same list of nodes gives the same groups on each of them.
+"""The initial placement of replicas in a new cluster. It is a pure function of the node list, so all nodes compute the same one.
 
-Kept in the identity of every founder, because "the first members of a group" is asked for at each start until they first change, and the
-list in the settings may be another one by then.
+Every founder stores the `InitialCluster` in its identity row. A group's initial members are needed at every start until its configuration
+first changes, and the list in the settings may have been edited by then.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, make_configuration
 
-# Every change of the meta group waits for a majority of its voters: no more of them than outages to be survived need.
+# Every write to the meta group waits for a majority of its voters, so it has only as many as fault tolerance requires.
 META_VOTERS, META_VOTERS_LARGE = 3, 5
 LARGE_FROM_NODES: Final = 5
 
 
 class InitialNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A node of the list that a cluster was made from."""
+    """One of the nodes that a cluster was founded with."""
 
     name: str
     raft_id: int
@@ -32,9 +32,11 @@ class InitialNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a cluster is made from; `nodes` by name. Part of the identity row: fields are only ever appended.
+    """The parameters that a cluster was founded with. This is stored in the identity row, so fields may only be appended.
 
-    `origin`: of a cluster that is restored the backup's id, and whether it is to start held; empty of one that is made anew."""
+    `nodes`: ordered by name.
+    `origin`: for a restored cluster, the backup's id and whether the cluster starts held. It is empty for a new cluster.
+    """
 
     cluster_name: str
     group_count: int
@@ -45,7 +47,7 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def of(cls, settings: Settings, *, origin: str = "", single_node: bool = False) -> InitialCluster:
-        """By the list of the settings; `single_node`: of this one node, which the others of the list may join later."""
+        """Build the initial cluster from the settings. With `single_node`, include only this node; the others may join later."""
         cluster = settings.cluster
         ids = raft_ids(node.id for node in cluster.nodes)
         nodes = sorted((InitialNode(node.id, ids[node.id], node.http, node.peer) for node in cluster.nodes), key=lambda node: node.name)
@@ -55,14 +57,14 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def cluster_id(self) -> bytes:
-        """16 bytes that nodes which were told the same agree on without talking."""
+        """A 16-byte hash of these parameters, so nodes with the same settings agree on it without communicating."""
         fields = msgspec.structs.astuple(self)
         if not self.origin:
-            fields = fields[:-1]  # as it was before there were restored clusters
+            fields = fields[:-1]  # keep the ids of clusters that were founded before `origin` existed
         return hashlib.blake2b(msgspec.msgpack.encode(fields), digest_size=16, person=b"ws-cluster-id").digest()
 
     def voters(self, group: int) -> tuple[int, ...]:
-        """Raft ids of a group's first voters; the first of them is the one that should lead it."""
+        """Return the raft ids of a group's initial voters, with the preferred leader first."""
         nodes = self.nodes
         if group == META_GROUP:
             return tuple(node.raft_id for node in nodes[: meta_voter_count(len(nodes))])
@@ -70,7 +72,7 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return tuple(nodes[(group + i) % len(nodes)].raft_id for i in range(held))
 
     def configuration(self, group: int) -> Configuration:
-        """A group's first members. Every node has the meta group, so that it can read it at home."""
+        """Return a group's initial members. Every node is a voter or learner of the meta group, so that it can read it locally."""
         voters = self.voters(group)
         learners: Iterable[int] = ()
         if group == META_GROUP:
@@ -81,7 +83,7 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.voters(group)[0]
 
     def differences(self, other: InitialCluster) -> list[str]:
-        """What the two do not agree on, as `cluster.replication_factor 3 and 1`; mine first."""
+        """Describe each difference from `other`, with this cluster's value first, as in `cluster.replication_factor 3 and 1`."""
         found = [
             f"cluster.{field} {mine} and {theirs}"
             for field in ("name", "group_count", "replication_factor")
@@ -108,5 +110,6 @@ def _format_origin(origin: str) -> str:
 
 
 def meta_voter_count(node_count: int) -> int:
+    """Return how many voters the meta group should have in a cluster of `node_count` nodes."""
     wanted = META_VOTERS_LARGE if node_count >= LARGE_FROM_NODES else META_VOTERS
     return min(wanted, node_count)

@@ -1,7 +1,7 @@
-"""What should change next: who enters and leaves which group, and who should lead. Pure: rows and reports in, rows and orders out.
+"""Decides which replicas to add or remove and which leaderships to transfer. These are pure functions of the table and the reports.
 
-A change of a group is recorded before its first step and cleared after its last, and each step follows from what the group's leader
-reports. So whoever leads the meta group goes on where another one stopped, without having been told.
+A group's change is recorded in the table before its first step and cleared after its last, and each step follows from the report of the
+group's leader. A new leader of the meta group can therefore continue a change without any handover.
 """
 
 from __future__ import annotations
@@ -18,15 +18,18 @@ from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES
 from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 
-CHANGES_MAX: Final = 4  # groups under way at a time: two snapshots may come in and two leave at any node
-# Who takes over is to need a moment, not a minute: while it catches up the group takes nothing.
+CHANGES_MAX: Final = 4  # concurrent group changes; each node can send two snapshots and receive two at a time
+# A group accepts no writes while the target of a leadership transfer catches up, so the target must be nearly up to date.
 TRANSFER_LAG_ENTRIES_MAX: Final = 100
-YOUNG_MS: Final = 60_000  # one that just came may go again
+YOUNG_MS: Final = 60_000  # a node with less uptime is left out of leader balancing, because it may fail again
 
 
 @dataclass(slots=True)
 class PlanInput:
-    """Everything a plan is made from. `leaders`: by group, the report of the newest term."""
+    """The member table and the latest report of each node that responded.
+
+    `leaders` is derived from the reports. It maps each group to the node that leads it in the highest term, and that node's report.
+    """
 
     members: Mapping[int, MemberRow]
     groups: Mapping[int, GroupRow]
@@ -46,12 +49,12 @@ class PlanInput:
         return row is not None and row.state == MemberState.ACTIVE and not row.leaves
 
     def must_leave(self, node: int) -> bool:
-        """Whether no group should count on the node."""
+        """Return whether the node is draining, removed or unknown, so that no group should rely on it."""
         row = self.members.get(node)
         return row is None or row.state in (MemberState.DRAINING, MemberState.REMOVED)
 
     def may_lead(self, node: int) -> bool:
-        """Whether the node would keep what it is handed: one whose clock is off hands it on."""
+        """Return whether the node may be given a leadership. A node with a wrong clock may not, because it would give it up again."""
         report = self.reports.get(node)
         return not self.must_leave(node) and (report is None or not report.is_clock_off)
 
@@ -68,17 +71,19 @@ class PlanInput:
         return [node for node in sorted(self.members) if self.is_active(node)]
 
     def candidates(self) -> list[int]:
-        """Who may be given something: active, and heard just now."""
+        """Return the nodes that may be given replicas or leaderships: those that are active and have just reported."""
         return [node for node in self.active() if node in self.reports]
 
     def expected_count(self) -> int:
-        """How many nodes there are to hold groups, with those that were added and have not come yet, and those that drain and may be taken
-        back."""
+        """Return how many nodes can be expected to hold groups.
+
+        This includes added nodes that have not joined yet, and draining nodes that may be reactivated.
+        """
         return sum(row.state != MemberState.REMOVED and not row.leaves for row in self.members.values())
 
 
 def voters_after(row: GroupRow) -> set[int]:
-    """Voters once the change under way is behind."""
+    """Return the voters that a group will have when its current change is complete."""
     voters = set(row.voters)
     if row.change is not None:
         voters.discard(row.change.leave)
@@ -88,7 +93,7 @@ def voters_after(row: GroupRow) -> set[int]:
 
 
 def loads(state: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
-    """Data groups that each node that may be given some holds, or will hold."""
+    """Return the number of data groups on each candidate node, counting changes in progress as complete."""
     found = dict.fromkeys(state.candidates(), 0)
     for row in rows:
         if row.group != META_GROUP:
@@ -98,11 +103,14 @@ def loads(state: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
     return found
 
 
-# ---- which groups change
+# ---- starting group changes
 
 
 def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
-    """Rows with the changes to begin now, at most `slots`: what has to leave first, then what is short of replicas, then balance."""
+    """Return the rows of at most `slots` groups, each with a change to start now.
+
+    Groups that must move a replica off a node or that lack replicas come first. Rebalancing comes last.
+    """
     rows = dict(state.groups)
     planned: list[GroupRow] = []
 
@@ -116,7 +124,7 @@ def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
             return planned
         if row.change is None:
             begin(_meta_change(state, row) if row.group == META_GROUP else _needed_change(state, row, rows.values()), row)
-    # Balance is a luxury: it waits until nothing else is under way.
+    # Rebalancing is optional, so it waits until no other change is in progress.
     while len(planned) < slots and all(row.change is None or row in planned for row in rows.values()):
         better = _balancing_change(state, rows)
         if better is None:
@@ -126,15 +134,16 @@ def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
 
 
 def _needed_change(state: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) -> GroupChange | None:
+    """Return the change that moves a data group off a departing node or restores its replica count, if it needs one."""
     wanted = min(state.replication_factor, max(1, len(state.active())))
     free = _least_loaded(state, rows, but=row.voters)
-    # Those that will never be heard again first: with each of them one less may fail.
+    # Replace lost nodes first, because each of them reduces the number of failures that the group can survive.
     for node in sorted(row.voters, key=lambda node: (not state.is_gone(node), node)):
         if not state.must_leave(node):
             continue
         if free:
             return GroupChange(free, node)
-        # Both take `force`: a node that was given up, and the last node but one leaving.
+        # Shrinking below the replication factor needs `force`. That applies to a lost node, and to the second-to-last node leaving.
         is_last_but_one = state.expected_count() == 1 and node in state.members and state.members[node].leaves
         is_last_resort = (state.is_gone(node) or is_last_but_one) and state.expected_count() < state.replication_factor
         if len(row.voters) > 1 and (len(row.voters) > state.replication_factor or is_last_resort):
@@ -142,7 +151,7 @@ def _needed_change(state: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) ->
     if len(row.voters) < wanted and free:
         return GroupChange(free)
     for node in row.learners:
-        return GroupChange(0, node)  # left behind by a change that was given up
+        return GroupChange(0, node)  # a learner left over from a cancelled change
     return None
 
 
@@ -152,7 +161,7 @@ def _least_loaded(state: PlanInput, rows: Iterable[GroupRow], *, but: Collection
 
 
 def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
-    """All nodes hold the meta group; some of them vote."""
+    """Return the next change to the meta group, if it needs one. Every node is a member of it, but only some are voters."""
     candidates = state.candidates()
     spare = [node for node in row.learners if node in candidates]
     for node in sorted((*row.voters, *row.learners), key=lambda node: (not state.is_gone(node), node)):
@@ -160,7 +169,7 @@ def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
         if member is not None and not member.leaves and not member.is_gone:
             continue
         if not state.is_gone(node) and any(node in other.voters for other in state.groups.values() if other.group != META_GROUP):
-            continue  # it gives up its other groups first, and needs to know the members for that
+            continue  # it needs the member table until it has left its data groups
         if node in row.learners:
             return GroupChange(0, node)
         if spare:
@@ -174,16 +183,17 @@ def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
     if len(row.voters) < meta_voter_count(len(state.active())) and spare:
         return GroupChange(spare[0])
     if len(row.voters) > meta_voter_count(state.expected_count()):
-        # Four ask for one more answer than three and survive no more. It comes back as a learner.
+        # Four voters need a larger majority than three but tolerate no more failures. The removed voter is added back as a learner.
         leader = _leader(state, row.group)
         return GroupChange(0, max(node for node in row.voters if node != leader), force=True)
     return None
 
 
 def _balancing_change(state: PlanInput, rows: Mapping[int, GroupRow]) -> tuple[GroupChange, GroupRow] | None:
+    """Return a change that moves a replica from a fuller node to an emptier one, and the row of its group."""
     held = loads(state, rows.values())
     if len(held) < 2 or any(state.is_active(node) and node not in held for node in state.members):
-        return None  # while one is away nobody knows for how long
+        return None  # do not rebalance while an active node is down, because it may return at any time
     for fullest in sorted(held, key=lambda node: (-held[node], node)):
         for emptiest in sorted(held, key=lambda node: (held[node], node)):
             if held[fullest] - held[emptiest] < 2:
@@ -194,7 +204,7 @@ def _balancing_change(state: PlanInput, rows: Mapping[int, GroupRow]) -> tuple[G
                 if row.group != META_GROUP and row.change is None and fullest in row.voters and emptiest not in row.voters
             ]
             if movable:
-                # A group that it does not lead moves without anybody noticing.
+                # Prefer a group that the node does not lead, because moving a follower does not interrupt the group.
                 row = min(movable, key=lambda row: (_leader(state, row.group) == fullest, row.preferred == fullest, row.group))
                 return GroupChange(emptiest, fullest), row
     return None
@@ -204,11 +214,11 @@ def _leader(state: PlanInput, group: int) -> int:
     return state.leaders[group][0] if group in state.leaders else 0
 
 
-# ---- how a change goes on
+# ---- advancing group changes
 
 
 def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
-    """The order that brings a group's change on; its row, where the change is behind; None: wait."""
+    """Return the next step of a group's change, its final row if the change is complete, or None if it has to wait."""
     change = row.change
     assert change is not None
     if row.group not in state.leaders:
@@ -233,7 +243,7 @@ def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
 
 
 def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> GroupStep | None:
-    """A leader that is to leave hands over first: nobody has to wait for an election."""
+    """Return a leadership transfer if the node to be removed is the leader, so that the group avoids an election timeout."""
     if leader != leave:
         return None
     others = [node for node in seen.voters if node != leave]
@@ -242,13 +252,16 @@ def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, 
 
 
 def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
-    """Of those that are heard and nearly level, `first` if it is one of them, else the one that holds most; 0: none."""
+    """Choose a new leader among the responsive, nearly caught-up `nodes`: `first` if it qualifies, else the one with least lag.
+
+    Return 0 if no node qualifies.
+    """
     lags = [(node != first, seen.lag(node) or 0, node) for node in nodes if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX)]
     return min(lags)[2] if lags else 0
 
 
 def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
-    """The row of a group that is in the middle of nothing."""
+    """Return the group's row with no change in progress, and with the members that its leader reports."""
     preferred = row.preferred
     if preferred not in seen.voters:
         led = dict.fromkeys(seen.voters, 0)
@@ -260,7 +273,10 @@ def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
 
 
 def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
-    """The row without a change whose newcomer will not come to be; it leaves again if it is a learner by now. None: go on."""
+    """Return a row that cancels the group's change if the node being added will never catch up, or None to continue.
+
+    If that node has already become a learner, the returned row has a change that removes it.
+    """
     change = row.change
     assert change is not None
     if not change.enter or row.group not in state.leaders:
@@ -276,12 +292,14 @@ def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupR
     return settled_row(state, row, seen)
 
 
-# ---- which members become what
+# ---- member states
 
 
 def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
-    """Rows of members whose state follows from what they hold, and of those that moved: a node knows best where it is itself.
-    `incarnations`: of founders, which are bound by having been met."""
+    """Return the member rows that need updating, because a node has finished joining or leaving or reports a new address.
+
+    `incarnations` are those seen in handshakes. They bind the rows of founders, which never send a join request.
+    """
     changed: list[MemberRow] = []
     meta = state.groups.get(META_GROUP)
     for node, row in sorted(state.members.items()):
@@ -307,16 +325,19 @@ def _is_held(state: PlanInput, node: int) -> bool:
     )
 
 
-# ---- who leads
+# ---- leadership
 
 
 def plan_handovers(state: PlanInput) -> list[GroupStep]:
-    """Transfers away from nodes that drain, of all their groups at once; of the meta group last, for its leader is who plans."""
+    """Return transfers that move all leaderships off draining nodes at once.
+
+    The meta group is transferred last, because its leader runs this planner.
+    """
     steps: list[GroupStep] = []
     for group, (leader, seen) in sorted(state.leaders.items()):
         if state.must_leave(leader) and not seen.outgoing and not seen.transferee:
             row = state.groups.get(group)
-            # Not to one that leaves this very group: the two would hand it to each other for ever.
+            # Skip a node that is being removed from this group, or the two would pass the leadership back and forth forever.
             leaves = row.change.leave if row is not None and row.change is not None else 0
             candidates = [node for node in seen.voters if state.may_lead(node) and node != leaves]
             to = most_caught_up(candidates, seen, first=_preferred(state, group))
@@ -327,12 +348,15 @@ def plan_handovers(state: PlanInput) -> list[GroupStep]:
 
 
 def is_uneven(state: PlanInput) -> bool:
-    """Whether led counts differ by more than one, among those that may lead more."""
+    """Return whether a transfer is possible between two eligible nodes whose numbers of led groups differ by more than one."""
     return plan_transfer(state) is not None
 
 
 def plan_transfer(state: PlanInput) -> GroupStep | None:
-    """The transfer that evens the counts of led groups most; None where they are even, or somebody is not level."""
+    """Return the transfer that best evens out the number of groups each node leads.
+
+    Return None if the numbers are even, no suitable replica is caught up, or a transfer or joint configuration is in progress.
+    """
     led = {node: 0 for node in state.candidates() if state.reports[node].uptime_ms >= YOUNG_MS and state.may_lead(node)}
     for group, (leader, seen) in state.leaders.items():
         if seen.transferee or seen.outgoing:

@@ -1,7 +1,8 @@
-"""Brings the cluster to where its table of members says it should be: one driver on each node, at work where the meta group is led.
+"""The control loop that changes the Raft groups until they match the member table.
 
-Four times a second it reads the table and asks all nodes what they lead; it records in the log of the meta group what is to change, and
-sends each group's leader its next step. Nothing is kept that the next driver would need: it sees the same table and the same groups.
+Every node runs a reconciler, but only the one on the meta group's leader acts. Up to four times a second, it reads the table, collects a
+report from every node, records the changes to make in the meta group's log, and sends each group's leader its next step. It keeps no state
+that a successor would need, because a new leader sees the same table and the same groups.
 """
 
 from __future__ import annotations
@@ -38,25 +39,28 @@ from wheelsched.store import StoreError
 log = structlog.get_logger(__name__)
 
 INTERVAL_MS: Final = 250
-# With nothing under way the nodes are asked less often: a report of 32 groups is 3 KiB.
+# The polling interval while no change is in progress. It is longer because a report of 32 groups is 3 KiB.
 IDLE_MS: Final = 1_000
 REQUEST_TIMEOUT_MS: Final = 1_000
-# Who answers so late could hardly keep a leader lease, and is handed no group for the sake of even counts.
+# A node with a round trip this long could hardly keep a leader lease, so balancing gives it no leaderships.
 FAR_MS: Final = 250
 UNEVEN_MS: Final = 30_000
-# Longer than a restart takes: who comes back goes on catching up.
+# Adding a node to a group is cancelled after it has been silent this long. A restart is shorter, so the node can resume catching up.
 SILENT_MS: Final = 60_000
-TRANSFER_PAUSE_MS: Final = 2_000  # until the reports show what a transfer led to
+TRANSFER_PAUSE_MS: Final = 2_000  # long enough for the reports to show the result of the last transfer
 
 Ask = Callable[[int, str, bytes, int], Awaitable[bytes]]
 
 
 class NodeRemoved(StoreError):
-    """This node was removed from its cluster; it stops."""
+    """This node has been removed from its cluster and must stop."""
 
 
 class MembershipReconciler:
-    """The driver. `run` for the life of the node. What keeps a change from going on is in this node's reports."""
+    """Drives membership changes and leader balancing while this node leads the meta group.
+
+    On every node, it also applies changes of the member table locally. Errors that block a change are published in this node's reports.
+    """
 
     def __init__(
         self,
@@ -71,8 +75,13 @@ class MembershipReconciler:
         on_members: Callable[[MemberTable], None],
         removed_because: Callable[[], str] = str,
     ) -> None:
-        """`ask` as `Transport.request`; `propose`: through the log of the meta group; `on_members`: told when the table changed, on every
-        node, to set the transport's peers; `removed_because`: what a peer told this node, if it was removed while it was away."""
+        """Create the reconciler.
+
+        `ask`: sends an RPC, like `Transport.request`.
+        `propose`: commits a command to the meta group.
+        `on_members`: is called on every node when the table changes, to update the transport's peers.
+        `removed_because`: returns the notice from a peer if this node was removed while it was down, or else an empty string.
+        """
         self._table = table
         self._identity = identity
         self._local = local
@@ -86,23 +95,23 @@ class MembershipReconciler:
         self._asked_mono_ms = -IDLE_MS
         self._uneven_since: int | None = None
         self._transferred_mono_ms = -TRANSFER_PAUSE_MS
-        self._silent_since: dict[int, int] = {}  # group with a change -> since when its newcomer is not heard
-        self._round_trips_ms: dict[int, int] = {}  # by node, of its last report
+        self._silent_since: dict[int, int] = {}  # group -> since when the node being added has not responded
+        self._round_trips_ms: dict[int, int] = {}  # of each node's last report request
         self._faults = local.faults
 
     async def run(self) -> None:
-        """Raises `NodeRemoved` where this node learns that it was removed."""
+        """Reconcile until cancelled. Raise `NodeRemoved` if this node learns that it has been removed."""
         due_mono_ms = self._clock.mono_ms()
         while True:
             try:
                 await self.run_once()
             except (Unavailable, OutcomeUnknown) as error:
-                log.info("membership_waits", reason=error.detail)  # the next turn looks at what came of it
+                log.info("membership_waits", reason=error.detail)  # the next pass sees whether the change took effect
             due_mono_ms = max(due_mono_ms + INTERVAL_MS, self._clock.mono_ms())
             await self._clock.sleep_until(due_mono_ms)
 
     async def run_once(self) -> None:
-        """Look once, and do what is to be done next."""
+        """Refresh the table and, if this node leads the meta group, take the next steps."""
         self._refresh()
         if not self._leads_meta():
             self._reset()
@@ -125,15 +134,16 @@ class MembershipReconciler:
         await self._send_steps(state, [*transfers, *steps])
 
     def _reset(self) -> None:
-        """Another node drives; what is kept here gets old."""
+        """Discard the state that would go stale while another node leads the meta group."""
         self._uneven_since = None
         self._silent_since.clear()
         self._faults.clear()
 
     def _refresh(self) -> None:
+        """Reload the table and announce a new version to `on_members`. Raise `NodeRemoved` if this node has been removed."""
         if reason := self._removed_because():
             raise NodeRemoved(reason)
-        # Others look, too, so it is not what they left unread that counts.
+        # Compare versions instead of using the result of `refresh`, because other code refreshes the same table.
         self._table.refresh()
         if self._table.version == self._notified_version:
             return
@@ -153,10 +163,10 @@ class MembershipReconciler:
         table = self._table
         return PlanInput(table.members, table.groups, table.replication_factor, reports)
 
-    # ---- looking
+    # ---- collecting reports
 
     async def reports(self) -> dict[int, NodeReport]:
-        """What every node that answers says of itself, by raft id."""
+        """Return a report from this node and from every peer that responds, by raft id."""
         own_id = self._identity.raft_id
         others = [row.raft_id for row in self._table.live() if row.raft_id != own_id and row.incarnation]
         founders = self._identity.founding
@@ -176,13 +186,13 @@ class MembershipReconciler:
         self._round_trips_ms[node] = self._clock.mono_ms() - asked_ms
         return report if report.node == node else None
 
-    # ---- recording
+    # ---- updating the table
 
     async def _write_first_rows(self) -> None:
-        """What the founders agreed on before they started. Each of the first leaders does it, until one of them was heard."""
+        """Propose the initial member table. Each early leader of the meta group does so until one proposal commits."""
         founding = self._identity.founding
         if founding is None:
-            return  # it joined a cluster, so there are rows; they have not arrived
+            return  # this node joined later, so the rows exist and have not been replicated here yet
         members, groups = first_rows(founding, self._incarnations(node.raft_id for node in founding.nodes))
         command = ChangeMembers(0, members, groups, founding.cluster_id, founding.replication_factor)
         await self._propose(command)
@@ -192,7 +202,7 @@ class MembershipReconciler:
         return {node: self._identity.known(node) for node in nodes}
 
     async def _record(self, state: PlanInput) -> bool:
-        """Write what is to change now; whether the table is another one."""
+        """Propose the table changes that are due. Return True if there were any, since the table may then have changed."""
         members = plan_members(state, self._incarnations(state.members))
         groups = [row for old in state.groups.values() if (row := self._next_row(state, old)) is not None]
         in_progress = sum(row.change is not None for row in state.groups.values())
@@ -202,7 +212,7 @@ class MembershipReconciler:
             return False
         reply = await self._propose(ChangeMembers(self._table.version, members, groups))
         if reply.refusal:
-            # That an operator was first is nothing; a fault of the plan must be seen.
+            # A version conflict with an operator's change is normal. Any other rejection is a bug in the planner.
             log_at_level = log.info if reply.refusal == "version-mismatch" else log.error
             log_at_level("membership_refused", code=reply.refusal, detail=reply.detail)
         else:
@@ -211,7 +221,7 @@ class MembershipReconciler:
         return True
 
     def _next_row(self, state: PlanInput, row: GroupRow) -> GroupRow | None:
-        """The row of a group whose change is behind, or was given up."""
+        """Return a group's new row if its change is complete or must be cancelled, or else None."""
         if row.change is None:
             self._silent_since.pop(row.group, None)
             self._faults.pop(row.group, None)
@@ -241,14 +251,18 @@ class MembershipReconciler:
             else:
                 log.info("group_change_done", group=group.group, voters=[name_of(node) for node in group.voters])
 
-    # ---- doing
+    # ---- sending steps to the groups' leaders
 
     def _steps(self, state: PlanInput) -> list[GroupStep]:
         steps = (next_step(state, row) for row in state.groups.values() if row.change is not None)
         return [step for step in steps if isinstance(step, GroupStep)]
 
     def _transfers(self, state: PlanInput) -> list[GroupStep]:
-        """Away from who drains, at once; else one that makes led counts even, once they were uneven for long enough."""
+        """Return the leadership transfers to start now.
+
+        Transfers away from draining nodes start immediately. Otherwise, return at most one, if leadership has been unbalanced for
+        `UNEVEN_MS`.
+        """
         handovers = plan_handovers(state)
         if handovers:
             self._uneven_since = None
@@ -275,7 +289,7 @@ class MembershipReconciler:
         try:
             await self.send(leader, step)
         except (Unavailable, OutcomeUnknown) as error:
-            self._faults[step.group] = error.detail  # busy with another step, or led by another one now
+            self._faults[step.group] = error.detail  # the group is busy with another step, or has a new leader
         except WheelschedError as error:
             self._faults[step.group] = error.detail
             log.warning("group_order_refused", group=step.group, order=step.kind.value, reason=error.detail)
@@ -283,7 +297,7 @@ class MembershipReconciler:
             self._faults.pop(step.group, None)
 
     async def send(self, leader: int, step: GroupStep) -> None:
-        """Give an order to the node that leads its group. Raises what that answers."""
+        """Ask a group's leader to start a step. Raise the leader's error if it rejects the step."""
         if leader == self._identity.raft_id:
             self._local.start_step(step)
         else:
@@ -291,7 +305,7 @@ class MembershipReconciler:
 
 
 def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupRow]]:
-    """Members and groups of a new cluster."""
+    """Return the member rows and group rows of a new cluster."""
     members = [
         MemberRow(node.raft_id, node.name, node.http, node.peer, int(MemberState.ACTIVE), incarnations.get(node.raft_id, b""))
         for node in founding.nodes

@@ -1,8 +1,7 @@
-"""What a node says of the groups it leads, and what it does for one of them when it is told to.
+"""The two membership RPCs: a node's report on the groups that it leads, and a request to start one step of a group's change.
 
-The driver of membership sits on one node and every group is led by another: so it asks all for a report, and sends each order to the node
-that leads the group. An order starts something and is answered at once; the next report tells what came of it. So nothing depends on an
-answer that may get lost.
+The reconciler runs on one node, but any node may lead a group. So it collects reports from all nodes and sends each step to the group's
+leader. The leader responds as soon as the step has started, and the next report shows the result, so a lost response does no harm.
 """
 
 from __future__ import annotations
@@ -24,7 +23,12 @@ log = structlog.get_logger(__name__)
 
 
 class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A member of a group as its leader sees it. `state`: probe, replicate or snapshot; `match`: the last entry it is known to hold."""
+    """The leader's view of one replica's progress.
+
+    `state`: "probe", "replicate" or "snapshot".
+    `match`: the index of the last entry that the replica is known to have.
+    `is_heard`: the replica has responded recently.
+    """
 
     node: int
     state: str
@@ -33,7 +37,7 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A group as its leader sees it. `outgoing` not empty: in the middle of a change."""
+    """The leader's view of a group. `outgoing` is non-empty while the group is in a joint configuration."""
 
     group: int
     term: int
@@ -52,21 +56,27 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return {*self.voters, *self.outgoing, *self.learners}
 
     def lag(self, node: int) -> int | None:
-        """Entries that a member does not hold yet; None for one that is not heard."""
+        """Return the number of entries that a replica lacks, or None if it is not responding."""
         for replica in self.replicas:
             if replica.node == node:
                 return max(0, self.last_index - replica.match) if replica.is_heard else None
         return None
 
     def is_caught_up(self, node: int, entries_max: int) -> bool:
-        """Whether a member is heard and lacks so many entries at most. One that holds nothing is not level, however few entries there are:
-        it waits for a snapshot, which may take long."""
+        """Return whether a replica is responding and lacks at most `entries_max` entries.
+
+        An empty replica never counts as caught up, however short the log is, because it is waiting for a snapshot.
+        """
         lag = self.lag(node)
         return lag is not None and lag <= entries_max and any(replica.node == node and replica.match for replica in self.replicas)
 
 
 class Health(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How a node is, by its own word. `reasons`: why it is not ready; none where it is. `unreached`: peers to which its link is down."""
+    """A node's own assessment of its health.
+
+    `reasons`: why the node is not ready; empty if it is ready.
+    `unreached`: the peers that it has no connection to.
+    """
 
     reasons: tuple[str, ...]
     disk_free_bytes: int
@@ -76,10 +86,13 @@ class Health(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`led`: the groups this node leads. `offsets`: (node, how far its clock is ahead, None where that is not known).
+    """A node's status, as collected by the reconciler and for the cluster view.
 
-    `faults`: (group, what keeps its change from going on), of the node that drives. `http`, `peer`: where the node is by its own settings;
-    empty of a release that does not tell."""
+    `led`: the groups that the node leads.
+    `offsets`: pairs of a peer and how far its clock is ahead, or None if unknown.
+    `faults`: pairs of a group and the error that blocks its change. Only the meta group's leader has any.
+    `http`, `peer`: the node's addresses according to its own settings. Older releases leave them empty.
+    """
 
     node: int
     release: str
@@ -97,14 +110,16 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupStepKind(StrEnum):
+    """The operation that a `GroupStep` performs."""
+
     LEARN = "learn"  # `node` becomes a learner
     PROMOTE = "promote"  # learner `node` becomes a voter, `instead` leaves
     REMOVE = "remove"
-    TRANSFER = "transfer"  # `node` is to lead
+    TRANSFER = "transfer"  # `node` becomes the leader
 
 
 class GroupStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One step of a group, for the node that leads it."""
+    """One configuration change or leadership transfer, for a group's leader to perform."""
 
     group: int
     kind: GroupStepKind
@@ -118,7 +133,7 @@ ORDER: Final = "member-change"
 
 
 class LocalGroups:
-    """This node's side: reports of what it leads, and orders carried out."""
+    """Serves the membership RPCs on this node: it reports on the groups led here and starts steps on them."""
 
     METHODS: Final = frozenset((REPORT, ORDER))
 
@@ -143,10 +158,10 @@ class LocalGroups:
         self._format_max = format_max
         self._statistics = statistics
         self._started_mono_ms = clock.mono_ms()
-        self.faults: dict[int, str] = {}  # written by the driver
+        self.faults: dict[int, str] = {}  # group -> the error that blocks its change; written by the reconciler
 
     async def answer(self, method: str, body: bytes) -> bytes:
-        """For `Handlers.on_request`. Raises what `step` raises."""
+        """Handle a report request or a step request, and return the encoded response. Errors from `start_step` propagate."""
         if method == REPORT:
             return msgspec.msgpack.encode(self.report())
         try:
@@ -198,7 +213,7 @@ class LocalGroups:
         )
 
     def start_step(self, step: GroupStep) -> None:
-        """Start what was ordered. Raises `NotLeader`, `Unavailable`, `InvalidRequest`: nothing was started."""
+        """Start a step on a group that this node leads. If this raises `NotLeader`, `Unavailable` or `InvalidRequest`, nothing started."""
         replicas = self._replicas
         if step.group not in self._groups:
             raise InvalidRequest(f"there is no group {step.group}")

@@ -1,4 +1,4 @@
-"""All that a node of several runs for its members, put together: table, driver, answers to other nodes, and the operator's side."""
+"""Connects a node's membership components: the member table, the reconciler, the RPC handlers and the admin operations."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from wheelsched.store import Store
 
 
 class MembershipService:
-    """`admin` is for `api`; `answer` takes the calls of `METHODS`; `run` goes on for the life of the node and raises `NodeRemoved`."""
+    """The membership components of one node in a multi-node cluster.
+
+    The HTTP API uses `admin`, and `answer` handles the RPCs listed in `METHODS`.
+    """
 
     METHODS: Final = LocalGroups.METHODS
 
@@ -40,9 +43,12 @@ class MembershipService:
         health: Callable[[], Health],
         format_max: int,
     ) -> None:
-        """`groups`: all, the meta group included. `propose(command)`: its reply, through the log of the meta group wherever that is led.
-        `nodes`: as in the settings, this one among them. From here on nodes that were added may join through this one, and the transport
-        has the peers of the table."""
+        """Build the components, give the transport the table's peers, and start letting added nodes join through this one.
+
+        `groups`: all groups, including the meta group.
+        `propose`: commits a command to the meta group, whichever node leads it, and returns the reply.
+        `nodes`: the nodes in the settings, including this one.
+        """
         self._identity = identity
         self._transport = transport
         self.table = MemberTable(store)
@@ -84,21 +90,24 @@ class MembershipService:
         use_members(self._transport, table, self._identity, self._nodes)
 
     def set_shared_settings(self, settings: Settings) -> None:
-        """Other nodes compare theirs with these."""
+        """Update the cluster-wide settings that peers compare with their own during the handshake."""
         self._transport.set_shared_settings(shared_settings(settings))
 
     async def answer(self, method: str, body: bytes) -> bytes:
         return await self.local.answer(method, body)
 
     async def run(self) -> None:
+        """Run the reconciler until cancelled. Raise `NodeRemoved` if this node is removed from the cluster."""
         await self.reconciler.run()
 
 
 def use_members(transport: Transport, table: MemberTable, identity: LocalIdentity, nodes: Sequence[NodeAddress]) -> None:
-    """Let the transport have the peers of the table, where there is one; before, it has those of the settings, which know nothing of nodes
-    that were replaced. `nodes`: as in the settings."""
+    """Set the transport's peers from the member table. `nodes` are the nodes in the settings.
+
+    Until the table exists, the transport keeps the peers from the settings, which do not reflect replaced nodes.
+    """
     if table.cluster is not None:
         transport.tombstones = table.removed()
         transport.set_peers(table.peers(identity.raft_id, {node.id: node.peer for node in nodes}))
     elif identity.founding is not None and len(identity.founding.nodes) == 1:
-        transport.set_peers({})  # who else the settings name has yet to be added
+        transport.set_peers({})  # the other nodes in the settings have not been added yet

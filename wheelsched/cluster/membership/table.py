@@ -1,7 +1,7 @@
-"""The members of the cluster as this node has them: rows of the meta group, read again whenever their version moved.
+"""The member table, which lists the cluster's nodes and each group's replicas, and the changes that can be made to it.
 
-Every node has the rows, so it finds its peers and who was removed without asking anybody; a change goes through the log and names the
-version it was decided on.
+The table is stored in the meta group, which every node replicates, so a node can look up its peers and the removed nodes locally. A change
+goes through the meta group's log and carries the table version that it was based on (optimistic concurrency control).
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ from wheelsched.store import Store
 Propose = Callable[[ChangeMembers], Awaitable[Reply]]
 
 _ROWS_MAX: Final = 100_000
-# Two operators at once, or an operator and the driver: each looks again at what the other did.
+# A change can conflict with one from another operator or from the reconciler. It is then retried at this interval, for this long.
 RETRY_MS, RETRY_FOR_MS = 50, 5_000
 
 
 class MemberTable:
-    """The rows, decoded. `refresh` before looking; what it gives does not change under the caller."""
+    """A decoded copy of this node's member and group rows.
+
+    Call `refresh` before reading. It replaces the mappings instead of changing them, so those that a caller already holds stay consistent.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -42,7 +45,7 @@ class MemberTable:
         self.refresh()
 
     def refresh(self) -> bool:
-        """Read the rows again if they changed; whether they did. A get, some microseconds, where they did not."""
+        """Reload the rows if they have changed, and return whether they had. If not, this costs one read of a few microseconds."""
         data = self._store.get(META, cluster.CLUSTER_KEY)
         if data == self._data:
             return False
@@ -64,11 +67,11 @@ class MemberTable:
         return 0 if self.cluster is None else self.cluster.replication_factor
 
     def live(self) -> Iterator[MemberRow]:
-        """Those that are there or are to come, by name."""
+        """Return the current and joining members, ordered by name. Removed nodes and nodes declared lost are left out."""
         return (row for row in self.members.values() if row.state != MemberState.REMOVED and not row.is_gone)
 
     def named(self, name: str) -> MemberRow:
-        """The member of that name: the one that is there, else the last that was not removed. Raises `NotFound`."""
+        """Return the live member with this name, or else the latest one that is not yet removed. Raise `NotFound` if there is none."""
         rows = [row for row in self.members.values() if row.name == name and row.state != MemberState.REMOVED]
         if not rows:
             raise NotFound(
@@ -77,7 +80,10 @@ class MemberTable:
         return next((row for row in rows if not row.is_gone), rows[-1])
 
     def name_of(self, raft_id: int) -> str:
-        """One whose name was given to another has its generation after it, `n3/1`: what it held is not its successor's yet."""
+        """Return a node's display name.
+
+        A replaced node has its generation appended, as in `n3/1`, so that its replicas are not mistaken for its successor's.
+        """
         row = self.members.get(raft_id)
         if row is None:
             return f"raft id {raft_id}"
@@ -85,16 +91,19 @@ class MemberTable:
         return f"{row.name}/{row.generation}" if is_replaced else row.name
 
     def peers(self, own_id: int, listed: Mapping[str, str] = MappingProxyType({})) -> dict[int, PeerAddress]:
-        """For `Transport.set_peers`. `listed`: the addresses in this node's settings, by name. Where they differ from the rows one of the
-        two is out of date: nodes may have moved while there was no majority to write that down."""
+        """Return the addresses of all other live members, for `Transport.set_peers`.
+
+        `listed` has the addresses from this node's settings, by name. One that differs from the table becomes the fallback, because either
+        may be stale: nodes may have moved while there was no majority to record it.
+        """
         return {row.raft_id: _address_of(row, listed.get(row.name, row.peer)) for row in self.live() if row.raft_id != own_id}
 
     def removed(self) -> dict[int, str]:
-        """Raft ids that will never be let in again, with the names they had."""
+        """Return the names of the removed nodes by raft id. These ids are never admitted again."""
         return {row.raft_id: row.name for row in self.members.values() if row.state == MemberState.REMOVED}
 
     def held(self, raft_id: int) -> list[int]:
-        """Groups that the node is a member of, or is becoming one."""
+        """Return the groups that the node is a member of or is being added to."""
         return [
             row.group
             for row in self.groups.values()
@@ -103,20 +112,24 @@ class MemberTable:
 
 
 class MemberChanges:
-    """Changes that operators ask for, on whatever node they ask. Each looks at the table, decides, and proposes; where somebody else was
-    first it looks again."""
+    """Changes the member table for operators and joining nodes. It works on any node.
+
+    Each operation reads the table, decides and proposes. If another change commits first, the operation starts again.
+    """
 
     def __init__(self, table: MemberTable, propose: Propose, clock: Clock, *, is_connected: Callable[[int], bool]) -> None:
-        """`propose`: through the log of the meta group, wherever that is led."""
+        """Use `propose` to commit a command to the meta group, whichever node leads it."""
         self._table = table
         self._propose = propose
         self._clock = clock
         self._is_connected = is_connected
 
-    # ---- what operators ask for
+    # ---- operator requests
 
     async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberRow:
-        """Make a place for a node that is to join; one that drains comes back. Raises `NameTaken`, `InvalidRequest`."""
+        """Add a row for a node that is going to join, or reactivate a draining node. Raise `NameTaken` or `InvalidRequest` on a
+        conflict.
+        """
 
         def decide(table: MemberTable) -> list[MemberRow]:
             for row in table.live():
@@ -132,7 +145,7 @@ class MemberChanges:
         return (await self._change(decide, author))[-1]
 
     async def drain(self, name: str, *, author: Author = NOBODY) -> MemberRow:
-        """Let a node give up its leaderships, and its replicas where there is room for them elsewhere. `add` takes it back."""
+        """Mark a node as draining: it gives up its leaderships, and its replicas if other nodes can take them. `add` reverses this."""
 
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.named(name)
@@ -143,15 +156,17 @@ class MemberChanges:
         return (await self._change(decide, author))[-1]
 
     async def remove(self, name: str, *, force: bool = False, author: Author = NOBODY) -> MemberRow:
-        """Let a node leave for ever once it holds nothing. `force`: it never comes back, so nobody waits for it, and its groups may be left
-        with fewer replicas than the replication factor. Raises `InvalidRequest` where too few nodes would be left."""
+        """Mark a node for permanent removal once it holds no replicas. Raise `InvalidRequest` if too few nodes would remain.
+
+        `force` declares the node lost: nothing waits for it, and its groups may end up with fewer replicas than the replication factor.
+        """
 
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.named(name)
             left = [other for other in table.live() if other.raft_id != row.raft_id and not other.leaves]
             if not left:
                 raise InvalidRequest(f"{name} is the last node in the cluster; add another node first")
-            # A node that holds nothing still counts if another one is leaving: it is where that node's replicas are to go.
+            # A node without replicas is still needed if another node is leaving, because it must take over that node's replicas.
             is_needed = any(row.raft_id in group.voters for group in table.groups.values()) or any(
                 other.leaves for other in table.live() if other.raft_id != row.raft_id
             )
@@ -160,7 +175,8 @@ class MemberChanges:
                     f"only {len(left)} nodes would remain, but cluster.replication_factor is {table.replication_factor}; add a node "
                     "first, or use force to accept fewer replicas"
                 )
-            # The last node but one cannot be given up, because its groups need its vote to shrink. If it is up, it leaves in good order.
+            # The second-to-last node cannot be declared lost, because its groups need its vote to shrink. If it is up, it is removed
+            # gracefully.
             is_given_up = force and not (len(left) == 1 and self._is_connected(row.raft_id))
             if is_given_up:
                 _check_majorities(table, row)
@@ -169,7 +185,7 @@ class MemberChanges:
         return (await self._change(decide, author))[-1]
 
     async def replace(self, name: str, http: str = "", peer: str = "", *, author: Author = NOBODY) -> MemberRow:
-        """Give up a node whose data is lost and make a place for another of the same name; its raft id is new. Addresses left out stay."""
+        """Declare a node's data lost, and add a row with the same name and a new raft id. An empty address keeps its old value."""
 
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.named(name)
@@ -177,7 +193,7 @@ class MemberChanges:
                 raise InvalidRequest(f"{name} is up and has its data; stop it first, or drain and remove it")
             if row.state == MemberState.JOINING and not row.incarnation:
                 if row.generation > 1 and (http or row.http, peer or row.peer) == (row.http, row.peer):
-                    return [row]  # said twice
+                    return [row]  # the same request was repeated
                 raise InvalidRequest(f"{name} has not joined yet, so it does not need replacing; start it with an empty node.data_dir")
             _check_majorities(table, row)
             gone = msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=True)
@@ -198,14 +214,17 @@ class MemberChanges:
             raise InvalidRequest(f"{name} and {table.name_of(raft_id)} have the same raft id {raft_id}; choose another name")
         return MemberRow(raft_id, name, http, peer, generation=generation)
 
-    # ---- what joining nodes ask for; `bootstrap.Table`
+    # ---- requests from joining nodes (implements `bootstrap.Table`)
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
+        """Return whether the node has been added and may still join with this data directory."""
         self._table.refresh()
         row = self._table.members.get(raft_id)
         return row is not None and row.name == name and not row.leaves and _may_join(row, incarnation)
 
     async def bind(self, name: str, raft_id: int, incarnation: bytes) -> str:
+        """Bind a joining node's row to its data directory. Return the reason for a rejection, or an empty string on success."""
+
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.members.get(raft_id)
             if row is None or row.name != name or row.leaves:
@@ -225,9 +244,10 @@ class MemberChanges:
     def rows(self) -> Sequence[MemberRow]:
         return tuple(self._table.live())
 
-    # ---- through the log
+    # ---- proposing
 
     async def _change(self, decide: Callable[[MemberTable], list[MemberRow]], author: Author = NOBODY) -> list[MemberRow]:
+        """Propose the rows that `decide` returns, retrying after a version conflict, and return them."""
         until_ms = self._clock.mono_ms() + RETRY_FOR_MS
         table = self._table
         while True:
@@ -250,7 +270,10 @@ def _address_of(row: MemberRow, listed: str) -> PeerAddress:
 
 
 def _check_majorities(table: MemberTable, row: MemberRow) -> None:
-    """Raise `InvalidRequest` where a group would have too few left to agree on anything: then nobody could take the place either."""
+    """Raise `InvalidRequest` if losing this node would leave a group without a majority.
+
+    Such a group could not even commit the change that adds a replacement.
+    """
     for group in table.groups.values():
         if row.raft_id not in group.voters or row.is_gone:
             continue
@@ -281,5 +304,9 @@ def group_name(group: int) -> str:
 
 
 def raft_id_of_generation(name: str, generation: int) -> int:
-    """The raft id of a name that is given for the n-th time. The first is that of the settings; no name holds a slash."""
+    """Return the raft id of the `generation`-th node to have this name.
+
+    The first generation has the id that the settings imply. Later ones hash `name/generation`, which cannot be another node's name, because
+    names have no slash.
+    """
     return raft_id_of(name) if generation == 1 else raft_id_of(f"{name}/{generation}")

@@ -1,7 +1,9 @@
-"""Queues that several nodes serve: the jobs of every leader come to the workers of any node, under one cap and one rate.
+"""Claims and queue limits across the nodes of a cluster.
 
-It is memory, and is not built for a node that is alone. A lease is still made by the log of the job's group, and nowhere else.
+A worker connected to any node can receive jobs from the leader of any group, and a queue's concurrency cap and rate limit apply to the
+cluster as a whole. All state here is in memory, and a single node does not use this package. A lease is still created only by an entry in
+the log of the job's group.
 
-`remote_claims.py` is the side of the worker's node, `offers.py` that of the job's leader. `allowances.py` is a node's part of the caps and
-rates, which `coordinator.py` shares out.
+Read `claims.py` first: it describes the protocol and implements the worker's side, and `offers.py` implements the side of the job's leader.
+`coordinator.py` divides caps and rates among the nodes, and `allowances.py` is each node's client of it.
 """

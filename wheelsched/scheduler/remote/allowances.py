@@ -1,11 +1,16 @@
-"""This node's part of the caps and rates that a cluster keeps together.
+"""This node's share of the cluster-wide concurrency caps and rate limits, obtained from the coordinator (`coordinator.py`).
 
-The coordinator is whoever leads the meta group: every node knows who that is, and settings reach it first. Each node reports to it what it
-has running, ready and allowed of queues with a cap or rate: when a job finds no room, when it is asked, when something changed within a
-second, and all of it when it wins or loses a group, or another node becomes the coordinator. A queue without either is nobody's concern
-here. A tenant's cap is one more queue, without a name (`TenantCap`).
+The coordinator is the leader of the meta group, because every node knows that leader and queue settings reach it first. For each queue with
+a cap or rate, a node reports its running jobs, ready jobs and current allowance:
 
-A node that starts does not know what was set while it was away: it hands out nothing before it has read that, for five seconds at most.
+- immediately, if a job is blocked by the limit or the coordinator asks;
+- within a second of any other change;
+- for all such queues at once, if the node gains or loses a group or the coordinator changes.
+
+Queues without limits are ignored here. A tenant's cap is treated as one more queue, with no name (`TenantCap`).
+
+A starting node may have missed changes to the limits. It hands out no jobs until it has caught up with the meta group, or for at most five
+seconds.
 """
 
 from __future__ import annotations
@@ -41,17 +46,17 @@ from wheelsched.scheduler.remote.coordinator import (
 from wheelsched.scheduler.remote.offers import RPC_ERRORS
 
 RENEW_MS: Final = 1_000
-# An answer is a round trip away; one that was lost is asked for again.
+# A response takes only one round trip, so a request that takes this long is presumed lost and is repeated.
 REQUEST_TIMEOUT_MS: Final = 500
-# After a report that came to nothing, and while there is no coordinator or it is in doubt who leads a group.
+# The pause after a failed report, and while there is no coordinator or this node's leadership of a group is in doubt.
 RETRY_MS: Final = 50
-# Ends of jobs beyond the allowance are reported together.
+# Jobs that finish while the node is over its allowance are batched for this long into one report.
 FREED_MS: Final = 5
 CATCH_UP_RETRY_MS: Final = 20
 READY_MAX: Final = 1 << 20
-# An election, and some. Where the meta group has no majority for longer, jobs go by what is known of their queues.
+# This is somewhat longer than an election. If the meta group has no majority for longer, the node uses the queue settings that it has.
 CATCH_UP_MS: Final = 5_000
-# Of queues with long names some 200 bytes each: what one message holds, several times over. The others are in the next.
+# The most queues in one report; the rest go in the next. At about 200 bytes for a long name, this fits in a frame several times over.
 ENTRIES_MAX: Final = 5_000
 
 log = structlog.get_logger()
@@ -65,20 +70,27 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @dataclass(slots=True)
 class _QueueUse:
-    """A queue with a cap or rate. `reported_used`: in the last report that was answered, -1: in none; `unmet`: how many of the jobs
-    that were ready then found no room."""
+    """What this node last reported about a queue that has a cap or rate.
+
+    `reported_used`: the running and reserved jobs in the last acknowledged report, or -1 if there is none.
+    `unmet`: how many of the ready jobs in that report the resulting allowance did not cover.
+    """
 
     reported_used: int = -1
     reported_ready: int = 0
     unmet: int = 0
-    was_blocked: bool = False  # a job found no room since
-    tokens_again_ms: int = 0  # monotonic: no use asking for tokens before
-    holds_strict_tokens: bool = False  # as far as the coordinator knows, which waits to hear what became of them
+    was_blocked: bool = False  # the limit has blocked a job since the last report
+    tokens_again_ms: int = 0  # monotonic time before which the coordinator has no more tokens
+    holds_strict_tokens: bool = False  # the coordinator counts strict tokens as held here until they are reported
 
 
 @dataclass(frozen=True, slots=True)
 class AllowanceStatistics:
-    """Queues with a cap or rate; reports since the start, and those that were not answered; whether this node is the coordinator."""
+    """Counters for cluster-wide limits.
+
+    `queues`: queues that have a cap or rate.
+    `reports`, `unanswered`: reports sent since the process started, and those that got no response.
+    """
 
     queues: int
     reports: int
@@ -87,7 +99,11 @@ class AllowanceStatistics:
 
 
 class Allowances:
-    """See `dispatch.queues.Sharing`. `request` and `peers` as of `LeaderRouter`."""
+    """Reports this node's use of limited queues to the coordinator, and applies the allowances and tokens that it grants.
+
+    It implements `scheduler.queues.LimitSharingHook`, and hosts the `Coordinator` while this node leads the meta group. `request` sends an
+    RPC and `peers` lists the other nodes, as in `LeaderRouter`.
+    """
 
     METHODS: Final = frozenset({REPORT_USE.name, ASK_REPORT.name, META_POSITION.name})
 
@@ -113,13 +129,13 @@ class Allowances:
         self._run_id = rng.getrandbits(62)
         self._number = 0
         self._epoch = 0
-        self._led: list[int] = []  # in this epoch
-        self._reported_epoch = -1  # of the last report that was answered with everything
+        self._led: list[int] = []  # the data groups led in this epoch
+        self._reported_epoch = -1  # the epoch of the last full report that was accepted
         self._token = 0
         self._coordinator_id = 0
-        self._coordinator: Coordinator | None = None  # this node's, while it is the coordinator
+        self._coordinator: Coordinator | None = None  # set only while this node is the coordinator
         self._uses: dict[QueueState, _QueueUse] = {}
-        self._due: dict[QueueState, int] = {}  # to be reported, and when
+        self._due: dict[QueueState, int] = {}  # when each queue must next be reported
         self._wake = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
         self._reports = self._unanswered = 0
@@ -129,7 +145,7 @@ class Allowances:
     def statistics(self) -> AllowanceStatistics:
         return AllowanceStatistics(len(self._uses), self._reports, self._unanswered, self._coordinator is not None)
 
-    # What queues and groups report.
+    # Callbacks from the queues and groups.
 
     def on_settings(self, queue: QueueState) -> None:
         settings = queue.settings
@@ -150,7 +166,7 @@ class Allowances:
         if use is None:
             return
         use.was_blocked = True
-        # Once it knows, the coordinator asks when there is room; tokens are asked for when there may be some.
+        # Report blocked jobs only once, because the coordinator then asks when capacity is free. Ask for tokens when some may be available.
         if not use.unmet or use.reported_used < 0:
             self._report_in(queue, 0)
         elif queue.settings.rate_per_s >= 0 and queue.tokens < 1:
@@ -161,7 +177,8 @@ class Allowances:
         if use is None:
             return
         used = queue.running + queue.reserved
-        # Room is kept for jobs that were reported as ready, too: that they are done is news, though no fewer run than did then.
+        # The coordinator also holds capacity for the jobs reported as ready. So report when those have finished, even if the running count
+        # has not dropped.
         if (queue.allowance <= used < use.reported_used) or (not queue.wanting_count and used < use.reported_used + use.reported_ready):
             self._report_in(queue, FREED_MS)
 
@@ -170,7 +187,10 @@ class Allowances:
             self._report_in(queue, TOKENS_AGAIN_MS if queue.tokens else 0)
 
     def on_leadership_changed(self) -> None:
-        """This node leads another group, or one less: what it was allowed was for those it led before. The meta group is none of them."""
+        """Start a new epoch if this node's data groups have changed, because allowances are valid only for the reported groups.
+
+        Also start or stop coordinating if the leadership of the meta group has changed.
+        """
         if self._led != self._dispatcher.led:
             self._led = list(self._dispatcher.led)
             self._epoch += 1
@@ -178,9 +198,9 @@ class Allowances:
                 queue.begin_epoch()
         is_coordinator = self._replicas.leads(META_GROUP)
         if is_coordinator and self._coordinator is None:
-            self._begin_coordinating()  # with nothing to share, too: the first rate need not wait for earlier tokens to run out
+            self._begin_coordinating()  # even with no limited queue, so that a later rate need not wait for old tokens to expire
             for node in self._peers() if self._uses else ():
-                self._spawn(self._ask(node, ()))  # to report everything
+                self._spawn(self._ask(node, ()))  # prompts a full report
         elif not is_coordinator:
             self._coordinator = None
         self._wake.set()
@@ -197,10 +217,10 @@ class Allowances:
             self._due[queue] = at_ms
             self._wake.set()
 
-    # What other nodes ask.
+    # RPCs from other nodes.
 
     async def answer(self, sender: int, method: str, body: bytes) -> bytes:
-        """A call of another node, one of `METHODS`."""
+        """Handle one of the RPCs in `METHODS` from another node, and return the encoded response."""
         if method == REPORT_USE.name:
             return _encode(self.on_report(sender, *REPORT_USE.decode(body)))
         if method == META_POSITION.name:
@@ -209,7 +229,7 @@ class Allowances:
         return _encode(None)
 
     def on_report(self, sender: int, report: UsageReport) -> AllowanceResponse:
-        """Raises `NotLeader` where this node is not the coordinator at this instant."""
+        """Process a node's usage report as the coordinator. Raise `NotLeader` if this node does not lead the meta group right now."""
         if not self._replicas.leads(META_GROUP):
             self._coordinator = None
             raise NotLeader("another node allocates the queue limits", leader=self._replicas.leader_of(META_GROUP))
@@ -231,10 +251,11 @@ class Allowances:
         return 0 if queue is None else queue.settings.strict_burst
 
     async def _ask(self, node: int, names: Sequence[Name]) -> None:
-        with suppress(*RPC_ERRORS):  # it reports by itself within a second, or is asked again
+        with suppress(*RPC_ERRORS):  # the node reports within a second anyway, or is asked again
             await self._request(node, ASK_REPORT.name, ASK_REPORT.encode((list(names),)), REQUEST_TIMEOUT_MS)
 
     def on_ask(self, names: Sequence[Name]) -> None:
+        """Schedule an immediate report of the named queues, at the coordinator's request."""
         for name in names:
             queue = self._dispatcher.queues.get_capped(*name)
             if queue is not None and queue in self._uses:
@@ -247,14 +268,15 @@ class Allowances:
         else:
             self._tasks.create_task(work, name="ask for reports")
 
-    # Settings that were changed while this node was away.
+    # Catching up with settings that changed while this node was down.
 
     async def _position(self) -> int:
-        """How far the meta group has come, at its leader."""
+        """Return the meta group's applied index after a read barrier. This node must be its leader."""
         await self._replicas.read_barrier(META_GROUP)
         return self._replicas.status(META_GROUP).applied
 
     async def _catch_up(self) -> None:
+        """Wait up to `CATCH_UP_MS` for this node's queue settings to be current, then start serving claims."""
         until_ms = self._clock.mono_ms() + CATCH_UP_MS
         position = 1 << 62
         while self._replicas.status(META_GROUP).applied < position:
@@ -274,10 +296,10 @@ class Allowances:
             await self._clock.sleep_until(self._clock.mono_ms() + CATCH_UP_RETRY_MS)
         self._dispatcher.claims.admit(self._dispatcher.queues)
 
-    # Telling the coordinator.
+    # Reporting to the coordinator.
 
     async def run(self) -> None:
-        """Tell the coordinator what it has to know, until cancelled."""
+        """Send reports to the coordinator as they become due, until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
             self._tasks.create_task(self._catch_up(), name="catch up with settings")
             try:
@@ -289,7 +311,7 @@ class Allowances:
                         self._renew(now_ms)
                     self._wake.clear()
                     pause_ms = await self._report_what_is_due()
-                    await asyncio.sleep(0)  # where this node is the coordinator itself, nothing above waits
+                    await asyncio.sleep(0)  # yield, because nothing above awaits if this node is the coordinator
                     now_ms = self._clock.mono_ms()
                     if pause_ms:
                         await self._clock.sleep_until(now_ms + pause_ms)
@@ -303,14 +325,14 @@ class Allowances:
                 self._tasks = None
 
     def _renew(self, now_ms: int) -> None:
-        """Tell of queues that changed, or that have jobs waiting for room."""
+        """Schedule a report for each queue whose usage has changed, that has blocked jobs, or that holds tokens."""
         for queue, use in self._uses.items():
             used = queue.running + queue.reserved
             if used != use.reported_used or use.unmet or use.was_blocked or queue.tokens or use.holds_strict_tokens:
                 self._report_at(queue, now_ms)
 
     async def _report_what_is_due(self) -> int:
-        """One report, where there is something to report; how long to wait before the next one."""
+        """Send one report if any queue is due, and return how many milliseconds to pause before the next."""
         now_ms = self._clock.mono_ms()
         coordinator = self._replicas.leader_of(META_GROUP)
         is_new = self._reported_epoch != self._epoch or coordinator != self._coordinator_id
@@ -340,7 +362,7 @@ class Allowances:
             is_known = answer.token == self._token and coordinator == self._coordinator_id
             self._token, self._coordinator_id, self._reported_epoch = answer.token, coordinator, -1
             self._report_again(due, was_blocked)
-            # Whoever is asked for everything, and has just reported it, gains nothing by haste.
+            # If the same coordinator has just rejected a full report, retrying immediately would not help.
             return RETRY_MS if is_known and is_new else 0
         self._coordinator_id = coordinator
         if epoch == self._epoch:
@@ -375,7 +397,7 @@ class Allowances:
         return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
     def _apply_allowance(self, queue: QueueState, entry: QueueReport, given: QueueAllowance, sent_at_ms: int) -> None:
-        """Go by an answer."""
+        """Apply the coordinator's response for one queue, and serve the jobs that it unblocks."""
         use = self._uses[queue]
         if not given.is_limited:
             use.reported_used = -1  # reported again in a second
@@ -386,9 +408,9 @@ class Allowances:
             queue.allowance = given.allowance
             queue.is_recalled = given.is_wanted or given.allowance < queue.running + queue.reserved
             if given.allowance < entry.allowance:
-                self._report_in(queue, 0)  # others may have it once the coordinator knows that this node heard so
+                self._report_in(queue, 0)  # confirm the reduction, so that the coordinator can reassign the capacity
             elif queue.is_recalled:
-                self.on_freed(queue)  # while the answer was on its way
+                self.on_freed(queue)  # jobs may have finished while the request was in flight
         if queue.settings.rate_per_s >= 0:
             use.unmet = max(use.unmet, entry.ready - entry.tokens - given.tokens)
             is_strict = entry.idle_ms is not None

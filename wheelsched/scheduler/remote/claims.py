@@ -1,15 +1,21 @@
-"""Claims over all nodes: a worker that asks one of them is given the jobs of every leader, and a job goes to a worker of any.
+"""Lets a worker that is connected to one node claim jobs from all nodes. This is the worker's side; `offers.py` is the leader's.
 
-A node tells the others its *demand*: how many jobs its long polls take, by queue. A leader that has jobs ready and nobody of its own for
-them *offers* some, in memory, to one such node. That node *promises* them to waiters, which leave their queues in that turn, and answers
-with its *grants*. Only what was granted is claimed through the log, and *delivered*. So no job is claimed for nobody, and no waiter is
-promised jobs twice. Whatever is lost on the way ends by itself: demand after three seconds, an offer after 250 ms, a promise after two
-seconds, an attempt whose delivery cannot be told from its loss with its lease.
+A long poll (a *waiter*) is served in four steps:
 
-No wake-up is lost: a leader that hears of demand looks at what it has ready in that turn, and jobs that become ready later look at the
-demand. That a node was told something it could not hear shows within a second, when all demand is told again.
+- *Demand*: the worker's node tells its peers how many jobs its waiters can take from each queue.
+- *Offer*: a leader with ready jobs and no local waiter for them reserves some in memory and offers them to one such node.
+- *Grant*: that node *promises* the jobs to specific waiters, takes those waiters off their queues in the same loop iteration, and responds
+  with one grant for each.
+- *Delivery*: the leader claims only the granted jobs through its log, and sends them.
 
-A claim that does not wait uses *hints* instead: each node answers a demand with what it has ready. The claim takes jobs from the nodes
+So no job is claimed without a waiter, and no waiter is promised jobs twice. Every lost message is covered by a timeout: demand expires
+after three seconds, an offer after 250 ms and a promise after two seconds. If the outcome of a delivery is unknown, the attempt ends when
+its lease expires.
+
+No wake-up is lost: a leader checks its ready jobs as soon as demand arrives, and checks the demand whenever jobs become ready. All demand
+is resent every second in case a message was lost.
+
+A claim that does not wait uses *hints* instead: each node responds to a demand with what it has ready. The claim takes jobs from the nodes
 that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims share
 one request per node.
 """
@@ -47,22 +53,22 @@ from wheelsched.scheduler.remote.offers import (
 )
 
 TICK_MS: Final = 250
-# A queue somebody claimed from is asked about for this long, so that the next claim knows whose jobs are the oldest.
+# Hints for a queue are refreshed for this long after a claim, so that the next claim knows which node has the oldest jobs.
 INTEREST_MS: Final = 5_000
-# Longer than an election: a promise outlives a change of leaders in one of the groups it is served from.
+# This is longer than an election, so that a promise survives a leader change in one of the groups that serve it.
 PROMISE_MS: Final = 2_000
-# Longer than a delivery is asked for again.
+# The outcome of a delivery is remembered for longer than the sender retries it.
 OUTCOMES_KEPT_MS: Final = 30_000
-# A claim that asks another node waits for its log, not for jobs.
+# The timeout of a claim on another node. Such a claim waits only for that node's log, never for jobs to become ready.
 CLAIM_MS: Final = 2_000
 HINT_MS: Final = 1_500
-# Another node's jobs come first where they are older by this much; asking it costs a round trip.
+# A peer's jobs take precedence only if they are older by this much, because claiming them costs a round trip.
 AHEAD_MS: Final = 250
 # A claim that has jobs to return waits this long, plus a few round trips, for more from other nodes.
 FILL_MS: Final = 100
 FILL_ROUND_TRIPS: Final = 3
-# A claim waits this long, plus a few round trips, for a share of a cap or rate. In the worst case the demand goes to the node with the
-# jobs, which asks for tokens and then for a place; the coordinator recalls that place from a third node; and the jobs are offered.
+# A claim waits this long, plus a few round trips, for a share of a cap or rate. In the worst case, the demand goes to the node with the
+# jobs, which asks for tokens and then for a slot; the coordinator recalls that slot from a third node; and the jobs are offered.
 SHARE_MS: Final = 100
 SHARE_ROUND_TRIPS: Final = 10
 # After a node let a demand time out, no claim waits for its hints for this long. The demand is renewed meanwhile.
@@ -100,6 +106,8 @@ class _ClaimRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Promise:
+    """A waiter that is set aside for the jobs of one offer from `node`, until they arrive or `until_ms` passes."""
+
     waiter: Waiter
     node: int
     offer: int
@@ -108,7 +116,7 @@ class _Promise:
 
 @dataclass(slots=True)
 class _CachedHint:
-    """A hint, and how long it counts; brought forward by what is claimed from there."""
+    """A peer's latest `ReadyHint` and its expiry time. It is adjusted as this node claims jobs from that peer."""
 
     ready: int
     lane: int
@@ -119,8 +127,14 @@ class _CachedHint:
 
 @dataclass(frozen=True, slots=True)
 class RemoteClaimStatistics:
-    """Since the start: offers made, offers that nobody answered, jobs delivered to other nodes and taken by waiters there, leased jobs
-    given back because nobody took them. Now: waiters that were promised jobs; queues that other nodes want jobs of."""
+    """Counters for cross-node claims. The first four are totals since the process started.
+
+    `offers`, `offers_unanswered`: offers made, and those that got no response.
+    `jobs_delivered`: jobs sent to other nodes and taken by waiters there.
+    `jobs_given_back`: leased jobs that were released because no worker took them.
+    `promises`: waiters that are currently promised jobs.
+    `queues_wanted`: queues that other nodes currently have demand for.
+    """
 
     offers: int
     offers_unanswered: int
@@ -131,9 +145,12 @@ class RemoteClaimStatistics:
 
 
 class RemoteClaims:
-    """The claims of a node that is one of several. `claim` is the same of the groups led here alone; `request` and `peers`
-    as of `LeaderRouter`;
-    `give_back(jobs)` releases leased jobs wherever their groups are led."""
+    """Serves this node's claims with jobs from the whole cluster.
+
+    `claim`: claims jobs from the groups that this node leads.
+    `request`, `peers`: send an RPC and list the other nodes, as in `LeaderRouter`.
+    `give_back(jobs)`: releases leased jobs, whichever nodes lead their groups.
+    """
 
     METHODS: Final = frozenset({DEMAND.name, OFFER.name, WITHDRAW.name, DELIVER.name})
 
@@ -157,10 +174,10 @@ class RemoteClaims:
         self._epoch = rng.getrandbits(62)
         self._tasks: asyncio.TaskGroup | None = None
         self._draining = False
-        self._nodes: list[int] = []  # the others; looked up each tick, for a claim comes more often
-        # Of the waiters here.
-        self._interest: dict[QueueState, int] = {}  # last claim, monotonic
-        self._sent_demand: dict[int, dict[QueueState, int]] = {}  # node -> places it knows of
+        self._nodes: list[int] = []  # the peers, cached once per tick because claims are far more frequent
+        # The state of this node's waiters and of the demand sent for them.
+        self._interest: dict[QueueState, int] = {}  # monotonic time of each queue's last claim
+        self._sent_demand: dict[int, dict[QueueState, int]] = {}  # node -> the free slots last sent to it, by queue
         self._unsent: dict[int, dict[QueueState, None]] = {}
         self._sending: set[int] = set()
         self._flush_is_due = False
@@ -168,18 +185,18 @@ class RemoteClaims:
         self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
         self._round_trip_ms: dict[int, int] = {}  # of the last demand, by node
         self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
-        self._promises: dict[int, _Promise] = {}  # in the order in which they end
+        self._promises: dict[int, _Promise] = {}  # ordered by expiry
         self._promise_number = 0
-        self._outcomes: dict[int, tuple[bool, int]] = {}  # promise -> (jobs were taken, when), in order
+        self._outcomes: dict[int, tuple[bool, int]] = {}  # promise -> (whether the jobs were taken, when), oldest first
         self._given_back = 0  # jobs
         self._in_flight: set[asyncio.Task[Any]] = set()
         self.offers = Offers(self._claims, self._queues, request, clock, self._spawn, self.give_back)
         self._claims.remote = self
 
-    # Life.
+    # Lifecycle.
 
     async def run(self) -> None:
-        """Tell, offer, deliver, and forget what is over, until cancelled."""
+        """Send demand, run offers and deliveries, and expire old state, until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 self.offers.is_closed = False
@@ -197,8 +214,10 @@ class RemoteClaims:
                 self._tasks = None
 
     def drain(self) -> None:
-        """Promise nothing more, and answer the waiters that were promised something: what comes for them goes back. What becomes due here
-        is offered to the other nodes as before: until the groups are led elsewhere nobody else could."""
+        """Stop making promises and wake the promised waiters with no jobs. Jobs that arrive for them later are released.
+
+        Jobs that become due here are still offered to other nodes, because no other node can offer them until the leaderships have moved.
+        """
         self._draining = True
         for promise in self._promises.values():
             if not promise.waiter.future.done():
@@ -216,7 +235,7 @@ class RemoteClaims:
         )
 
     async def answer(self, sender: int, method: str, body: bytes) -> bytes:
-        """A call of another node, one of `METHODS`."""
+        """Handle one of the RPCs in `METHODS` from another node, and return the encoded response."""
         match method:
             case DEMAND.name:
                 return _encode(self.offers.on_demand(sender, *DEMAND.decode(body)))
@@ -238,7 +257,7 @@ class RemoteClaims:
         return task
 
     async def settle(self, timeout_s: float) -> None:
-        """After `drain`: wait for what is under way between this node and others, so long at most."""
+        """Wait up to `timeout_s` for the exchanges with other nodes to finish. Call this after `drain`."""
         if in_flight := tuple(self._in_flight):
             await asyncio.wait(in_flight, timeout=timeout_s)
 
@@ -247,7 +266,7 @@ class RemoteClaims:
     async def claim(
         self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]:
-        """As `Attempts.claim`, of the jobs of all nodes, about the oldest first."""
+        """Claim jobs like `AttemptService.claim`, but from all nodes, roughly oldest first."""
         until_ms = self._clock.mono_ms() + wait_ms
         wanted = _ClaimRequest(tenant, list(queues), jobs_max, lease_ms, worker)
         asked: set[int] = set()
@@ -286,7 +305,7 @@ class RemoteClaims:
         return wanted.in_order(jobs + more) if more else jobs
 
     async def _search(self, wanted: _ClaimRequest, queues: Sequence[QueueState]) -> list[ClaimedJob]:
-        """Look on all nodes for a claim that has found nothing so far."""
+        """Search all nodes for a claim that has found no jobs so far."""
         await self._refresh_hints(queues, has_jobs=False)
         asked: set[int] = set()
         while plan := self._plan(queues, wanted.jobs_max, asked):
@@ -299,7 +318,7 @@ class RemoteClaims:
         return await self._claim_local(wanted, wanted.jobs_max, self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
     def _lacks_share(self, queue: QueueState) -> bool:
-        """Whether some node has ready jobs that it may start only with a share of a cap or rate."""
+        """Return whether some node has ready jobs that it may start only with a share of a cap or rate."""
         if not queue.needs_share:
             return False
         now_ms = self._clock.mono_ms()
@@ -311,7 +330,10 @@ class RemoteClaims:
         return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
 
     async def _refresh_hints(self, queues: Sequence[QueueState], *, has_jobs: bool) -> None:
-        """Ask all nodes what they have ready. A slow node is waited for only while no jobs are in sight, and a silent one not at all."""
+        """Ask all nodes what they have ready.
+
+        Wait for a slow node only while no jobs are known anywhere, and never wait for a node whose last request timed out.
+        """
         if self._tasks is None:
             return
         responses, now_ms = [], self._clock.mono_ms()
@@ -347,7 +369,7 @@ class RemoteClaims:
         )
 
     async def claim_now(self, tenant: str, queues: list[str], jobs_max: int, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
-        """For a worker of another node: what is ready here."""
+        """Claim jobs that are ready here for a worker on another node. Release those that do not fit in one response."""
         jobs = await self._claim_here(tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=0, worker=worker)
         fitting, rest = split_to_fit(jobs)
         self.give_back(rest)
@@ -357,9 +379,11 @@ class RemoteClaims:
         return [queue for name in queues if (queue := self._queues.get(tenant, name)) is not None]
 
     def _node_with_older_jobs(self, queues: Sequence[QueueState], asked: set[int]) -> int | None:
-        """A node whose jobs should be taken before those here, by what it said within a second or so: of the first queue that has any,
-        in order of preference, the precise ones or those due earlier. Approximate, and enough that no node's jobs are left to age
-        because workers ask another one."""
+        """Return a peer whose jobs should be claimed before the local ones, according to the cached hints, or None.
+
+        Only the first of `queues` that has jobs anywhere is considered. A peer wins if its jobs are in a more urgent lane or are older by
+        more than `AHEAD_MS`. This is approximate, but it keeps a node's jobs from starving when all workers connect to other nodes.
+        """
         now_ms = self._clock.mono_ms()
         for queue in queues:
             first = min(self._remote_heads(queue, now_ms, asked), default=None)
@@ -372,7 +396,7 @@ class RemoteClaims:
         return None
 
     def _remote_heads(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
-        """(lane, fire_at, node) of those that have something ready."""
+        """Return (lane, fire_at_ms, node) of the first ready job on each peer that is not in `asked`, according to the hints."""
         return [
             (cached.lane, cached.fire_at_ms, node)
             for node, cached in self._hints.get(queue, {}).items()
@@ -406,10 +430,11 @@ class RemoteClaims:
             self.give_back(asking.result())
 
     async def _claim_at(self, node: int, wanted: _ClaimRequest, count: int) -> list[ClaimedJob]:
+        """Claim up to `count` jobs from one node without waiting, and update the cached hints for that node."""
         states = self._queue_states(wanted.tenant, wanted.queues)
         hints = [by_node[node] for queue in states if node in (by_node := self._hints.get(queue, {}))]
         left = count
-        for cached in hints:  # so that not all workers go for one job
+        for cached in hints:  # deduct now, so that concurrent claims do not all go for the same job
             taken = min(cached.ready, left)
             cached.ready, left = cached.ready - taken, left - taken
         try:
@@ -418,7 +443,7 @@ class RemoteClaims:
             body = CLAIM_NOW.encode((wanted.tenant, wanted.queues, count, wanted.lease_ms, wanted.worker))
             jobs = CLAIM_NOW.decode_result(await self._request(node, CLAIM_NOW.name, body, CLAIM_MS))
         except RPC_ERRORS:
-            jobs = []  # claimed for nobody, where it was: who asks and goes has the claim undone there
+            jobs = []  # if the peer did claim jobs, it releases them when it finds that the caller has gone
         if not jobs:
             for cached in hints:
                 cached.ready = 0
@@ -427,13 +452,14 @@ class RemoteClaims:
                 cached.fire_at_ms = max(cached.fire_at_ms, job.state.fire_at_ms)
         return jobs
 
-    # What `dispatch` tells of its waiters and queues.
+    # Callbacks from the local scheduler (`RemoteClaimHook`).
 
     def on_wait(self, waiter: Waiter) -> None:
         for queue in waiter.queues:
             self._note_interest(queue)
             for node in self._nodes:
-                # One that knows of places offers what it has anyway, and hears of these in a second, or with its next offer.
+                # A peer that already knows of free slots offers its jobs anyway. It learns the new count from its next offer, or within a
+                # second.
                 if self._sent_demand.get(node, {}).get(queue, 0) <= 0:
                     self._schedule_demand(node, queue)
 
@@ -444,12 +470,12 @@ class RemoteClaims:
         self.offers.serve_starved(queue)
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Leased jobs that nobody took are released, uncounted."""
+        """Release leased jobs that no worker received, without counting an attempt."""
         if jobs:
             self._given_back += len(jobs)
             self._give_back(jobs)
 
-    # What the waiters here want.
+    # Sending demand.
 
     def _note_interest(self, queue: QueueState) -> None:
         if queue not in self._interest:
@@ -458,7 +484,10 @@ class RemoteClaims:
         self._interest[queue] = self._clock.mono_ms()
 
     def _schedule_demand(self, node: int, queue: QueueState) -> None:
-        """In this turn of the loop, with whatever else comes up in it, and when the call before is answered."""
+        """Schedule sending the queue's demand to a node.
+
+        Updates from one loop iteration share a request, and only one request per node is in flight at a time.
+        """
         self._unsent.setdefault(node, {})[queue] = None
         if not self._flush_is_due:
             self._flush_is_due = True
@@ -486,7 +515,7 @@ class RemoteClaims:
                     # A failure that came at once, as from a node that is restarting, costs the next claim nothing.
                     now_ms = self._clock.mono_ms()
                     self._note_silent(node, now_ms + SILENT_MS if now_ms - sent_ms > FILL_MS else 0)
-                    return  # all is told again in a second
+                    return  # all demand is resent within a second
                 finally:
                     if answered is not None:
                         answered.set_result(None)
@@ -508,6 +537,7 @@ class RemoteClaims:
             self._hints.setdefault(queue, {})[node] = _CachedHint(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
 
     def _renew(self, now_ms: int) -> None:
+        """Expire idle queues, departed nodes and old delivery outcomes, and resend all demand."""
         for queue, claimed_at_ms in list(self._interest.items()):
             if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
                 del self._interest[queue]
@@ -529,10 +559,13 @@ class RemoteClaims:
             del self._outcomes[promise]
         self.offers.forget(now_ms)
 
-    # Promises to the waiters here.
+    # Promises to local waiters.
 
     def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
-        """Promise what another node put aside to who has waited longest. A plain function: a waiter is promised jobs by one node only."""
+        """Promise the offered jobs to the waiters that have waited longest, and return the grants.
+
+        This must not await, so that a waiter is never promised jobs by two nodes.
+        """
         queue = self._queues.get(offer.tenant, offer.queue)
         if queue is None or self._draining:
             return OfferResponse(self._epoch, 0, [])
@@ -554,19 +587,22 @@ class RemoteClaims:
         return OfferResponse(self._epoch, queue.wanted_jobs, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
-        """The answer to an offer came too late, or not at all: nothing will be delivered on it."""
+        """End the promises made for an offer whose sender got the response too late or never, and so will deliver nothing."""
         for number, promise in list(self._promises.items()):
             if (promise.node, promise.offer) == (sender, offer):
                 self._end_promise(number, [])
 
     def on_deliver(self, epoch: int, deliveries: list[Delivery]) -> list[int] | None:
-        """Hand leased jobs to who was promised them; the promises whose waiter has gone. Asked again, it answers the same."""
+        """Hand leased jobs to their promised waiters, and return the promises whose waiter has gone.
+
+        A repeated delivery gets the same result. Return None if the promises were made by an earlier run of this process.
+        """
         if epoch != self._epoch:
             return None
         return [delivery.promise for delivery in deliveries if not self._end_promise(delivery.promise, delivery.jobs) and delivery.jobs]
 
     def _end_promise(self, number: int, jobs: list[ClaimedJob]) -> bool:
-        """Whether the jobs were taken, now or when they came before."""
+        """End a promise with `jobs`. Return whether the waiter took them, now or in an earlier delivery of the same promise."""
         promise = self._promises.pop(number, None)
         if promise is None:
             return self._outcomes.get(number, (False, 0))[0]

@@ -1,25 +1,25 @@
-"""How the cap and the rate of a queue are shared out among the nodes of a cluster: what they report, and the sums.
+"""Divides each queue's concurrency cap and rate limit among the nodes of a cluster.
 
-`max_concurrency` bounds what runs in all groups together, and each group is led by a node of its own. So one node, the *coordinator*, hands
-out *allowances*: so many jobs of the queue may a node have running in the groups it leads. `Coordinator` is that node's book. It knows no
-clock and no network; others carry the reports.
+`max_concurrency` limits the running jobs of all groups together, but different nodes lead different groups. So one node, the *coordinator*,
+gives each node an *allowance*: the number of the queue's jobs that it may run in the groups it leads. `Coordinator` does the accounting. It
+reads no clock and does no I/O; `allowances.py` carries the reports.
 
-`cap_holds`: at no instant do more jobs of a queue run than its cap, whatever is lost, dies, or leads. No time-out is needed for that:
+The invariant `cap_holds` says that a queue never has more running jobs than its cap, whatever messages are lost, nodes fail or leaders
+change. It needs no timeout:
 
-- An allowance is good for the very groups, in the very terms, that the node led when it reported them. With every group won or lost a new
-  *epoch* of the node begins, and it starts nothing of a capped queue until it has reported again. So what a node may still start is known
-  from its groups.
-- A node reports, and waits for the answer or gives it up for good, before it reports again. So whatever it says it holds is all it holds.
-- An allowance that was lowered counts as it was until the node says that it heard so; and what runs beyond it counts until it ends.
-- Of a node that is silent everything counts that it may have started, until all groups that it led have been reported by leaders of later
-  terms: those know what runs there, for their logs hold every claim that will ever count, and the silent one can add none.
-- A coordinator gives out nothing new until every group was reported by its leader, after it became the coordinator; and only while nobody
-  else can be it. Whatever an earlier one gave is among what is reported then, or cannot be used any more. Meanwhile what nodes hold stays
-  good.
+- An allowance is valid only for the groups and terms that the node reported. Gaining or losing a group starts a new *epoch*, in which the
+  node starts no job of a capped queue until it has reported again. So a node's groups determine what it may still start.
+- A node sends its next report only after it has received or permanently abandoned the previous response. So a report covers everything that
+  the node holds.
+- A lowered allowance counts at its old value until the node confirms the reduction. Jobs running beyond it count until they end.
+- For a silent node, everything that it might have started counts until leaders of later terms have reported all its groups. Their logs
+  contain every claim that can ever commit, and the silent node can add no more.
+- A new coordinator grants nothing new until every group's leader has reported to it, and only while no other node can be the coordinator.
+  Anything that an earlier coordinator granted is then either in those reports or unusable. Existing allowances stay valid meanwhile.
 
-Of a rate, whole tokens are handed out. They come from one bucket, which never holds more than a second's worth together with those that
-are out; a second after it asked a node drops what it has left, and so the next coordinator begins with an empty bucket. A strict rate
-relies on no time-out: see `_StrictLedger`.
+A rate is shared as whole tokens from one bucket. The bucket and the outstanding tokens together never exceed one second's worth. A node
+drops its unused tokens one second after it asked for them, and a new coordinator starts with an empty bucket. A strict rate relies on no
+timeout: see `_StrictLedger`.
 """
 
 from __future__ import annotations
@@ -32,34 +32,40 @@ import msgspec
 from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
 
 Name = tuple[str, str]  # (tenant, queue)
-Limits = Callable[[str, str], tuple[int, float]]  # max_concurrency and rate_per_s of a queue, below 0 for none
+Limits = Callable[[str, str], tuple[int, float]]  # a queue's max_concurrency and rate_per_s; negative means no limit
 
-# Where a cap is too small for all, the places that cannot be divided go from node to node; each keeps them for so long.
+# If a cap is too small for all nodes, the slots that cannot be divided equally rotate. Each node keeps them this long.
 TURN_MS: Final = 1_000
-# A node is asked to report again after this long at the soonest: the question may have been lost.
+# The shortest interval between two requests for a node to report. The request is repeated because it may have been lost.
 ASK_AGAIN_MS: Final = 200
-# What a node with room enough reported is believed for so long while others have jobs that wait for some: it may be done with its own.
+# While other nodes are waiting for capacity, a report from a node that has enough goes stale after this long, because its jobs may have
+# finished.
 FRESH_MS: Final = 50
-# A node whose jobs wait for room or a rate reports it more often than that.
+# A node whose jobs are blocked by a cap or rate reports more often than this, so an older report no longer counts as waiting.
 WAITING_MS: Final = 1_500
-# Tokens come in batches: a node that could use more asks no sooner.
+# A node waits at least this long before asking for more tokens, so that they are granted in batches.
 TOKENS_AGAIN_MS: Final = 20
-# Tokens that are out keep the bucket from filling. So under a low rate a node reports this soon that it has used them.
+# Outstanding tokens keep the bucket from refilling, so under a low rate a node reports this soon that it has used them.
 TOKENS_USED_MS: Final = 50
-# How long a node may use the tokens that it was given, from when it asked.
+# How long a node may use its tokens, counted from when it asked for them.
 TOKENS_MS: Final = 1_000
-# The same by the clock of the coordinator, which may part from the node's by 10 %.
+# The tokens' lifetime by the coordinator's clock, with a margin because the two clocks' rates may differ by 10 %.
 TOKENS_GONE_MS: Final = TOKENS_MS * 12 // 10
 
 DONE: Final = 0
-REPORT_ALL: Final = 1  # the coordinator knows too little of the node, or is another one
-LATE: Final = 2  # nobody waits for this answer any more
+REPORT_ALL: Final = 1  # the coordinator is new or lacks the node's state, and needs a full report
+LATE: Final = 2  # a newer report from the node has already been processed
 
 
 class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One queue on one node: its allowance, the jobs that run in its groups, those that may be on their way there, and how many more it
-    could start. `allowance` below 0: the node knows of no cap. `tokens`: of the rate, unused; `returned`: no longer wanted.
-    `idle_ms`: since the last start in its groups, or `NEVER_STARTED`; None if it knows of no strict rate."""
+    """One node's usage of one limited queue.
+
+    `allowance`: the node's current allowance, or negative if it knows of no cap.
+    `running`, `reserved`: the jobs running in its groups, and those that it is in the process of claiming.
+    `ready`: how many more jobs it could start.
+    `tokens`, `returned`: the unused rate tokens that it keeps, and those that it gives back.
+    `idle_ms`: the time since the last start in its groups, or `NEVER_STARTED`. It is None if the node knows of no strict rate.
+    """
 
     tenant: str
     queue: str
@@ -73,10 +79,14 @@ class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a node reports. `token`: the coordinator's, as it was last heard of; `run_id`: which life of the process it is;
-    `epoch`: counts up
-    with every group won or lost, and those are in `led` with their terms; None: as reported before. With `led` come all queues
-    that have a cap or a rate."""
+    """A node's report to the coordinator.
+
+    `token`: identifies the coordinator that the node last heard from.
+    `run_id`: identifies this run of the node's process.
+    `number`: increases with each report.
+    `epoch`: increases whenever the node gains or loses a group.
+    `led`: the (group, term) pairs that the node leads, or None if unchanged. A report with `led` covers all limited queues.
+    """
 
     token: int
     run_id: int
@@ -87,9 +97,14 @@ class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The allowance from now on, and tokens to add. `again_ms`: when to ask for more of those, 0 for not. `is_wanted`: other nodes have
-    jobs waiting for what this one may free. `is_limited` False: coordinator and node do not know of the same limit, for
-    settings reach one before the other; ask again."""
+    """The coordinator's response for one queue.
+
+    `allowance`: how many jobs the node may have running from now on.
+    `is_wanted`: other nodes have jobs waiting for any capacity that this node frees.
+    `tokens`: additional rate tokens.
+    `again_ms`: how long to wait before asking for more tokens, or 0 if there is no need to ask.
+    `is_limited`: False if a settings change has reached only one of the coordinator and the node. The node must report again later.
+    """
 
     allowance: int
     is_wanted: bool = False
@@ -99,13 +114,18 @@ class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The response to a `UsageReport`. If `result` is `DONE`, `given` has one item for each reported queue, in order."""
+
     token: int
     result: int
     given: list[QueueAllowance]
 
 
 class _Allotment:
-    """What one node may have running of a queue. `open`: the groups it led that no later leader has reported."""
+    """The coordinator's record of one node's share of one queue.
+
+    `open` has the node's groups that no leader of a later term has reported yet.
+    """
 
     __slots__ = (
         "asked_at_ms",
@@ -129,16 +149,17 @@ class _Allotment:
         self.run_id = self.epoch = -1
         self.led: dict[int, int] = {}
         self.open: dict[int, int] = {}
-        self.limit = 0  # the highest it may take its allowance to be
-        self.used = 0  # running or under way, as reported
+        self.limit = 0  # the highest allowance that the node may believe it has
+        self.used = 0  # running and reserved jobs, as reported
         self.ready = 0
-        self.is_recalled = False  # its last answer said that others wait for what it may free
-        self.tokens = 0  # the most it may have left
+        self.is_recalled = False  # the last response told the node that others are waiting for its capacity
+        self.tokens = 0  # the most tokens that the node may still hold
         self.reported_at_ms = self.dealt_at_ms = self.raised_at_ms = -1
         self.asked_at_ms = -ASK_AGAIN_MS
 
     @property
     def bound(self) -> int:
+        """The most jobs that the node may be running."""
         return max(self.limit, self.used)
 
     @property
@@ -147,12 +168,12 @@ class _Allotment:
 
     @property
     def is_backlogged(self) -> bool:
-        """It has jobs that found no room, be it its turn or not."""
+        """Whether the node has ready jobs that its allowance does not cover, regardless of its fair share."""
         return self.ready > 0 and self.limit < self.wants
 
 
 class _Residue:
-    """What may run in groups that a node led, and that nobody has reported since."""
+    """An upper bound on the jobs that may still run in groups that a node used to lead and that no new leader has reported."""
 
     __slots__ = ("bound", "node", "open")
 
@@ -163,7 +184,7 @@ class _Residue:
 
 
 class _Ledger:
-    """One queue."""
+    """The accounting for one queue: each node's allotment and the rate's token bucket."""
 
     def __init__(self, group_count: int, rate: float, began_at_ms: int, *, is_capped: bool) -> None:
         self._group_count = group_count
@@ -173,26 +194,27 @@ class _Ledger:
         self.heard: dict[int, int] = {}  # group -> the latest term that was reported
         self._rate = rate
         self._bucket = 0.0
-        self._filled_at_ms = began_at_ms + TOKENS_GONE_MS  # when what an earlier coordinator gave has run out
+        self._filled_at_ms = began_at_ms + TOKENS_GONE_MS  # by then an earlier coordinator's tokens have expired
 
     @property
     def is_blind(self) -> bool:
+        """Whether some group has not been reported yet, so that the number of running jobs is unknown."""
         return len(self.heard) < self._group_count
 
     def total(self) -> int:
-        """The most that may run now."""
+        """Return the most jobs that may be running in the cluster now."""
         return sum(allotment.bound for allotment in self.allotments.values()) + sum(residue.bound for residue in self.residues)
 
-    # What is reported.
+    # Recording reports.
 
     def leave(self, node: int, now_ms: int) -> None:
-        """The node reports nothing of the queue any more."""
+        """Remove the allotment of a node that no longer reports this queue. Jobs that it may have started still count."""
         allotment = self.allotments.pop(node, None)
         if allotment is not None and allotment.open and allotment.bound:
             self.residues.append(_Residue(node, allotment.open, allotment.bound))
 
     def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _Allotment | None:
-        """What a node reports; None where it leads nothing that others have not taken over."""
+        """Record a node's report and return its allotment, or None if other nodes have taken over all its groups."""
         allotment = self.allotments.get(node)
         if allotment is None or (allotment.run_id, allotment.epoch) != (run_id, epoch):
             allotment = self._begin(node, run_id, epoch, led, entry, allotment)
@@ -209,13 +231,14 @@ class _Ledger:
     def _begin(
         self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
     ) -> _Allotment | None:
-        """A allotment for another epoch."""
+        """Create a node's allotment for a new epoch. Jobs that may still run in the groups it lost are kept as a residue."""
         if before is not None:
-            # Of an earlier term where a report of an earlier life comes late.
+            # A group also counts as lost if it is reported with an older term, as in a delayed report from an earlier process run.
             lost = {group: term for group, term in before.open.items() if led.get(group, 0) < term}
             gained = any(before.led.get(group) != term for group, term in led.items())
-            # What it lost and what is left were under one bound, and what is left can only have become less since. Jobs under way are not
-            # taken off: they may be on their way into what was lost. Nor is anything where it won groups: what runs there came with them.
+            # One bound covered both the lost and the kept groups, and the kept groups' running jobs can only have decreased, so subtract
+            # those. Do not subtract reserved jobs, which may belong to a lost group. Subtract nothing if the node gained groups, because
+            # their running jobs came with them.
             left = 0 if gained or before.run_id != run_id else entry.running
             if lost and before.bound > left:
                 self.residues.append(_Residue(node, lost, before.bound - left))
@@ -235,12 +258,13 @@ class _Ledger:
         return allotment
 
     def _supersede(self, node: int, group: int, term: int) -> None:
+        """Stop counting a group against its earlier leaders, now that `node` has reported it in `term`."""
         for allotment in self.allotments.values():
             if allotment.open.get(group, term) < term:
                 del allotment.open[group]
         for residue in self.residues:
             known = residue.open.get(group)
-            # In the same term it is the same process that leads again, and reports everything itself.
+            # The same node in the same term is the same process leading again, and its report covers those jobs.
             if known is not None and (known < term or (known == term and residue.node == node)):
                 del residue.open[group]
 
@@ -249,11 +273,14 @@ class _Ledger:
             del self.allotments[node]
         self.residues = [residue for residue in self.residues if residue.open]
 
-    # What is given.
+    # Granting allowances.
 
     def targets(self, cap: int, now_ms: int) -> dict[int, int]:
-        """What each node should have: as much as it wants where that is possible, else an even part; and an even part of what nobody wants,
-        so that a job need not wait for an answer where there is room."""
+        """Return the allowance that each node should have, in the order of `_rank`.
+
+        Each node gets what it wants if the cap permits, and otherwise an equal share. Spare capacity is divided equally too, so that a new
+        job can start without a round trip to the coordinator.
+        """
         lowest = min(allotment.bound for allotment in self.allotments.values())
         order = sorted(self.allotments, key=lambda node: self._rank(self.allotments[node], lowest, now_ms))
         targets = dict.fromkeys(order, 0)
@@ -265,8 +292,12 @@ class _Ledger:
 
     @staticmethod
     def _rank(allotment: _Allotment, lowest: int, now_ms: int) -> tuple[int, int, int]:
-        """Whoever was given more than others just now keeps it for a while; then come those that have the least, by how long ago they were
-        given any; last who has had more for longest. What was taken back and still runs counts: else it is given again meanwhile."""
+        """Return the sort key that decides which nodes get the slots that cannot be divided equally.
+
+        First come nodes that got more than the others within the last `TURN_MS`. Next come those with the least, longest without an
+        increase first. Last are those that have had more for longest. Recalled slots count while their jobs run, or they would be granted
+        again in the meantime.
+        """
         if allotment.bound <= lowest:
             return 1, allotment.raised_at_ms, allotment.node
         if now_ms - allotment.raised_at_ms < TURN_MS:
@@ -274,10 +305,10 @@ class _Ledger:
         return 2, -allotment.raised_at_ms, allotment.node
 
     def give(self, allotment: _Allotment, cap: int, now_ms: int) -> tuple[int, bool]:
-        """The allowance of a node that has just reported, and whether others wait for what it may free."""
+        """Return the new allowance of a node that has just reported, and whether other nodes are waiting for capacity."""
         held, free = allotment.limit, cap - self.total()
         if free < 0:
-            # A cap became lower: nobody starts anything before as much has ended.
+            # The cap was lowered, so no node may start a job until enough have finished.
             held = min(held, cap, max(allotment.bound + free, 0))
         if self.is_blind:
             return held, False
@@ -295,9 +326,9 @@ class _Ledger:
         return allotment.limit, is_wanted
 
     def _reserved_for_others(self, allotment: _Allotment, targets: dict[int, int], now_ms: int) -> int:
-        """What is free and kept for nodes whose turn is before this one's; they were asked, or report by themselves."""
+        """Return the free capacity that is held for higher-ranked nodes, which have been asked to report or soon will."""
         ahead = 0
-        for node, target in targets.items():  # in the order of turns
+        for node, target in targets.items():  # in the order of `_rank`
             other = self.allotments[node]
             if other is allotment:
                 break
@@ -310,7 +341,7 @@ class _Ledger:
         return allotment.ready > 0 and allotment.limit < targets[allotment.node]
 
     def to_ask(self, cap: int, now_ms: int) -> list[int]:
-        """Nodes that should report again: what they hold or use is wanted by others, or there is room for what they want."""
+        """Return the nodes that should report again, because others want their capacity or because capacity is free for them."""
         if self.is_blind or not self.allotments:
             return []
         targets, free = self.targets(cap, now_ms), cap - self.total()
@@ -321,9 +352,9 @@ class _Ledger:
             if now_ms - allotment.asked_at_ms < ASK_AGAIN_MS:
                 continue
             is_over = allotment.limit > targets[node] and (free < 0 or any(other != node for other in short))
-            # One that is backlogged too uses what it has.
+            # A backlogged node uses all of its allowance, so its report does not go stale.
             is_old = allotment.bound > 0 and now_ms - allotment.reported_at_ms >= FRESH_MS and backlogged and node not in backlogged
-            # Who got its room before others wanted any would tell of an end only with its next renewal.
+            # A node that does not know that others are waiting would report a finished job only at its next renewal.
             is_unnotified = allotment.bound > 0 and not allotment.is_recalled and any(other != node for other in backlogged)
             if is_over or is_old or is_unnotified or (free > 0 and node in short):
                 allotment.asked_at_ms = now_ms
@@ -354,10 +385,10 @@ class _Ledger:
         self._bucket = max(min(self._bucket, max(self._rate, 1.0) - out), 0.0)
 
     def deal(self, allotment: _Allotment, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
-        """(tokens, when to ask again in ms) for a node that has just reported, and has some unused.
+        """Grant rate tokens to a node that has just reported and still holds `unused` ones. Return (tokens, ms until it should ask again).
 
-        Tokens expire, so under a cap they go to nodes with free places in their `allowance`. A node gets tokens ahead of its places
-        only from the upper half of the bucket, which is empty whenever the rate is what limits the queue.
+        Tokens expire, so under a cap they go to nodes with free slots in their `allowance`. A node gets more tokens than it has slots only
+        from the upper half of the bucket, which is empty whenever the rate is what limits the queue.
         """
         if self._rate <= 0:
             return 0, 0
@@ -394,10 +425,11 @@ class _Ledger:
 
 
 class _StrictLedger(_Ledger):
-    """A queue with a strict rate.
+    """The accounting for a queue with a strict rate.
 
-    Tokens count as out until their node reports them as used or returned, or until others lead all its groups. A new ledger deals nothing
-    until every group has been reported, and then starts its bucket from the latest start that any of them has recorded.
+    Tokens count as outstanding until their node reports them as used or returned, or until other nodes lead all its groups. A new ledger
+    grants no tokens until every group has been reported, and then starts its bucket from the latest job start that any of them has
+    recorded.
     """
 
     def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:
@@ -457,7 +489,10 @@ class _StrictLedger(_Ledger):
 
 
 def _fill_evenly(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
-    """Give everybody as much as wanted, evenly where that is too much; those named first get what cannot be divided. What is left over."""
+    """Raise `targets` towards `wants` in equal steps until `left` runs out, and return what remains of `left`.
+
+    Nodes that come first in `targets` get the slots that cannot be divided equally.
+    """
     unserved = [node for node in targets if wants[node] > targets[node]]
     while unserved and left:
         level = max(left // len(unserved), 1)
@@ -470,7 +505,7 @@ def _fill_evenly(targets: dict[int, int], wants: dict[int, int], left: int) -> i
 
 
 class _Node:
-    """What a node reported of itself."""
+    """A node's process run, epoch and led groups, and the number of its latest report."""
 
     __slots__ = ("epoch", "led", "number", "run_id")
 
@@ -482,8 +517,12 @@ class _Node:
 
 
 class Coordinator:
-    """The book of one node for as long as it is the coordinator. `token` names that time, and nothing else may; `limits(tenant, queue)`.
-    `strict_burst(tenant, queue)` is 0 unless the queue's rate is strict."""
+    """Allocates all queues' caps and rates. A new instance is created each time a node becomes the coordinator.
+
+    `token`: uniquely identifies this instance.
+    `limits(tenant, queue)`: returns the queue's cap and rate.
+    `strict_burst(tenant, queue)`: returns 0 unless the queue's rate is strict.
+    """
 
     def __init__(
         self, token: int, group_count: int, limits: Limits, now_ms: int, strict_burst: Callable[[str, str], float] = lambda *_: 0
@@ -498,17 +537,17 @@ class Coordinator:
         self._asks: dict[int, dict[Name, None]] = {}
 
     def take_asks(self) -> dict[int, list[Name]]:
-        """Who is to be asked to report again, of which queues."""
+        """Remove and return the pending requests for new reports, as the queues to ask each node about."""
         asks, self._asks = self._asks, {}
         return {node: list(names) for node, names in asks.items()}
 
     def bound(self, tenant: str, queue: str) -> int:
-        """The most jobs of a queue that may run by this book."""
+        """Return the most jobs of a queue that may be running according to this coordinator's records."""
         ledger = self._ledgers.get((tenant, queue))
         return 0 if ledger is None else ledger.total()
 
     def on_report(self, node: int, report: UsageReport, now_ms: int) -> AllowanceResponse:
-        """Only while nobody else can be the coordinator."""
+        """Process a node's report and return its allowances. Call this only while no other node can be the coordinator."""
         if report.token != self.token:
             return AllowanceResponse(self.token, REPORT_ALL, [])
         known = self._nodes.get(node)
@@ -542,7 +581,7 @@ class Coordinator:
             or (ledger.is_capped, isinstance(ledger, _StrictLedger)) != (cap >= 0, burst > 0)
             or (is_unaware and node in ledger.allotments)
         ):
-            # A cap that is new holds once all have reported that they know of it, and what they have running.
+            # A new cap takes effect once every node has reported that it knows the cap, along with its running jobs.
             if burst:
                 ledger = self._ledgers[name] = _StrictLedger(self._group_count, rate, burst, is_capped=cap >= 0)
             else:
@@ -550,7 +589,7 @@ class Coordinator:
         if is_unaware:
             return QueueAllowance(0, is_limited=False)
         if isinstance(ledger, _StrictLedger):
-            ledger.set_strict_rate(rate, burst, now_ms)  # this also fills the bucket before the report changes what is out
+            ledger.set_strict_rate(rate, burst, now_ms)  # also refills the bucket before the report changes the outstanding tokens
         else:
             ledger.set_rate(rate, now_ms)
         allotment = ledger.record(node, known.run_id, known.epoch, known.led, entry, now_ms)
@@ -564,7 +603,7 @@ class Coordinator:
 
     def _ask(self, name: Name, ledger: _Ledger, cap: int, now_ms: int) -> None:
         if ledger.is_blind:
-            # They reported the queue before it had a limit here, or have not heard of its limit; or lead groups and were not heard yet.
+            # Ask the leaders that have no allotment yet. They may have reported before the limit was known here or there, or not at all.
             asked = [node for node, known in self._nodes.items() if known.led and node not in ledger.allotments]
         else:
             asked = ledger.to_ask(cap, now_ms) if cap >= 0 else []

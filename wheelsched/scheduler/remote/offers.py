@@ -1,6 +1,6 @@
-"""What the other nodes want of the jobs that are ready here, and how they get it: offers, claims for what was granted, deliveries.
+"""The leader's side of cross-node claims: it tracks other nodes' demand, offers them ready jobs, and delivers the granted ones.
 
-The other half, whose waiters these are, is `remote_claims.py`, which tells the whole story.
+`claims.py` in this package describes the protocol and implements the worker's side.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from wheelsched.scheduler.queues import QueueState, Reservation
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000
 OFFER_MS: Final = 250
-# Jobs put aside for one node at a time; what it takes in a round trip, and little enough to be given back without harm.
+# The most jobs reserved for one node at a time: enough for one round trip, yet cheap to put back.
 OFFER_JOBS_MAX: Final = 1_000
-# A node that left an offer unanswered is offered nothing for as long.
+# After a node fails to respond to an offer, it gets no offers for this long.
 QUIET_MS: Final = 1_000
 DELIVER_MS: Final = 1_000
-# A delivery is asked for again until its answer comes: the other side remembers what it answered, and for longer than that.
+# A delivery without a response is retried for this long. That is safe, because the receiver remembers its response for longer.
 DELIVER_TRIES_MS: Final = 5_000
 DELIVER_RETRY_MS: Final = 50
-# How long workers of another node may wait while those here are served.
+# The longest that workers on another node wait while local workers get all the jobs.
 STARVED_MS: Final = 1_000
 
-# A node that did not answer, refused, or answered what cannot be read, since it runs another release.
+# The errors of an RPC that timed out, was rejected, or returned something undecodable because the peer runs another release.
 RPC_ERRORS: Final = (WheelschedError, msgspec.DecodeError)
 
 log = structlog.get_logger()
@@ -45,8 +45,10 @@ Spawn = Callable[[Coroutine[Any, Any, Any], str], "asyncio.Task[Any] | None"]
 
 
 class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a node has ready in a queue: how many may be taken, and lane and `fire_at` of the first of them, -1 for none.
+    """A summary of the jobs that a node has ready in one queue.
 
+    `ready`: how many jobs may be claimed now.
+    `lane`, `fire_at_ms`: those of the first such job, or -1 if there is none.
     `is_empty`: the node has no ready job at all, not even one that a cap or rate holds back. Older releases do not send this field.
     """
 
@@ -57,7 +59,7 @@ class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Jobs that are put aside. `number`: the sender's, by which it withdraws the offer."""
+    """Tells a node that `count` jobs of a queue are reserved for its waiters. The sender uses `number` to withdraw the offer."""
 
     number: int
     tenant: str
@@ -66,7 +68,7 @@ class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What one waiter takes of an offer."""
+    """One waiter's share of an offer, with the arguments needed to claim the jobs for it."""
 
     promise: int
     jobs_max: int
@@ -75,7 +77,11 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The answer to an offer. `epoch`: which life of the process promised it; `slots`: what is still wanted beyond it."""
+    """The grants for an offer.
+
+    `epoch`: identifies the process run that made the promises.
+    `slots`: how many more jobs the node's remaining waiters can take.
+    """
 
     epoch: int
     slots: int
@@ -83,7 +89,7 @@ class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Delivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The leased jobs of one grant; none where all had moved on."""
+    """The leased jobs for one grant. `jobs` is empty if none of the reserved jobs could still be claimed."""
 
     promise: int
     jobs: list[ClaimedJob]
@@ -93,22 +99,22 @@ CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str],
 DEMAND: Final[Rpc[list[ReadyHint]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyHint], is_safe=True)
 OFFER: Final[Rpc[OfferResponse]] = Rpc("offer", tuple[Offer], OfferResponse)
 WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
-# The promises nobody holds any more; None: made by another life of the process, if at all.
+# Returns the promises whose waiter has gone, or None if the receiver has restarted since it made them.
 DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[Delivery]], list[int] | None, is_safe=True)
 
 
 class _Demand:
-    """What one node wants of one queue, as this one knows."""
+    """One peer's demand for one queue, as last reported to this node."""
 
     __slots__ = ("is_offered", "quiet_until_ms", "since_ms", "slots", "until_ms", "update_count")
 
     def __init__(self) -> None:
         self.slots = 0
         self.until_ms = 0
-        self.update_count = 0  # times it was told
-        self.is_offered = False  # an offer to it is not answered yet
+        self.update_count = 0  # how many demand updates have arrived
+        self.is_offered = False  # an offer to the node is waiting for its response
         self.quiet_until_ms = 0
-        self.since_ms = 0  # wanting, and offered nothing
+        self.since_ms = 0  # since when the node has had demand without being granted a job
 
     def is_wanting(self, now_ms: int) -> bool:
         return self.slots > 0 and self.quiet_until_ms <= now_ms < self.until_ms
@@ -120,7 +126,10 @@ class _Demand:
 
 
 class Offers:
-    """The jobs of this node for the waiters of others. `spawn(work, name)` starts a task of the owner's; None: not now."""
+    """Offers this node's ready jobs to the waiters on other nodes, and delivers the jobs that they accept.
+
+    `spawn(work, name)` starts a task in the owner's task group, or returns None if the owner is not running.
+    """
 
     def __init__(
         self,
@@ -137,7 +146,7 @@ class Offers:
         self._clock = clock
         self._spawn = spawn
         self._give_back = give_back
-        self._demand: dict[QueueState, dict[int, _Demand]] = {}  # the node that was offered something longest ago first
+        self._demand: dict[QueueState, dict[int, _Demand]] = {}  # per queue, the least recently served node first
         self._number = 0
         self.is_closed = True
         self.made = 0
@@ -146,15 +155,15 @@ class Offers:
 
     @property
     def wanted_count(self) -> int:
-        """Queues that other nodes want jobs of."""
+        """The number of queues that other nodes have demand for."""
         return sum(queue.remote_demand > 0 for queue in self._demand)
 
     def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyHint]:
-        """Take down what a node wants, and offer it what is ready at once; what there is beyond that."""
+        """Record a node's demand, offer it any ready jobs immediately, and return a hint of what remains in each queue."""
         now_ms = self._clock.mono_ms()
         hints = []
         for tenant, name, slots in wanted:
-            # A queue is known by its first job, which may be still to come.
+            # A queue is normally created by its first job, but demand may arrive before that.
             queue = self._queues.get(tenant, name) if slots <= 0 else self._queues.ensure(tenant, name)
             if queue is None:
                 hints.append(ReadyHint(0, is_empty=True))
@@ -180,6 +189,7 @@ class Offers:
         queue.remote_demand = sum(demand.slots > 0 and not demand.is_offered for demand in by_node.values())
 
     def forget(self, now_ms: int) -> None:
+        """Discard the demand that has expired."""
         for queue, by_node in list(self._demand.items()):
             expired = [node for node, demand in by_node.items() if now_ms >= demand.until_ms and not demand.is_offered]
             for node in expired:
@@ -192,7 +202,7 @@ class Offers:
     # Offers.
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Offer what is ready to the nodes that want it, in turn, an even part to each."""
+        """Offer the queue's ready jobs to the nodes that have demand, round robin and in equal shares."""
         now_ms = self._clock.mono_ms()
         while queue.ready_count:
             wanting = [(node, demand) for node, demand in self._demand.get(queue, {}).items() if demand.is_wanting(now_ms)]
@@ -201,7 +211,7 @@ class Offers:
                 return
 
     def serve_starved(self, queue: QueueState) -> None:
-        """One job for the node that has wanted some for longest, where that is too long."""
+        """Offer one job to the node that has waited longest, if it has waited at least `STARVED_MS`."""
         now_ms = self._clock.mono_ms()
         starved = [
             (demand.since_ms, node)
@@ -212,12 +222,12 @@ class Offers:
             self._offer(min(starved)[1], queue, 1)
 
     def _offer(self, node: int, queue: QueueState, count: int) -> bool:
-        """Put jobs aside for a node and tell it; False where nothing may be taken now."""
+        """Reserve up to `count` jobs and start offering them to a node. Return False if no job can be reserved now."""
         if self.is_closed:
             return False
         by_node = self._demand[queue]
         demand = by_node.pop(node)
-        by_node[node] = demand  # behind the others
+        by_node[node] = demand  # move to the back of the round robin
         reservation = self._claims.take_for_offer(queue, min(count, demand.slots, OFFER_JOBS_MAX))
         if not reservation:
             return False
@@ -228,7 +238,7 @@ class Offers:
         return True
 
     async def _run_offer(self, node: int, demand: _Demand, queue: QueueState, reservation: Reservation) -> None:
-        """From an offer to its delivery."""
+        """Send an offer, return the jobs that were not granted to the queue, and claim and deliver the rest."""
         try:
             granted = await self._send_offer(node, demand, queue, _count(reservation))
         except asyncio.CancelledError:
@@ -238,12 +248,13 @@ class Offers:
         for grant in granted.grants:
             part, reservation = _split(reservation, grant.jobs_max)
             parts.append((grant, part))
-        # Even nothing at all: it serves the queue, and jobs that came meanwhile may have waited for this answer.
+        # Call this even with nothing to put back: it also serves the queue, where new jobs may have been waiting for this response.
         self._claims.put_back(queue, reservation)
         if parts:
             await self._claim_and_deliver(node, granted.epoch, queue, parts)
 
     async def _send_offer(self, node: int, demand: _Demand, queue: QueueState, count: int) -> OfferResponse:
+        """Send an offer and update the node's demand from the response. If the request fails, return no grants."""
         self._number += 1
         number, update_count = self._number, demand.update_count
         granted: OfferResponse | None = None
@@ -258,8 +269,8 @@ class Offers:
         finally:
             demand.is_offered = False
             slots = 0 if granted is None else granted.slots
-            # What it told while the offer was under way may be newer than its answer, or older: believed is the larger one, for a
-            # place too many costs a round trip, and one too few a second.
+            # A demand update that arrived during the offer may be newer or older than the response. Use the larger count, because
+            # overestimating costs one round trip and underestimating costs a second.
             demand.want(max(demand.slots, slots) if demand.update_count != update_count else slots, self._clock.mono_ms())
             if granted is not None and granted.grants:
                 demand.since_ms = self._clock.mono_ms()
@@ -267,13 +278,13 @@ class Offers:
         return granted or OfferResponse(0, 0, [])
 
     async def _withdraw(self, node: int, number: int) -> None:
-        with suppress(*RPC_ERRORS):  # what it promised ends by itself
+        with suppress(*RPC_ERRORS):  # the promises expire anyway
             await self._request(node, WITHDRAW.name, WITHDRAW.encode((number,)), RENEW_MS)
 
     # Deliveries.
 
     async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[Grant, Reservation]]) -> None:
-        """Claim for all grants at once, and deliver together what is claimed in the same turn."""
+        """Claim the jobs for all grants concurrently. Claims that finish in the same loop iteration are delivered together."""
         spawned = [self._spawn(self._claim_for(queue, grant, part), "claim for another node") for grant, part in parts]
         claims = [task for task in spawned if task is not None]
         while claims:
@@ -297,6 +308,7 @@ class Offers:
         return Delivery(grant.promise, fitting)
 
     async def _deliver(self, node: int, epoch: int, deliveries: list[Delivery]) -> None:
+        """Send leased jobs to a node, retrying while the outcome is unknown, and release those that it certainly did not take."""
         body = DELIVER.encode((epoch, deliveries))
         until_ms = self._clock.mono_ms() + DELIVER_TRIES_MS
         may_have_arrived = False
@@ -314,7 +326,7 @@ class Offers:
                 break
             await self._clock.sleep_until(self._clock.mono_ms() + DELIVER_RETRY_MS)
         if refused is None and may_have_arrived:
-            # A worker may be at it already: released, another one would begin beside it. If nobody is, the lease runs out.
+            # A worker may already be running these jobs, so releasing them could run them twice at once. If none is, their leases expire.
             log.warning("delivery_unknown", node=node, jobs=sum(len(delivery.jobs) for delivery in deliveries))
             return
         for delivery in deliveries:
@@ -329,7 +341,7 @@ def _count(reservation: Reservation) -> int:
 
 
 def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservation]:
-    """The first `count` records, and the rest. Each piece keeps one priority, as `QueueState.take` gave it."""
+    """Split a reservation into its first `count` records and the rest. Each piece still has one priority, as `QueueState.take` left it."""
     first, rest = Reservation.under(reservation.epoch), Reservation.under(reservation.epoch)
     for lane, records in reservation:
         size = min(count * TIMER_BYTES, len(records))
@@ -342,7 +354,7 @@ def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservati
 
 
 def _split_into_requests(deliveries: Sequence[Delivery]) -> list[list[Delivery]]:
-    """Deliveries by calls that are not too large; each fits by itself."""
+    """Group deliveries so that each group fits in one request. Every single delivery must already fit."""
     messages: list[list[Delivery]] = []
     held: list[ClaimedJob] = []
     for delivery in deliveries:

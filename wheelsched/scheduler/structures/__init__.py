@@ -1,37 +1,42 @@
-"""When, and who is next: timing wheels, ready queues, and how claims are shared out.
+"""The scheduler's pure data structures: timing wheels, ready queues and weighted fair sharing. None reads a clock or waits.
 
-A `TimingWheel` holds packed timers and gives back the due ones, oldest first; a `WheelSet` sweeps many wheels in one call. A `ReadyQueue`
-holds the QUEUED jobs of one lane, tenant, queue and priority in claim order. `split_by_queue` groups what a wheel returned by ready
-queue, `without_partitions` is what stays when a group is led no more. `PriorityShares`: critical 70 / default 25 / bulk 5 while all have
-work; `DeficitRoundRobin`: tenants by weight. None of it reads a clock or waits.
+- `TimingWheel` holds packed timers and returns the due ones, oldest first. `WheelSet` advances many wheels in one call.
+- `ReadyQueue` holds the QUEUED jobs of one lane, tenant, queue and priority, in claim order.
+- `split_by_queue` groups a wheel's output by ready queue. `without_partitions` drops the records of a group that is no longer led here.
+- `PriorityShares` divides claims among critical, default and bulk jobs, at 70/25/5 while all three have work. `DeficitRoundRobin` divides
+  them among tenants by weight.
 
-The record (`TIMER`, 24 bytes, little endian), the same going in, inside, and coming out, of wheels and ready queues:
+Wheels and ready queues accept, store and return the same 24-byte little-endian record, `TIMER`:
 
 | field | type | meaning |
 | --- | --- | --- |
-| `at_ms` | i64 | UTC Unix milliseconds; due at this instant, never before |
-| `serial` | u64 | the job's place in the order of creation, unique |
-| `version` | u32 | of the job's state; an older one is stale |
-| `word` | u32 | opaque here; `model/rows.py` puts kind, priority and queue number in it |
+| `at_ms` | i64 | the due time, in UTC Unix milliseconds |
+| `serial` | u64 | the job's unique sequence number, in order of creation |
+| `version` | u32 | the version of the job's state; a record with an older version is stale |
+| `word` | u32 | flags that are opaque here; `model/rows.py` packs the kind, priority and queue number into them |
 
-Promises. `never_early`: no timer comes out before the hand reaches its `at_ms`. `never_lost`: every timer added comes out once, or was
-cancelled by its exact key afterwards. No call stalls: output, cascading and compaction run on budgets, a slot of millions included, and
-growing never copies. `complete_below_mark`: a ready queue holds every record pushed and not taken that lies before its `spilled_from`.
-`work_conserving`: a share-out gives min(n, what there is), whatever the weights. `no_starvation`: who has work and a weight is served
-within one round of all weights. All of it is integers and insertion order: the same calls give the same answers.
+Guarantees:
 
-Decided for the wheel: four levels of 1 ms x 1,024, 1.024 s x 4,096, 70 min x 4,096 and 198 days x 64, and one list for what lies beyond;
-slots are logs of 1 KiB chunks from a pool (nothing per timer but its record); a cancel appends a tombstone to the slot of its timer.
-Turned down: linked nodes with a hash of ids, which costs 40 bytes a timer, 3 to 10 times the firing time at 10 million timers, and a
-stall of 0.3 s and more when the hash grows. Accepted in return: `len()` and `next_deadline()` may still count a cancelled timer until its
-slot is compacted, the wheel cannot say whether it holds a timer, and timers of one millisecond come in no particular order.
+- `never_early`: no timer is returned before the wheel's current time (its *hand*) reaches `at_ms`.
+- `never_lost`: every timer is returned exactly once, unless it is cancelled by its exact key after it was added.
+- `complete_below_mark`: a ready queue holds every record before its `spilled_from` mark that was pushed and not yet taken.
+- `work_conserving`: dividing n claims hands out min(n, available jobs), whatever the weights.
+- `no_starvation`: every class or tenant that has work is served within one round of all weights.
+- No call stalls. Output, cascading and compaction have budgets, even for a slot with millions of timers, and growth never copies.
+- Results depend only on integers and insertion order, so the same calls always give the same results.
 
-Decided for ready queues: the bound is per queue, so that one nobody works on cannot push the others out of memory; past it the latest
-quarter is dropped at once, so that its cost is spread over as many pushes, and read again from the store; credit never outlives idleness,
-because a class that had no work for an hour would otherwise shut the others out for as long when it wakes.
+The wheel has four levels (1 ms x 1,024, 1.024 s x 4,096, 70 min x 4,096 and 198 days x 64) and an overflow list. In the compiled wheel, a
+slot is an append-only log of 1 KiB chunks from a pool, so a timer costs only its record, and cancelling appends a tombstone to the timer's
+slot. The alternative, linked nodes with a hash table of ids, costs 40 bytes per timer, fires 3 to 10 times slower at 10 million timers, and
+stalls for 0.3 s or more when the table grows. The price is that `len()` and `next_deadline()` may count a cancelled timer until its slot is
+compacted, that there is no membership test, and that timers of the same millisecond are unordered.
 
-Read `wheel_pure.py` and `ready_pure.py` first: they are the specification. `native/wheel.pyx` and `native/ready.pyx` are the same,
-compiled; `NATIVE` says which ones these are. `WHEELSCHED_PURE=1` in the environment forces the twins.
+Each ready queue has its own size limit, so that a queue without workers cannot push the others out of memory. At the limit it drops its
+latest quarter at once, which amortizes the cost, and those jobs are reloaded from the store later. In fair sharing, an idle class loses its
+credit; otherwise a class that was idle for an hour would shut the others out for as long when it woke.
+
+Read `timing_wheel.py` and `ready_queue.py` first: they are the specification of the compiled versions, `native/wheel.pyx` and
+`native/ready.pyx`. `NATIVE` says which versions are in use, and `WHEELSCHED_PURE=1` in the environment forces the Python ones.
 """
 
 from typing import TYPE_CHECKING

@@ -1,6 +1,6 @@
-"""How a number of claims is shared out: priorities by smooth weighted round robin, tenants by deficit round robin.
+"""Divides claims fairly: among priorities by smooth weighted round robin, and among tenants by deficit round robin.
 
-Integers only, and no set is iterated: the same calls give the same answers everywhere.
+The code uses only integers and never iterates over a set, so the same calls give the same results everywhere.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ Shares = tuple[int, int, int]
 
 
 def whole_rounds(n: int, claimants: Iterable[tuple[int, int]]) -> int:
-    """How many full rounds of (weight, available) fit into n and leave nobody short."""
+    """Return how many full rounds fit in `n` claims without any (weight, available) claimant running out of jobs."""
     claimants = list(claimants)
     round_size = sum(weight for weight, _ in claimants)
     return min(n // round_size, min(available // weight for weight, available in claimants))
 
 
 class PriorityShares:
-    """Shares for critical, default and bulk.
+    """Divides claims among the critical, default and bulk priorities by weight. A weight below 1 raises `ValueError`.
 
-    Smooth weighted round robin, as in nginx: for each claim every class with work is credited its weight, the one with the
-    most credit is served and pays the weights of all. It interleaves (no run of 70), a split of n equals n splits of 1 (within two, where
-    a class runs out), and each span of 100 claims with work everywhere is exactly 70/25/5.
+    This is smooth weighted round robin, as in nginx. For each claim, every class with work gains its weight in credit, and the class with
+    the most credit is served and pays the sum of those weights. So the classes are interleaved, and every 100 claims are split exactly
+    70/25/5 while all have work. One split of n equals n splits of 1, to within two claims if a class runs out.
 
-    Credit is earned while a class has work, and lost when it runs out; debt stays. So an idle class hoards nothing, and one
-    that always shows a single job cannot shed its debt by running out after each. ValueError for a weight below 1.
+    A class that runs out of work loses its credit but keeps its debt. An idle class therefore cannot hoard credit, and a class that only
+    ever has one job cannot clear its debt by running out after each claim.
     """
 
     def __init__(self, weights: Shares = (70, 25, 5)) -> None:
@@ -35,15 +35,15 @@ class PriorityShares:
         self._credit = [0, 0, 0]
 
     def split(self, n: int, available: Shares) -> Shares:
-        """How many of `n` claims each class gets, at most its `available`; their sum is min(n, sum(available)).
+        """Return how many of `n` claims each class gets, up to its `available` jobs. The total is min(n, sum(available)).
 
-        ValueError for a negative argument. O(sum of weights), whatever n is.
+        Raise `ValueError` for a negative argument. The cost is O(sum of weights), regardless of `n`.
         """
         if n < 0 or min(available) < 0:
             raise ValueError(f"n {n} and available {available} must be 0 or more")
         left = min(n, sum(available))
         if available.count(0) == 2 and not any(self._credit):
-            return available[0] and left, available[1] and left, available[2] and left  # as in most queues: nobody to share with
+            return available[0] and left, available[1] and left, available[2] and left  # the common case: only one class has work
         taken = [0, 0, 0]
         self._forget_credit(available, taken)
         while left:
@@ -62,10 +62,10 @@ class PriorityShares:
         assert all(abs(credit) <= sum(self._weights) for credit in self._credit), self._credit
 
     def _serve(self, n: int, available: Shares, taken: list[int]) -> int:
-        """Serve up to `n` claims one by one until a class runs out of work; how many were served."""
+        """Serve up to `n` claims one at a time, stopping when a class runs out of work. Return the number served."""
         active = [i for i in range(3) if taken[i] < available[i]]
         if len(active) == 1:
-            taken[active[0]] += n  # it pays what it is credited
+            taken[active[0]] += n  # a lone class pays exactly what it earns, so its credit is unchanged
             return n
         for served in range(n):
             if any(taken[i] == available[i] for i in active):
@@ -81,24 +81,24 @@ class PriorityShares:
     def _forget_credit(self, available: Shares, taken: list[int]) -> None:
         bound = sum(self._weights)
         for i in range(3):
-            # The bound matters only when classes keep losing credit: what they lose, the others would owe for ever.
+            # The bound matters only if classes repeatedly forfeit credit, which would otherwise let the others' debt grow without limit.
             highest = 0 if taken[i] == available[i] else bound
             self._credit[i] = max(-bound, min(highest, self._credit[i]))
 
 
 class DeficitRoundRobin:
-    """Shares for tenants: each in turn takes up to its weight, and what one leaves flows on.
+    """Divides claims among tenants. Each takes up to its weight in turn, and unused shares go to the others.
 
-    Shreedhar & Varghese 1995 with jobs of cost 1. A deficit can then only be left where `n` ran out in the middle of a turn:
-    it is one number, and belongs to the key the next allotment starts with.
+    This is deficit round robin (Shreedhar and Varghese, 1995) with a cost of 1 per job. A deficit can then remain only if `n` runs out in
+    the middle of a turn, so a single counter suffices. It belongs to the key that the next call starts with.
     """
 
     def __init__(self) -> None:
         self._weights: dict[str, int] = {}
-        self._positions: dict[str, int] = {}  # order of turns: of adding
+        self._positions: dict[str, int] = {}  # each key's position in the round, in insertion order
         self._next_position = 0
-        self._cursor = 0  # place whose turn it is
-        self._unused = 0  # what is left of that turn, when it was cut short; else 0
+        self._cursor = 0  # the position whose turn is next
+        self._unused = 0  # the rest of that turn if it was cut short, or else 0
 
     def __contains__(self, key: str) -> bool:
         return key in self._weights
@@ -107,7 +107,7 @@ class DeficitRoundRobin:
         return len(self._weights)
 
     def add(self, key: str, weight: int) -> None:
-        """Add a key at the end of the round, or change its weight in place. ValueError for a weight below 1. O(1)."""
+        """Add a key at the end of the round, or change its weight in place, in O(1). Raise `ValueError` for a weight below 1."""
         if weight < 1:
             raise ValueError(f"weight {weight} of {key!r} is below 1")
         self._weights[key] = weight
@@ -118,16 +118,16 @@ class DeficitRoundRobin:
             self._unused = min(self._unused, weight)
 
     def remove(self, key: str) -> None:
-        """Forget a key; KeyError if it is unknown. O(1)."""
+        """Remove a key in O(1). Raise `KeyError` if it is unknown."""
         del self._weights[key]
         if self._positions.pop(key) == self._cursor:
             self._unused = 0
 
     def allot(self, n: int, available: Mapping[str, int]) -> dict[str, int]:
-        """How many of `n` claims each key gets, at most what it has `available`; keys that get none are left out.
+        """Return how many of `n` claims each key gets, up to its `available` jobs. Keys that get none are omitted.
 
-        The sum is min(n, sum of available), and repeated calls continue the round where the last one stopped.
-        ValueError for a negative number, KeyError for an unknown key. O(n + keys log keys), keys being those available.
+        The total is min(n, sum of available), and each call continues the round where the previous one stopped. Raise `ValueError` for a
+        negative number and `KeyError` for an unknown key. The cost is O(n + k log k) for k keys in `available`.
         """
         if n < 0 or any(count < 0 for count in available.values()):
             raise ValueError(f"n ({n}) and every count in available must be 0 or more")
@@ -147,7 +147,7 @@ class DeficitRoundRobin:
         return {key: count for key, count in allotted.items() if count}
 
     def check(self) -> None:
-        """Raise AssertionError unless places and the deficit agree with the keys."""
+        """Raise `AssertionError` unless the positions and the deficit are consistent with the keys."""
         assert self._weights.keys() == self._positions.keys()
         assert len(set(self._positions.values())) == len(self._positions)
         assert self._unused == 0 or any(
@@ -155,19 +155,22 @@ class DeficitRoundRobin:
         )
 
     def _in_turn(self, available: Mapping[str, int]) -> list[str]:
-        """The keys with work in the order of their turns, from the cursor on."""
+        """Return the keys that have work, in round-robin order starting at the cursor."""
         in_order = sorted((key for key, count in available.items() if count), key=self._positions.__getitem__)
         return sorted(in_order, key=lambda key: self._positions[key] < self._cursor)
 
     def _allot_rounds(self, n: int, wanting: list[str], available: Mapping[str, int], allotted: dict[str, int]) -> int:
-        """Hand out the rounds in which everybody takes a full turn at once; how many claims that was."""
+        """Allot in one step all the rounds in which every key takes a full turn. Return the number of claims allotted."""
         rounds = whole_rounds(n, ((self._weights[key], available[key] - allotted[key]) for key in wanting))
         for key in wanting:
             allotted[key] += rounds * self._weights[key]
         return rounds * sum(self._weights[key] for key in wanting)
 
     def _take_turn(self, key: str, n: int, available: Mapping[str, int], allotted: dict[str, int]) -> int:
-        """Give `key` its turn, out of `n` that are left; how many it took. Moves the cursor past it unless n ran out first."""
+        """Give `key` its turn out of the `n` remaining claims, and return how many it took.
+
+        The cursor moves past the key, unless `n` ran out before the turn was over.
+        """
         turn = self._unused or self._weights[key]
         missing = available[key] - allotted[key]
         taken = min(turn, missing, n)

@@ -1,7 +1,7 @@
-"""The timing wheel in plain Python: specification, fallback and the tests' reference for `native/wheel.pyx`.
+"""The Python hierarchical timing wheel. It is the specification of `native/wheel.pyx`, its fallback, and the reference in its tests.
 
-Same levels, same budgets, same answers. What differs: a slot is a dict by key, so a cancel removes at once and `len()` is
-exact; and a timer costs some 300 bytes instead of 25.
+Both versions have the same levels, budgets and results. Here, however, a slot is a dict, so cancelling removes a timer immediately and
+`len()` is exact, and a timer takes about 300 bytes instead of 25.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from itertools import islice
 
 from wheelsched.model.rows import TIMER
 
-# One turn of a level is one slot of the next: 1 ms, 1.024 s, 70 min, 198 d. The cascade from level 1 touches 1,024 slots,
-# which stay in cache, and a timer within 70 minutes moves only once.
+# One revolution of a level is one slot of the next, so the slots span 1 ms, 1.024 s, 70 minutes and 198 days. A cascade from level 1
+# touches 1,024 slots, which stay in the CPU cache, and a timer due within 70 minutes moves only once.
 SHIFTS = (0, 10, 22, 34)
 BITS = (10, 12, 12, 6)
 FAR = 4
@@ -23,13 +23,16 @@ CASCADE_MAX = 65_536
 OVERDUE_MAX = 16_384
 
 Key = tuple[int, int, int]  # at_ms, serial, version
-Slot = dict[Key, list[int]]  # the words of the timers with that key: adding twice is allowed
+Slot = dict[Key, list[int]]  # the flags of each timer with that key; duplicates are allowed
 
 
 def level_of(tick: int, at_ms: int) -> int:
-    """Level (0 = finest) whose current turn holds both instants, `FAR` if none does. Varghese & Lauck 1987, scheme 7."""
-    # The highest bit that differs decides, not the distance: 1023 and 1024 are 1 ms apart but lie in different turns of
-    # level 0, so 1024 has to wait one level up for the cascade.
+    """Return the finest level (0 is the finest) whose current revolution contains both times, or `FAR` if none does.
+
+    This is scheme 7 of Varghese and Lauck, 1987.
+    """
+    # The highest differing bit decides, not the distance. 1023 and 1024 are 1 ms apart but in different revolutions of level 0, so 1024
+    # waits on level 1 until it is cascaded.
     differs = (tick ^ at_ms).bit_length()
     for level in range(FAR):
         if differs <= SHIFTS[level] + BITS[level]:
@@ -38,18 +41,21 @@ def level_of(tick: int, at_ms: int) -> int:
 
 
 def slot_of(level: int, at_ms: int) -> int:
-    """Number of the slot of `level` whose window holds `at_ms`, counted from the epoch."""
+    """Return the number of the slot at `level` that covers `at_ms`, counted from the Unix epoch."""
     return at_ms >> (FAR_SHIFT if level == FAR else SHIFTS[level])
 
 
 class TimingWheel:
-    """A wheel whose hand stands at `now_ms` (UTC milliseconds, >= 0; ValueError below)."""
+    """A hierarchical timing wheel with a resolution of one millisecond.
+
+    Its current time, the *hand*, starts at `now_ms` (UTC Unix milliseconds). A negative value raises `ValueError`.
+    """
 
     def __init__(self, now_ms: int) -> None:
-        # `tick` is what the slots are filed against: never above hand + 1, and nothing in the slots is below it.
+        # Slots are assigned relative to `tick`. It never exceeds hand + 1, and no timer in a slot is due before it.
         self._hand = self._tick = 0
         self._levels: list[dict[int, Slot]] = []
-        self._cascading = 0  # level of the slot whose cascade has begun and not ended; 0: none
+        self._cascading = 0  # the level of a partly cascaded slot, or 0 if there is none
         self._entering = 0  # start of that slot's window
         self._overdue: list[tuple[int, int, int, int, int]] = []  # heap of at_ms, order of adding, serial, version, word
         self._order = 0
@@ -58,24 +64,24 @@ class TimingWheel:
 
     @property
     def hand_ms(self) -> int:
-        """Every timer due up to here has been returned, apart from ones added later than that."""
+        """The wheel's current time. Every timer due by then has been returned, except those that were added when already overdue."""
         return self._hand
 
     @property
     def reserved_bytes(self) -> int:
-        """Bytes held, estimated: 320 a timer."""
+        """The estimated memory use, at 320 bytes per timer."""
         return 320 * len(self)
 
     def __len__(self) -> int:
         return self._count + len(self._overdue)
 
     def add(self, at_ms: int, serial: int, version: int, word: int) -> None:
-        """Add one timer. At or before the hand: due at the next `advance`. O(1)."""
+        """Add one timer in O(1). If it is due at or before the hand, the next `advance` returns it."""
         TIMER.pack(at_ms, serial, version, word)  # raises for a field out of range, as the native one does
         self._insert(at_ms, serial, version, word)
 
     def add_batch(self, records: bytes) -> int:
-        """Add packed records, return how many. ValueError unless the length is a multiple of 24. O(records)."""
+        """Add packed records and return their number. Raise `ValueError` unless the length is a multiple of 24. O(records)."""
         if len(records) % TIMER.size:
             raise ValueError(f"{len(records)} bytes of timers are not a multiple of {TIMER.size}")
         for timer in TIMER.iter_unpack(records):
@@ -83,7 +89,7 @@ class TimingWheel:
         return len(records) // TIMER.size
 
     def cancel(self, at_ms: int, serial: int, version: int) -> None:
-        """Withdraw every timer with exactly this key that was added before now; unknown keys are ignored. O(1), overdue O(n)."""
+        """Remove every timer with exactly this key, and ignore an unknown key. This is O(1), or O(n) for an overdue timer."""
         key = (at_ms, serial, version)
         if at_ms <= self._hand:
             self._overdue = [entry for entry in self._overdue if (entry[0], *entry[2:4]) != key]
@@ -91,13 +97,13 @@ class TimingWheel:
             return
         self._remove(key, self._tick)
         if self._cascading:
-            # A slot is on its way down: the timer may have been moved already.
+            # A slot is partly cascaded, so the timer may already be on a lower level.
             self._remove(key, self._entering)
 
     def next_deadline(self) -> int:
-        """No timer is due before this instant (ms); -1 when the wheel is empty. O(slots).
+        """Return a time before which no timer is due, or -1 if the wheel is empty. O(slots).
 
-        Exact within the current 1,024 ms turn, otherwise the start of the slot to be cascaded.
+        The result is exact within the current 1,024 ms revolution. Beyond it, the result is the start of the next slot to be cascaded.
         """
         if self._overdue:
             return max(self._overdue[0][0], 0)
@@ -105,11 +111,12 @@ class TimingWheel:
         return when if level >= 0 else -1
 
     def advance(self, now_ms: int, due_max: int) -> bytes:
-        """Move the hand to `now_ms`, never back; return at most `due_max` due timers, oldest first, as packed records.
+        """Move the hand forward to `now_ms`, and return at most `due_max` due timers as packed records, oldest first.
 
-        Short of `now_ms` in `hand_ms`, or a `next_deadline()` not after it: a budget (`due_max`, 65,536 cascaded entries,
-        16,384 timers that were added overdue) ran out, call again. Timers of one ms come in no particular order.
-        O(returned + cascaded). Raises ValueError for due_max < 1.
+        One call also cascades at most 65,536 timers and returns at most 16,384 that were added overdue. If a budget runs out, `hand_ms`
+        stays before `now_ms` or `next_deadline()` is not after it, and the caller should call again.
+
+        Timers of the same millisecond are unordered. The cost is O(returned + cascaded). Raise `ValueError` if `due_max` is below 1.
         """
         if due_max < 1:
             raise ValueError(f"due_max {due_max} is below 1")
@@ -117,7 +124,7 @@ class TimingWheel:
         return records
 
     def clear(self, now_ms: int) -> None:
-        """Forget every timer and set the hand to `now_ms`, which may lie before it."""
+        """Remove every timer and set the hand to `now_ms`, which may move it backwards."""
         if not 0 <= now_ms < 1 << 63:
             raise ValueError(f"now_ms {now_ms} is not in 0..{(1 << 63) - 1}")
         self._hand = self._tick = now_ms
@@ -127,7 +134,7 @@ class TimingWheel:
         self._count = 0
 
     def run(self, now_ms: int, due_max: int, budget: int) -> tuple[bytes, int]:
-        """`advance` with a cascade budget from outside; the due records and what is left of it."""
+        """Advance like `advance`, but with the caller's cascade budget. Return the due records and the remaining budget."""
         due = bytearray()
         for _ in range(min(due_max, OVERDUE_MAX, len(self._overdue))):
             at_ms, _, *rest = heapq.heappop(self._overdue)
@@ -155,7 +162,7 @@ class TimingWheel:
         return bytes(due), budget
 
     def check(self) -> None:
-        """Raise AssertionError unless counts and places agree. O(everything)."""
+        """Raise `AssertionError` unless the count is right and every timer is in the right slot. This visits every timer."""
         assert 0 <= self._tick <= self._hand + 1
         assert not self._cascading or self._tick == self._hand == self._entering - 1
         count = 0
@@ -191,7 +198,7 @@ class TimingWheel:
             self._levels[level].pop(number, None)
 
     def _next_event(self) -> tuple[int, int]:
-        """Level of the slot to drain (0) or cascade (above) next and the tick at which that must happen; (-1, 0): none."""
+        """Return the level of the next slot to drain (level 0) or cascade, and the tick when that is due, or (-1, 0) if there is none."""
         if self._cascading:
             return self._cascading, self._entering
         for level, slots in enumerate(self._levels):
@@ -200,9 +207,9 @@ class TimingWheel:
         return -1, 0
 
     def _cascade(self, level: int, when: int, budget: int) -> int:
-        """Move the slot that starts at `when` to the levels below, at most `budget` timers; how many were moved.
+        """Move up to `budget` timers from the slot that starts at `when` to lower levels, and return how many were moved.
 
-        Until it is empty, the tick stays in front of the window, so new timers for it join the same slot.
+        Until the slot is empty, the tick stays just before its start, so that new timers in its range still go into it.
         """
         slots = self._levels[level]
         number = slot_of(level, when)
@@ -240,7 +247,7 @@ class TimingWheel:
 
 
 class WheelSet:
-    """`count` wheels swept in one call; those at low indexes come first when a budget runs out."""
+    """A fixed number of timing wheels that advance together. Wheels with lower indexes take precedence if a budget runs out."""
 
     def __init__(self, count: int, now_ms: int) -> None:
         if count < 1:
@@ -248,7 +255,7 @@ class WheelSet:
         self._wheels = tuple(TimingWheel(now_ms) for _ in range(count))
 
     def wheel(self, index: int) -> TimingWheel:
-        """The wheel at `index`; IndexError outside 0 .. count - 1."""
+        """Return the wheel at `index`. Raise `IndexError` unless 0 <= index < count."""
         if not 0 <= index < len(self._wheels):
             raise IndexError(f"wheel {index} is not in 0..{len(self._wheels) - 1}")
         return self._wheels[index]
@@ -266,22 +273,22 @@ class WheelSet:
 
     @property
     def reserved_bytes(self) -> int:
-        """Bytes held by all wheels."""
+        """The estimated memory use of all wheels."""
         return sum(wheel.reserved_bytes for wheel in self._wheels)
 
     def __len__(self) -> int:
-        """Timers in all wheels."""
+        """Return the number of timers in all wheels."""
         return sum(map(len, self._wheels))
 
     def next_deadline(self) -> int:
-        """The earliest `next_deadline` of the wheels (ms), or -1 when all are empty."""
+        """Return the earliest `next_deadline` of any wheel, or -1 if all are empty."""
         return min((deadline for wheel in self._wheels if (deadline := wheel.next_deadline()) >= 0), default=-1)
 
     def sweep(self, now_ms: int, due_max: int) -> list[tuple[int, bytes]]:
-        """Advance every wheel in index order; the non-empty batches as (index, packed records).
+        """Advance the wheels in index order, and return (index, packed records) for each that has due timers.
 
-        `due_max` and the cascade budget are shared: once `due_max` is used up the wheels behind are not touched, which their
-        `hand_ms` shows. Raises ValueError for due_max < 1.
+        The wheels share `due_max` and the cascade budget. Once `due_max` is used up, the remaining wheels are not advanced, as their
+        `hand_ms` shows. Raise `ValueError` if `due_max` is below 1.
         """
         if due_max < 1:
             raise ValueError(f"due_max {due_max} is below 1")
