@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.leadership import LeadershipTracker
-from wheelsched.cluster.replication.peers import Outbox
+from wheelsched.cluster.replication.peers import PeerOutbox
 from wheelsched.cluster.replication.replica import ReadRound, Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
@@ -52,7 +52,7 @@ class LogWriter:
         settings: ReplicaSettings,
         replicas: Collection[Replica],
         *,
-        outbox: Outbox,
+        outbox: PeerOutbox,
         snapshots: SnapshotTransfers,
         leaderships: LeadershipTracker,
         committed: ApplyQueue,

@@ -30,7 +30,7 @@ from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import LogWriter
-from wheelsched.cluster.replication.peers import Outbox, Peers
+from wheelsched.cluster.replication.peers import PeerOutbox, Peers
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
@@ -121,7 +121,7 @@ class MultiRaft:
         self._applier = Applier(store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window)
         self._dirty: dict[Replica, None] = {}  # replicas whose Raft core may have work, as an ordered set
         self._wake = asyncio.Event()
-        self._outbox = Outbox(peers)
+        self._outbox = PeerOutbox(peers)
         self._inboxes = ProposalQueues()
         self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
         self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._enqueue_message)

@@ -43,7 +43,7 @@ class NoPeers:
         return False
 
 
-class Outbox:
+class PeerOutbox:
     """Collects outgoing Raft messages of all groups, so that each peer gets them in one `send`."""
 
     def __init__(self, peers: Peers) -> None:

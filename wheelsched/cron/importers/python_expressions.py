@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from wheelsched.cron.importers import python_values as values
-from wheelsched.cron.importers.python_state import Function, ReaderState, Scope, own_nodes, source_of
+from wheelsched.cron.importers.python_state import Function, NameScope, ReaderState, own_nodes, source_of
 from wheelsched.cron.importers.python_values import SIZE_MAX, DictValue, LibraryCall, Unknown
 
 # Stands for a byte of the source that is not UTF-8.
@@ -146,7 +146,7 @@ class ExpressionReader(ReaderState, ABC):
     def _opaque(self, node: ast.expr) -> Unknown:
         """Read the parts of an expression that is not followed, because they may change something."""
         outer = self._scope
-        self._scope = Scope(self.table(is_namespace=True), outer)
+        self._scope = NameScope(self.table(is_namespace=True), outer)
         with self._branch(f"in the expression on line {node.lineno}, which cannot be followed"):
             for loop in getattr(node, "generators", ()):
                 self._assign(loop.target, self._unknown(loop.iter, self._value(loop.iter)))

@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.userfiles import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
 from wheelsched.cron.importers.python_expressions import STRAY, ExpressionReader
-from wheelsched.cron.importers.python_state import Definition, Function, Scope, own_nodes, source_of
+from wheelsched.cron.importers.python_state import Definition, Function, NameScope, own_nodes, source_of
 from wheelsched.cron.importers.python_values import DictValue, Unknown
 
 
@@ -184,7 +184,7 @@ class ModuleReader(ExpressionReader):
                 self.merge(names, value, base)
             elif source_of(base) != "object":
                 foreign.append(base)
-        self._scope = Scope(names, outer, is_class=True)
+        self._scope = NameScope(names, outer, is_class=True)
         self._block(node.body)
         self._scope = outer
         for one in foreign:
@@ -194,7 +194,7 @@ class ModuleReader(ExpressionReader):
     def _run(self, function: Function, given: dict[str, Any]) -> Any:
         function.was_read = True
         outer, line = self._scope, function.node.lineno
-        scope = self._scope = Scope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
+        scope = self._scope = NameScope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
         for parameter in ast.iter_child_nodes(function.node.args):
             if isinstance(parameter, ast.arg):
                 missing = Unknown(line, f"the parameter {parameter.arg} of {function.node.name} is only known at run time")

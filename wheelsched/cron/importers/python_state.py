@@ -25,11 +25,11 @@ def source_of(node: ast.AST) -> str:
 
 
 @dataclass(eq=False)
-class Scope:
+class NameScope:
     """The names of a module, class or function. For a function, `result` is the value that it returns."""
 
     names: DictValue
-    parent: Scope | None = None
+    parent: NameScope | None = None
     outer_names: set[str] = field(default_factory=set)  # declared `global` or `nonlocal`
     is_class: bool = False
     branch_depth: int = 0
@@ -41,7 +41,7 @@ class Function:
     """A function that the module defines. `defaults` and `decorators` are values."""
 
     node: Definition
-    scope: Scope
+    scope: NameScope
     defaults: dict[str, Any]
     decorators: list[Any]
     was_read: bool = False
@@ -69,7 +69,7 @@ class ReaderState:
         self.imports: set[str] = set()
         self.star_imports: list[Unknown] = []
         self.module = self.table(is_namespace=True)
-        self._scope = Scope(self.module)
+        self._scope = NameScope(self.module)
         self._line = 1
 
     @property
@@ -77,7 +77,7 @@ class ReaderState:
         """Why the current statement may not run, as in "under the condition on line 3", or None if it certainly runs."""
         return self._branches[0].where if self._branches else None
 
-    def _scope_of(self, name: str, scope: Scope) -> Scope:
+    def _scope_of(self, name: str, scope: NameScope) -> NameScope:
         while name not in scope.names and scope.parent is not None:
             scope = scope.parent
         return scope
