@@ -50,7 +50,8 @@ def toctree(pages: list[str], option: str) -> str:
 def gather() -> None:
     for folder in ("docs", "conf"):
         shutil.copytree(ROOT / folder, SOURCE / folder)
-    shutil.copy(ROOT / "CHANGELOG.md", SOURCE)
+    for page in ("CHANGELOG.md", "CONTRIBUTING.md"):
+        shutil.copy(ROOT / page, SOURCE)
     generated = {f"docs/{name}": text for name, text in draw_reference.pages().items()}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     added = {"index": readme + navigation(readme, list(generated)), "docs/architecture": toctree(["decisions/*"], ":glob:")}

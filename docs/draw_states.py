@@ -1,4 +1,4 @@
-"""Draws the diagram of states in architecture.md from the table of legal moves: `python docs/draw_states.py`."""
+"""Draws the diagram of states in job-states.md from the table of legal moves: `python docs/draw_states.py`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from wheelsched.model.states import FINAL, MOVES, Status
 
-PAGE = Path(__file__).with_name("architecture.md")
+PAGE = Path(__file__).with_name("job-states.md")
 BEGIN, END = "<!-- states:begin -->", "<!-- states:end -->"
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "tests/cases.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "tests/cases.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 # What a new user searches for, and the page that has to have it in a heading.
 LOOK_UPS = {
@@ -68,6 +68,15 @@ def test_modules_that_pages_run_exist(page: Path) -> None:
     for module in re.findall(r"python -m ((?:tests|benchmarks|wheelsched)[\w.]*)", page.read_text(encoding="utf-8")):
         path = ROOT / module.replace(".", "/")
         assert path.with_suffix(".py").exists() or path.is_dir(), module
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_source_files_and_folders_named_in_pages_exist(page: Path) -> None:
+    """A path starts at the root of the repository or at `wheelsched/`."""
+    package = ROOT / "wheelsched"
+    folders = "|".join(["wheelsched", "tests", "benchmarks", "native", *(init.parent.name for init in package.glob("*/__init__.py"))])
+    named = re.findall(rf"`((?:{folders})/(?:[a-z0-9_/]+(?:/|\.py|\.pyx|\.js))?)`", prose_of(page))
+    assert not [name for name in named if not (ROOT / name).exists() and not (package / name).exists()]
 
 
 def test_the_readme_lists_every_page() -> None:
