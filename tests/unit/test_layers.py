@@ -1,11 +1,14 @@
-"""The drawing in the house style, kept true: who may import whom, and what the pure packages must not touch."""
+"""The layers of docs/architecture.md: which package may import which, and what the pure packages must not use."""
 
 from __future__ import annotations
 
 import ast
+import graphlib
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,186 +16,224 @@ import pytest
 import wheelsched
 
 ROOT = Path(wheelsched.__file__).parent
+ARCHITECTURE = ROOT.parent / "docs" / "architecture.md"
 
-LINES = {
-    "cli": 11,
-    "api": 10,
-    "node": 9,
-    "insight": 8,
-    "feed": 8,
-    "work": 7,
-    "sharing": 7,
-    "tenancy": 7,
-    "callbacks": 7,
-    "blobs": 7,
-    "backup": 7,
-    "leaders": 6,
-    "members": 6,
-    "peers": 5,
-    "dispatch": 5,
-    "replica": 4,
-    "store": 3,
-    "cron": 3,
-    "runtime": 3,
-    "web": 3,
-    "engine": 2,
-    "raft": 2,
-    "timers": 2,
-    "model": 1,
-    "contract": 1,
-    "core": 0,
+# The server, from the top down. A package imports only from the layers after its own.
+LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runtime cron", "engine raft", "model", "core")
+# The same rule within a package. "." stands for the modules that lie directly in it.
+SUBLAYERS = {
+    "cli": ("demo importing", "."),
+    "api": (".", "handlers", "codec", "context console"),
+    "services": ("backup diagnostics events", ". blobs callbacks format0 tenants"),
+    "scheduler": ("remote", ".", "structures"),
+    "cluster": ("membership routing", "replication transport"),
+    "cron": ("importers", "."),
+    "core": ("schemas", "."),
+    "django": ("management migrations", "."),
 }
-# Beside the stack. The commands use the SDK and the importers as anybody does; nothing else in the stack knows them.
+# These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
+FOLDERS = {("engine", "schedules")}
+SDK = ("client", "worker", "django", "outbox")
+# Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
+LEAVES = {
+    "_native": {"cli", "api", "scheduler", "cluster", "runtime", "engine"},
+    "logformat": {"runtime", "worker"},
+    "tracing": {"cli", "api", "executor", "client", "worker"},
+    "webhooks": {"executor"},
+}
+# The packages beside the server, and what each may import apart from leaves. Of the server, only `cli` may import them.
 BESIDE = {
-    "client": {"core", "contract"},
+    "client": {"core"},
+    "outbox": {"client", "core"},
     "worker": {"client", "core", "outbox"},
     "django": {"client", "core", "outbox", "worker"},
-    "outbox": {"client", "core"},
-    "executor": {"client", "contract", "core", "runtime", "worker"},
-    "imports": {"core", "cron"},
-    "format0": {"core", "engine", "members", "model", "raft", "replica", "store"},
-    "_native": set(),
+    "executor": {"client", "core", "runtime", "worker"},
 }
-USERS_OF_SDK = {"cli"}
-# Leaves: compiled code for what these packages can do without.
-USERS_OF_NATIVE = {"timers", "engine", "replica", "dispatch", "api"}
-PURE = ("engine", "raft", "timers", "model", "contract")
-# The marker of a module for tests; it may import anything, and nothing imports it.
-FREE = {"testing"}
+# Only these packages may import the two converters, which are not needed to serve jobs.
+RESTRICTED = {"cron.importers": {"cli"}, "services.format0": {"node", "services"}}
+# The only imports that may close a cycle. All are in the SDK, and none runs when its module is loaded.
+BACK_REFERENCES = {
+    "client.earlier": "client.queues",  # for annotations: the first release's methods are mixed into today's classes
+    "worker.job": "worker.producer",  # for annotations: a running job can enqueue further jobs
+    "worker.pool_process": "worker.app",  # a pool process loads the application that started it
+}
+PURE = ("engine", "raft", "model", "scheduler.structures", "core.schemas")
 
 FORBIDDEN_MODULES = {"asyncio", "time", "random", "secrets", "uuid", "socket", "threading", "zoneinfo", "datetime", "pathlib"}
 FORBIDDEN_CALLS = {"open", "hash", "id", "input", "print"}
 FORBIDDEN_ATTRIBUTES = {("os", "urandom"), ("os", "open"), ("os", "getrandom"), ("time", "time")}
 
 
-@dataclass(frozen=True)
-class Import:
-    file: Path
-    line: int
-    package: str
-    imported: str
-
-    def __str__(self) -> str:
-        return f"{self.file.relative_to(ROOT.parent)}:{self.line}: {self.package}/ imports {self.imported}/"
+def depths(layers: tuple[str, ...]) -> dict[str, int]:
+    return {name: depth for depth, names in enumerate(layers) for name in names.split()}
 
 
-def files_of(package: str) -> list[Path]:
-    return sorted((ROOT / package).rglob("*.py"))
+DEPTH = depths(LAYERS)
+# `testing` may import anything, and nothing imports it.
+PACKAGES = sorted({*DEPTH, *BESIDE, *LEAVES, "testing"})
+# Every source file, by its module name without "wheelsched.".
+FILES = {
+    ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
+    for file in sorted(ROOT.rglob("*.py"))
+    if file != ROOT / "__init__.py"
+}
 
 
-def packages() -> list[str]:
-    return sorted(path.name for path in ROOT.iterdir() if path.is_dir() and any(path.glob("*.py")))
+def is_within(module: str, package: str) -> bool:
+    return f"{module}.".startswith(f"{package}.")
 
 
-def modules_named(node: ast.AST) -> Iterator[str]:
+def modules_in(package: str) -> list[str]:
+    return [module for module in FILES if is_within(module, package)]
+
+
+@cache
+def tree_of(module: str) -> ast.Module:
+    return ast.parse(FILES[module].read_text(encoding="utf-8"))
+
+
+def names_imported(node: ast.AST) -> list[str]:
     match node:
         case ast.Import(names=names):
-            yield from (alias.name for alias in names)
+            return [alias.name for alias in names]
         case ast.ImportFrom(module=str(module), level=0, names=names):
-            # `from wheelsched import api` names the package in the second half.
-            yield from (f"{module}.{alias.name}" for alias in names) if module == "wheelsched" else (module,)
+            return [f"{module}.{alias.name}" for alias in names]
+    return []
 
 
-def imports_of(package: str) -> Iterator[Import]:
-    for file in files_of(package):
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
-            for name in modules_named(node):
-                parts = name.split(".")
-                if parts[0] == "wheelsched" and len(parts) > 1 and parts[1] in {*LINES, *BESIDE, *FREE} - {package}:
-                    yield Import(file, node.lineno, package, parts[1])  # type: ignore[attr-defined]
+@cache
+def imports_of(module: str) -> frozenset[str]:
+    """Return the wheelsched modules that a module imports, also inside functions and for type checking."""
+    found = set()
+    for node in ast.walk(tree_of(module)):
+        for name in names_imported(node):
+            if name.startswith("wheelsched."):
+                name = name.removeprefix("wheelsched.")
+                while name and name not in FILES:
+                    name = name.rpartition(".")[0]
+                found.add(name)
+    return frozenset(found - {"", module})
 
 
-def is_allowed(package: str, imported: str) -> bool:
-    if package in FREE:
+def locate(module: str) -> tuple[str, str]:
+    """Return the package of a module, and its subpackage or "."."""
+    package, child, *_ = *module.split("."), ""
+    is_subpackage = child and (ROOT / package / child / "__init__.py").exists() and (package, child) not in FOLDERS
+    return package, child if is_subpackage else "."
+
+
+def is_allowed(module: str, imported: str) -> bool:
+    (package, subpackage), (other, other_subpackage) = locate(module), locate(imported)
+    if package == "testing":
         return True
-    if imported in FREE:
+    if package == other:
+        if subpackage == other_subpackage:
+            return True
+        depth = depths(SUBLAYERS[package])
+        return depth[subpackage] < depth[other_subpackage]
+    if other in LEAVES:
+        return package in LEAVES[other]
+    if other == "testing" or package in LEAVES:
         return False
     if package in BESIDE:
-        return imported in BESIDE[package]
-    if imported == "_native":
-        return package in USERS_OF_NATIVE
-    if imported == "format0":
-        return package in ("node", "backup")
-    if imported in BESIDE:
-        return package in USERS_OF_SDK
-    return LINES[imported] < LINES[package]
+        return other in BESIDE[package]
+    if other in BESIDE:
+        return package == "cli"
+    return DEPTH[package] < DEPTH[other] and package in RESTRICTED.get(f"{other}.{other_subpackage}", {package})
 
 
-def test_every_package_has_its_place_in_the_drawing() -> None:
-    assert set(packages()) <= {*LINES, *BESIDE, *FREE}
+def test_every_package_and_subpackage_has_a_layer() -> None:
+    found = {locate(module) for module in FILES}
+    assert {package for package, _ in found} == set(PACKAGES)
+    listed = {(package, name) for package, layers in SUBLAYERS.items() for name in depths(layers) if name != "."}
+    assert {(package, name) for package, name in found if name != "."} == listed
 
 
-def test_the_drawing_of_the_architecture_page_is_this_one() -> None:
-    page = (ROOT.parent / "docs" / "architecture.md").read_text(encoding="utf-8")
-    drawing = page.split("## Layers")[1].split("```")[1]
-    drawn = {name: int(line) for line, names in re.findall(r"^ ?(\d+)  (\w+(?:  \w+)*)", drawing, re.M) for name in names.split("  ")}
-    assert drawn == {package: line for package, line in LINES.items() if package in packages()}
-    assert all(name in drawing for name in (*BESIDE, *FREE))
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_package_imports_only_from_lower_layers(package: str) -> None:
+    pairs = [(module, imported) for module in modules_in(package) for imported in sorted(imports_of(module))]
+    assert not [f"{module} imports {imported}" for module, imported in pairs if not is_allowed(module, imported)]
 
 
-def test_every_file_that_the_architecture_page_names_is_there() -> None:
-    page = (ROOT.parent / "docs" / "architecture.md").read_text(encoding="utf-8")
-    named = set(re.findall(r"`(?:wheelsched/)?(\w+/\w+\.py)`", page)) - {"docs/draw_states.py"}
-    assert len(named) > 15 and not [name for name in named if not (ROOT / name).exists() and not (ROOT.parent / name).exists()]
+@pytest.mark.parametrize(
+    ("module", "imported"),
+    [
+        ("engine.jobs", "scheduler.structures"),
+        ("store.rocks", "runtime.clock"),
+        ("api.app", "client"),
+        ("worker", "engine"),
+        ("node", "testing"),
+        ("node", "cron.importers"),
+        ("services.jobs", "_native"),
+        ("tracing", "core.errors"),
+        ("api.codec.cursors", "api.handlers.jobs"),
+        ("cluster.replication.apply", "cluster.transport"),
+        ("scheduler.structures.timing_wheel", "scheduler.timers"),
+    ],
+)
+def test_the_import_check_rejects_an_import_against_the_layers(module: str, imported: str) -> None:
+    assert not is_allowed(module, imported)
 
 
-def test_every_function_on_the_routes_of_the_architecture_page_is_there() -> None:
-    page = (ROOT.parent / "docs" / "architecture.md").read_text(encoding="utf-8")
-    named = re.findall(r"`(\w+)\.(\w+)`", page.split("### Call paths")[1].split("\n## ")[0])
-    sources = [(path.stem, path.read_text(encoding="utf-8")) for path in ROOT.rglob("*.py")]
-    assert named
-    for owner, name in named:
-        assert any(stem == owner or f"class {owner}" in text for stem, text in sources if f"def {name}(" in text), f"{owner}.{name}"
+def find_cycle(graph: Mapping[str, frozenset[str]]) -> list[str]:
+    """Return the modules of one cycle, each importing the next, or an empty list."""
+    try:
+        graphlib.TopologicalSorter({module: sorted(imported) for module, imported in graph.items()}).prepare()
+    except graphlib.CycleError as error:
+        return error.args[1][::-1]
+    return []
 
 
-@pytest.mark.parametrize("package", packages())
-def test_a_package_imports_only_from_lines_below_its_own(package: str) -> None:
-    wrong = [str(found) for found in imports_of(package) if not is_allowed(package, found.imported)]
-    assert not wrong, "\n".join(wrong)
+@pytest.mark.parametrize("package", PACKAGES)
+def test_a_package_has_no_import_cycle(package: str) -> None:
+    """No module of a cycle can be understood without all the others, even if the import is only for annotations."""
+    cycle = find_cycle({module: imports_of(module) - {BACK_REFERENCES.get(module)} for module in modules_in(package)})
+    assert not cycle, " imports ".join(cycle)
 
 
-def circles_of(package: str) -> set[frozenset[str]]:
-    """Modules of a package that import each other, by whatever way, those for type annotations included."""
-    names = {file.stem for file in files_of(package)}
-    uses: dict[str, set[str]] = {}
-    for file in files_of(package):
-        nodes = [node for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))) if isinstance(node, ast.ImportFrom)]
-        uses[file.stem] = {str(node.module).removeprefix(f"wheelsched.{package}.") for node in nodes} & names
-        uses[file.stem] |= {alias.name for node in nodes if node.module == f"wheelsched.{package}" for alias in node.names} & names
-    reached = {name: set(used) for name, used in uses.items()}
-    for _ in names:
-        reached = {name: found.union(*(reached[other] for other in found)) for name, found in reached.items()}
-    return {frozenset(other for other in found if name in reached[other]) for name, found in reached.items() if name in found}
+def test_every_allowed_back_reference_is_still_needed() -> None:
+    assert not [module for module, imported in BACK_REFERENCES.items() if imported not in imports_of(module)]
 
 
-@pytest.mark.parametrize("package", packages())
-def test_a_package_has_one_circle_of_imports_at_most(package: str) -> None:
-    """Who reads a file of a circle has to read them all."""
-    assert len(circles_of(package)) <= 1
+def test_the_cycle_check_finds_an_indirect_cycle() -> None:
+    assert set(find_cycle({"a": frozenset("b"), "b": frozenset("cd"), "c": frozenset("a")})) == {"a", "b", "c"}
 
 
 def test_imports_are_absolute() -> None:
-    relative = [
-        f"{file.relative_to(ROOT.parent)}:{node.lineno}"
-        for file in ROOT.rglob("*.py")
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))
-        if isinstance(node, ast.ImportFrom) and node.level
-    ]
-    assert not relative
+    assert not [module for module in FILES for node in ast.walk(tree_of(module)) if isinstance(node, ast.ImportFrom) and node.level]
 
 
-@pytest.mark.parametrize("package", [package for package in PURE if package in packages()])
-def test_pure_packages_neither_wait_nor_read_nor_draw(package: str) -> None:
-    wrong = []
-    for file in files_of(package):
-        for line, what in impurities(ast.parse(file.read_text(encoding="utf-8"))):
-            wrong.append(f"{file.relative_to(ROOT.parent)}:{line}: {what}")
-    assert not wrong, "\n".join(wrong)
+@pytest.mark.blocking_allowed
+@pytest.mark.parametrize("package", SDK)
+def test_importing_the_sdk_loads_no_server_package(package: str) -> None:
+    code = f"import sys, wheelsched.{package}; print(*sys.modules)"
+    output = subprocess.run([sys.executable, "-c", code], cwd=ROOT.parent, capture_output=True, text=True, check=True).stdout
+    loaded = {name.split(".")[1] for name in output.split() if name.startswith("wheelsched.")}
+    assert package in loaded
+    assert loaded <= {*SDK, "core", "logformat", "tracing"}
+
+
+@pytest.mark.parametrize("package", ["core", "cluster", "scheduler", "services"])
+def test_a_package_that_is_used_in_parts_imports_nothing_in_its_init(package: str) -> None:
+    """Otherwise the SDK or a short command would load the whole package along with the one module that it needs."""
+    assert not imports_of(package)
+
+
+@pytest.mark.parametrize("package", PURE)
+def test_pure_packages_use_no_io_clock_or_randomness(package: str) -> None:
+    assert modules_in(package)
+    assert not [f"{module}:{line}: {what}" for module in modules_in(package) for line, what in impurities(tree_of(module))]
+
+
+@pytest.mark.parametrize("package", PURE)
+def test_pure_packages_import_only_pure_code(package: str) -> None:
+    imported = {name for module in modules_in(package) for name in imports_of(module)}
+    assert not [name for name in imported if not any(is_within(name, allowed) for allowed in (*PURE, "core", "_native"))]
 
 
 def impurities(tree: ast.AST) -> Iterator[tuple[int, str]]:
     for node in ast.walk(tree):
-        for name in modules_named(node):
+        for name in names_imported(node):
             if name.split(".")[0] in FORBIDDEN_MODULES:
                 yield node.lineno, f"imports {name}"  # type: ignore[attr-defined]
         match node:
@@ -216,20 +257,61 @@ def impurities(tree: ast.AST) -> Iterator[tuple[int, str]]:
         "import asyncio.tasks",
     ],
 )
-def test_the_purity_check_sees_what_it_looks_for(code: str) -> None:
+def test_the_purity_check_finds_impure_code(code: str) -> None:
     assert list(impurities(ast.parse(code)))
 
 
-def test_the_import_check_sees_what_it_looks_for() -> None:
-    assert not is_allowed("engine", "timers")
-    assert not is_allowed("store", "runtime")
-    assert not is_allowed("api", "client")
-    assert not is_allowed("worker", "engine")
-    assert not is_allowed("node", "testing")
-    assert is_allowed("node", "dispatch") and is_allowed("cli", "worker") and is_allowed("testing", "node")
-
-
-def test_nothing_waits_in_a_way_that_loses_a_cancel() -> None:
-    """In Python 3.11 `asyncio.wait_for` may swallow one that comes as its future is done: the task goes on, and a node never stops."""
-    found = [str(file) for file in ROOT.rglob("*.py") if "wait_for(" in file.read_text()]
+def test_no_code_uses_wait_for() -> None:
+    """In Python 3.11, `asyncio.wait_for` can swallow a cancellation that arrives as its future completes, so a node would never stop."""
+    found = [module for module, file in FILES.items() if "wait_for(" in file.read_text(encoding="utf-8")]
     assert not found, f"use asyncio.timeout: {found}"
+
+
+def test_no_folder_of_the_api_has_more_than_20_modules() -> None:
+    sizes = {init.parent.name: len(list(init.parent.glob("*.py"))) - 1 for init in (ROOT / "api").rglob("__init__.py")}
+    assert max(sizes.values()) <= 20, sizes
+
+
+def test_only_repository_wide_tests_lie_directly_in_the_unit_folder() -> None:
+    names = {file.stem for file in Path(__file__).parent.glob("test_*.py") if not file.stem.startswith("test_docs_")}
+    assert names == {"test_class_names", "test_layers", "test_sdk_distribution"}
+
+
+def test_no_handler_chooses_between_compiled_and_plain_code() -> None:
+    """`api/codec/fast_path.py` makes that choice once."""
+    mentions = re.compile(r"\b(_native|NATIVE|BATCHES)\b")
+    assert not [module for module in modules_in("api.handlers") if mentions.search(FILES[module].read_text(encoding="utf-8"))]
+
+
+@pytest.mark.parametrize("attribute", ["ask", "line_of", "purging", "commands_max", "calling", "executor_restarts"])
+def test_a_collaborator_is_not_assigned_from_outside_its_class(attribute: str) -> None:
+    """Components get their collaborators through the constructor, so that none of them can be used half built."""
+    assert not [
+        f"{module}:{node.lineno}"
+        for module in FILES
+        if f".{attribute}" in FILES[module].read_text(encoding="utf-8")
+        for node in ast.walk(tree_of(module))
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr == attribute
+        if ast.unparse(node.value) not in ("self", "node.metrics")  # any component may count in the metrics
+    ]
+
+
+def test_the_architecture_page_shows_these_layers() -> None:
+    rows = re.findall(r"^\| (\d+) \| `(\w+)` \|", ARCHITECTURE.read_text(encoding="utf-8"), re.MULTILINE)
+    assert {name: len(LAYERS) - int(layer) for layer, name in rows} == DEPTH
+    assert not [name for name in PACKAGES if f"`{name}`" not in ARCHITECTURE.read_text(encoding="utf-8")]
+
+
+def test_every_function_on_the_call_paths_of_the_architecture_page_exists() -> None:
+    section = ARCHITECTURE.read_text(encoding="utf-8").split("### Call paths")[1].split("\n## ")[0]
+    named = re.findall(r"`(\w+)\.(?!py`)(\w+)`", section)
+    defined = {
+        (owner.name if isinstance(owner, ast.ClassDef) else file.stem, node.name)
+        for module, file in FILES.items()
+        for owner in (tree_of(module), *tree_of(module).body)
+        if isinstance(owner, ast.Module | ast.ClassDef)
+        for node in owner.body
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
+    assert named
+    assert not set(named) - defined
