@@ -19,7 +19,7 @@ WAIT_FOR_END: Final[Rpc[None]] = Rpc("wait_for_end", tuple[str, bytes, int], Non
 
 
 class ResultWaiter:
-    """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/handlers/results.py`)."""
+    """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/handlers/jobs.py`)."""
 
     def __init__(self, jobs: JobService, leaders: LeaderRouter) -> None:
         self._jobs = jobs

@@ -116,9 +116,9 @@ def _canonical_fields(pairs: list[tuple[str, Any]]) -> _CanonicalFields:
     return _CanonicalFields((_canonical_value(name), _canonical_value(value)) for name, value in pairs)
 
 
-def _canonical_object(members: Iterable[tuple[bytes, bytes]]) -> bytes:
+def _canonical_object(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
     # The sort is stable, so duplicate names keep their order. Only the client's own values, such as payloads, may have duplicates.
-    return b"{" + b",".join([name + b":" + value for name, value in sorted(members, key=lambda pair: pair[0])]) + b"}"
+    return b"{" + b",".join([name + b":" + value for name, value in sorted(fields, key=lambda pair: pair[0])]) + b"}"
 
 
 def _canonical_value(value: Any) -> bytes:

@@ -223,13 +223,13 @@ def task_only_faults(model: JobTemplate | JobPatch) -> list[Fault]:
 def _parse_graph(tasks: bytes, read_content: ReadContent) -> bytes:
     """Validate the JSON of a flow's `tasks`, and return the encoded graph for `JobSpec.graph`."""
     by_name = strict_json.decode_part(flow_schemas.FlowTasks, b'{"tasks":%b}' % tasks).tasks
-    places = {name: index for index, name in enumerate(by_name)}
+    indexes = {name: index for index, name in enumerate(by_name)}
     graph = []
     for name, body in by_name.items():
         pointer = f"/tasks/{strict_json.escape_pointer(name)}"
         check_name(name, pointer, "task")
         with inside(pointer, f"task {name}: "):
-            graph.append(_parse_task(name, strict_json.decode_part(flow_schemas.FlowTask, bytes(body)), places, read_content))
+            graph.append(_parse_task(name, strict_json.decode_part(flow_schemas.FlowTask, bytes(body)), indexes, read_content))
     try:
         TopologicalSorter({index: task.after for index, task in enumerate(graph)}).prepare()
     except CycleError as error:
@@ -238,15 +238,15 @@ def _parse_graph(tasks: bytes, read_content: ReadContent) -> bytes:
     return encode_graph(graph)
 
 
-def _parse_task(name: str, model: flow_schemas.FlowTask, places: Mapping[str, int], read_content: ReadContent) -> FlowTask:
+def _parse_task(name: str, model: flow_schemas.FlowTask, indexes: Mapping[str, int], read_content: ReadContent) -> FlowTask:
     queue = given(model.queue, name)
     check_name(queue, "/queue", "queue")
     after: dict[str, int] = {}
     for index, other in enumerate(model.after or ()):
-        if other == name or other in after or other not in places:
+        if other == name or other in after or other not in indexes:
             fault = "is the task itself" if other == name else "is listed twice" if other in after else "is not a task of this flow"
             raise invalid(f"/after/{index}", f"{strict_json.shown(other)} in after {fault}; list other tasks of the flow, each once")
-        after[other] = places[other]
+        after[other] = indexes[other]
     when = given(model.when, "succeeded")
     if when == "failed" and not after:
         raise invalid("/when", "when is failed, but after is empty, so the task could never run; list the tasks whose failure starts it")

@@ -78,6 +78,6 @@ class Response(msgspec.Struct, gc=False):
     may_be_stored: bool = False  # a browser may cache the response, but must revalidate it before each use
 
 
-def ok(answer: msgspec.Struct) -> Response:
-    """Return a 200 response with `answer` encoded as JSON."""
-    return Response(200, encode(answer))
+def ok(body: msgspec.Struct) -> Response:
+    """Return a 200 response with `body` encoded as JSON."""
+    return Response(200, encode(body))

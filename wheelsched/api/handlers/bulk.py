@@ -129,8 +129,9 @@ def _command(request: Request, action: _Action, job_id: bytes, delay_ms: int) ->
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
-    """Propose the commands in slices and return their replies. They are sorted by group, since a log entry costs as much as several
-    commands.
+    """Propose the commands in slices, and return their replies.
+
+    The commands are sorted by group first, because a log entry costs as much as several commands.
     """
     replies: list[Reply] = []
     async for some in in_slices(sorted(commands, key=lambda command: ids.partition_of(command.job_id)), _COMMANDS_AT_ONCE):

@@ -46,9 +46,9 @@ async def list_targets(node: Node, request: Request) -> Response:
     position = cursors.position_of(request.query, codec)
     after = position.decode() if position else ""
     found = [view for view in await node.targets.all(request.tenant) if view.target > after and state in ("", STATE_NAMES[view.state])]
-    shown = found[:limit]
-    next_cursor = codec.cursor(shown[-1].target.encode()) if len(found) > limit else None
-    return ok(TargetPage(targets=[_target(view) for view in shown], next_cursor=next_cursor))
+    page = found[:limit]
+    next_cursor = codec.cursor(page[-1].target.encode()) if len(found) > limit else None
+    return ok(TargetPage(targets=[_target(view) for view in page], next_cursor=next_cursor))
 
 
 def _target(view: TargetView) -> TargetInfo:

@@ -86,8 +86,8 @@ async def dead_letter_groups(node: Node, request: Request) -> Response:
 
     async def make() -> bytes:
         groups, is_exact = await node.dead_letters.read(request.tenant, queue)
-        shown = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
-        return encode(diagnostics.DeadLetterSummary(groups=shown, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
+        rendered = [_group(group, sees_all) async for some in in_slices(groups, 200) for group in some]
+        return encode(diagnostics.DeadLetterSummary(groups=rendered, jobs=sum(group.jobs for group in groups), is_exact=is_exact))
 
     return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_LETTERS_TTL_S, make)
 

@@ -82,11 +82,11 @@ def _job_response(node: Node, request: Request, status: int, record: JobRecord) 
 
 async def attempts(node: Node, request: Request) -> Response:
     record, rows = await _history(node, request)
-    shown = history.attempts(record, rows)
+    rendered = history.attempts(record, rows)
     if redaction.hides(node, request, record.state.queue):
-        for attempt in shown.attempts:
+        for attempt in rendered.attempts:
             attempt.error = msgspec.Raw(b"null")
-    return ok(shown)
+    return ok(rendered)
 
 
 async def events(node: Node, request: Request) -> Response:
@@ -113,8 +113,10 @@ async def list_jobs(node: Node, request: Request) -> Response:
 
 async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
     """Return the response for one page of a job listing."""
-    shown = [redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some]
-    return ok(job_schemas.JobPage(jobs=shown, next_cursor=codec.cursor(page.cursor)))
+    rendered = [
+        redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some
+    ]
+    return ok(job_schemas.JobPage(jobs=rendered, next_cursor=codec.cursor(page.cursor)))
 
 
 def _filter(node: Node, request: Request) -> JobFilter:

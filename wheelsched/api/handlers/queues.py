@@ -80,8 +80,8 @@ async def list_queues(node: Node, request: Request) -> Response:
             sort_keys = [sort_key for sort_key in await _sort_keys(node, request, prefix, order) if sort_key > after]
             views = await node.queues.views(tenant, [sort_key.rpartition(" ")[2] for sort_key in sort_keys[:limit]])
             last = sort_keys[limit - 1] if len(sort_keys) > limit else None
-        shown: list[Any] = [msgspec.Raw(encode(_render(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
-        return encode(QueuePage(queues=shown, next_cursor=codec.cursor(None if last is None else last.encode())))
+        rendered: list[Any] = [msgspec.Raw(encode(_render(node, view))) async for some in in_slices(views, _VIEWS_AT_ONCE) for view in some]
+        return encode(QueuePage(queues=rendered, next_cursor=codec.cursor(None if last is None else last.encode())))
 
     key = ("queues", request.caller.queues, prefix, after, limit)
     return Response(200, await make()) if order == "name" else await redaction.cached(node, request, key, summary_ttl_s(node, tenant), make)
@@ -224,36 +224,36 @@ async def _change_selected(
     _check_selection(model)
     key = header_key(request)
     dedup_id, until_ms = 0, 2**62
-    call = KeepAnswer(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
+    record_command = KeepAnswer(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
     if key and await node.queues.view(request.tenant, queue) is None:
         key = ""  # there is nothing to do, and a response stored for an unknown queue would never be purged
     if key:
-        call = replace(call, fingerprint=fingerprint(request.body))
-        reply = await node.propose(call)
+        record_command = replace(record_command, fingerprint=fingerprint(request.body))
+        reply = await node.propose(record_command)
         if reply.refusal:
             raise refusal(reply)
         if reply.detail:
             return Response(200, reply.detail.encode(), headers=(b"Idempotent-Replayed: true\r\n",))
         assert reply.state is not None
         # A key can be reused after it expires, so the deduplication id also depends on when the request began.
-        dedup_id = (int.from_bytes(call.job_id[:7], "big") ^ reply.state.created_at_ms) + 1
+        dedup_id = (int.from_bytes(record_command.job_id[:7], "big") ^ reply.state.created_at_ms) + 1
         if reply.replayed:
             until_ms = reply.state.created_at_ms
     count = 0
     is_noted = False
     with ExitStack() as stack:
-        async for chosen in _selected_ids(node, request, queue, model, until_ms):
+        async for selected in _selected_ids(node, request, queue, model, until_ms):
             if not is_noted:
                 is_noted = True
                 await node.audit.note(request.author, request.tenant, queue)
-            replies = await node.propose_many([command(job_id, dedup_id) for job_id in chosen])
+            replies = await node.propose_many([command(job_id, dedup_id) for job_id in selected])
             changed = sum(not reply.refusal for reply in replies)
             if changed and not count:
                 stack.enter_context(after_change("some dead letters were changed"))
             count += changed
         body = encode(make_result(count))
         if key:
-            await node.propose(replace(call, answer=body))
+            await node.propose(replace(record_command, answer=body))
     return Response(200, body)
 
 
@@ -280,10 +280,10 @@ async def _selected_ids(node: Node, request: Request, queue: str, model: DeadSel
     while left > 0:
         found = await node.jobs.page(wanted, cursor=position, limit=_SLICE)
         fitting = [record for record in found.jobs if record.state.finished_at_ms <= until_ms and (not text or text in _error_text(record))]
-        chosen = [record.state.job_id for record in fitting[:left]]
-        left -= len(chosen)
-        if chosen:
-            yield chosen
+        selected = [record.state.job_id for record in fitting[:left]]
+        left -= len(selected)
+        if selected:
+            yield selected
         if found.cursor is None:
             return
         position = found.cursor

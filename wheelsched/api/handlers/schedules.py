@@ -284,16 +284,16 @@ async def list_schedules(node: Node, request: Request) -> Response:
         request.tenant, queue=queue, prefix=prefix, after=position.decode() if position else "", limit=limit, recent=recent
     )
     next_cursor = codec.cursor(after.encode() if after is not None else None)
-    shown = []
+    rendered = []
     for record in records:
-        shown.append(redaction.schedule(node, request, record))
+        rendered.append(redaction.schedule(node, request, record))
         if recent:
-            shown[-1].recent_runs = [
+            rendered[-1].recent_runs = [
                 responses.recent_run(run) for run in record.recent_runs if not run.job_id or request.may_name(run.queue)
             ]
-        if len(shown) % _RENDERED_AT_ONCE == 0:
+        if len(rendered) % _RENDERED_AT_ONCE == 0:
             await asyncio.sleep(0)
-    return ok(SchedulePage(schedules=shown, next_cursor=next_cursor))
+    return ok(SchedulePage(schedules=rendered, next_cursor=next_cursor))
 
 
 def _recent_of(request: Request) -> int:
