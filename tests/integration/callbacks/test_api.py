@@ -263,7 +263,7 @@ async def test_a_call_that_nobody_speaks_of_any_more_holds_no_place(monkeypatch:
         await create(api)
         assert len(await socket.claim()) == 1
         monkeypatch.setattr(node_callbacks, "SILENT_S_MAX", -1)
-        monkeypatch.setattr(node_callbacks, "LOOK_S", 0)
+        monkeypatch.setattr(node_callbacks, "CHECK_INTERVAL_S", 0)
         await socket.claim()
         assert api.node.direct.node.dispatcher.callbacks.targets.in_flight == 0
 

@@ -250,7 +250,7 @@ async def test_the_hour_of_the_last_use_is_told(tmp_path: Path, monkeypatch: pyt
         assert await used() is None
         await callers.ok("GET", "/v1/jobs", token=token)
         with monkeypatch.context() as patch:
-            patch.setattr(callers.node.node.access, "_tell", busy)
+            patch.setattr(callers.node.node.access, "_propose_later", busy)
             assert await used() is None
         assert await used() == "2026-01-03T04:00:00Z"
         await callers.node.advance(s=3_000)
