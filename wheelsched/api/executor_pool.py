@@ -8,11 +8,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import structlog
 
 import wheelsched
 from wheelsched.api.server import Server, serve_executor
 from wheelsched.core.ids import group_of
+from wheelsched.core.schemas.executor import ExecutorSettings
 from wheelsched.model.commands import Expire
 from wheelsched.node import Node
 from wheelsched.services.callbacks.service import CallbackService
@@ -84,21 +86,22 @@ class ExecutorPool:
         return ""
 
     def _settings(self, path: str) -> dict[str, Any]:
-        """Return the fields of `executor.protocol.ExecutorSettings` for the process that uses the socket at `path`."""
+        """Return the fields of `ExecutorSettings` for the process that uses the socket at `path`."""
         settings = self._node.settings
         executor = settings.executor
-        return {
-            "socket": path,
-            "node": settings.node.id,
-            "max_concurrency": executor.max_concurrency,
-            "allow_networks": executor.allow_networks,
-            "proxy": executor.proxy,
-            "secrets_dir": executor.secrets_dir,
-            "drain_s": settings.http.drain_s,
-            "version": wheelsched.__version__,
-            "log_level": settings.logging.level,
-            "log_format": settings.logging.format,
-        }
+        process_settings = ExecutorSettings(
+            socket=path,
+            node=settings.node.id,
+            max_concurrency=executor.max_concurrency,
+            allow_networks=executor.allow_networks,
+            proxy=executor.proxy,
+            secrets_dir=executor.secrets_dir,
+            drain_s=settings.http.drain_s,
+            version=wheelsched.__version__,
+            log_level=settings.logging.level,
+            log_format=settings.logging.format,
+        )
+        return msgspec.structs.asdict(process_settings)
 
     def _expire(self, command: Expire) -> None:
         self._node.leaders.propose_later(group_of(command.job_id, self._node.settings.cluster.group_count), command)
