@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from wheelsched.services.backup import Manifest
 
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 # The response comes only when the backup has finished, which can take days for terabytes of data.
 _TAKE_S: Final = 7 * 86_400.0
 
@@ -47,11 +47,11 @@ def backup(session: Session, path: str) -> int:
     """
     # Resolve a relative path against the user's working directory, because the node's may differ.
     path = path if "://" in path else str(Path(path).absolute())
-    taking = _Taking(session.remote.again(timeout_s=_TAKE_S), path)
+    taking = _BackupThread(session.remote.with_timeout(timeout_s=_TAKE_S), path)
     taking.start()
     with session.output.progress() as bar:
         task = None if bar is None else bar.add_task("groups", total=None)
-        while not taking.wait(_LOOK_S):
+        while not taking.wait(_POLL_S):
             if bar is not None and task is not None and (now := _running(session.remote, path)) is not None:
                 description = f"groups, {now['rows']:,} rows, {_size(now['bytes'])}"
                 bar.update(task, total=now["groups"], completed=now["groups_done"], description=description)
@@ -63,7 +63,7 @@ def backup(session: Session, path: str) -> int:
     return OK
 
 
-class _Taking(threading.Thread):
+class _BackupThread(threading.Thread):
     """A thread that sends the backup request on its own connection, so that the command can poll for progress."""
 
     def __init__(self, remote: Remote, path: str) -> None:

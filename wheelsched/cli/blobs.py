@@ -35,7 +35,7 @@ def put(session: Session, file: IO[bytes]) -> None:
     data = file.read(BLOB_BYTES_MAX + 1)
     if len(data) > BLOB_BYTES_MAX:
         raise click.UsageError("FILE is larger than 64 MiB; store it elsewhere and put its URL in the payload")
-    made = session.remote.asked(session.client.put_blob, data)
+    made = session.remote.call_json(session.client.put_blob, data)
     if session.output.as_json:
         session.output.document(made)
     session.output.say(made["payload_ref"])
@@ -54,6 +54,6 @@ def get(session: Session, payload_ref: str, file: IO[bytes]) -> None:
     """
     if session.output.as_json and file.name == "<stdout>":
         raise click.UsageError("--json writes to stdout, so the blob needs a FILE")
-    size = file.write(session.remote.told(session.client.get_blob, payload_ref))
+    size = file.write(session.remote.call_sdk(session.client.get_blob, payload_ref))
     if session.output.as_json:
         session.output.document({"payload_ref": payload_ref, "size": size})

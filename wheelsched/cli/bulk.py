@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from wheelsched.cli.errors import FAILURE, OK
-from wheelsched.cli.options import TIME, Session, be_sure, labels_of
+from wheelsched.cli.options import TIME, Session, labels_of, require_confirmation
 from wheelsched.client.insight import BulkResult
 from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
@@ -52,12 +52,12 @@ def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, d
     if bool(job_ids) == bool(chosen):
         raise click.UsageError("give either job ids or a filter, such as --queue or --label")
     change = partial(session.client.jobs.change_many, finished=finished)
-    result = counted = session.remote.told(change, verb, job_ids or None, dry_run=True, **chosen)
+    result = counted = session.remote.call_sdk(change, verb, job_ids or None, dry_run=True, **chosen)
     count = f"{'' if counted.is_exact else 'at least '}{counted.matched:,} job{'s' * (counted.matched != 1)}"
     if dry_run:
         session.output.say(f"would {verb} {count}")
     elif counted.matched or not counted.is_exact:
-        be_sure(yes or bool(job_ids), f"{verb} {count}")
+        require_confirmation(yes or bool(job_ids), f"{verb} {count}")
         with session.output.progress() as bar:
             task = None if bar is None else bar.add_task(verb, total=counted.matched if counted.is_exact else None)
 
@@ -65,7 +65,7 @@ def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, d
                 if bar is not None and task is not None:
                     bar.update(task, completed=done.matched)
 
-            result = session.remote.told(change, verb, job_ids or None, rate_per_s=rate_per_s, on_progress=on_progress, **chosen)
+            result = session.remote.call_sdk(change, verb, job_ids or None, rate_per_s=rate_per_s, on_progress=on_progress, **chosen)
     if session.output.as_json:
         session.output.document(msgspec.to_builtins(result))
     if not dry_run:

@@ -58,7 +58,7 @@ def reset(session: Session, target: str) -> None:
     Example:
       wheelsched targets reset https://api.example.com:443
     """
-    found = session.remote.asked(session.client.targets.reset, target)
+    found = session.remote.call_json(session.client.targets.reset, target)
     if session.output.as_json:
         session.output.document(found)
     session.output.say(f"{found['target']} is {found['state']}; {found['waiting']} jobs are waiting for it")
@@ -84,7 +84,7 @@ def show(session: Session, host: str) -> None:
     Example:
       wheelsched signing-secrets show api.example.com
     """
-    found = session.remote.asked(session.client.signing_secrets.get, host)
+    found = session.remote.call_json(session.client.signing_secrets.get, host)
     if session.output.as_json:
         session.output.document(found)
     session.output.table(
@@ -102,7 +102,7 @@ def rotate(session: Session, overlap_s: float | None) -> None:
     Example:
       wheelsched signing-secrets rotate --overlap 7d
     """
-    found = session.remote.asked(session.client.signing_secrets.rotate, overlap_s=overlap_s)
+    found = session.remote.call_json(session.client.signing_secrets.rotate, overlap_s=overlap_s)
     if session.output.as_json:
         session.output.document(found)
     session.output.say("secrets rotated; get each receiver's new secret with `wheelsched signing-secrets show HOST`")

@@ -14,7 +14,7 @@ from wheelsched.cli.queues import seconds
 from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 # How many failed polls to tolerate. The polled node may have just left, or briefly have no leader.
 _MISSED_MAX: Final = 30
 
@@ -48,7 +48,7 @@ def status(session: Session, watch: bool) -> int:
         _show(session, session.remote.get("/v1/cluster"))
         if not watch or not session.output.is_read:
             return OK
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
 def _show(session: Session, found: Cluster) -> None:
@@ -137,7 +137,7 @@ def add(session: Session, node: str, http: str, peer: str, watch: bool) -> int:
     """
     session.remote.post("/v1/cluster/nodes", {"id": node, "http": http, "peer": peer})
     session.output.say(f"added {node}; list it and the others in cluster.nodes, then start it: wheelsched serve -c FILE --node {node}")
-    return _follow(session, node, watch, _has_come)
+    return _follow(session, node, watch, _has_joined)
 
 
 @cluster.command()
@@ -158,7 +158,7 @@ def replace(session: Session, node: str, http: str | None, peer: str | None, wat
     body = {"id": node, "replace": True} | ({"http": http} if http else {}) | ({"peer": peer} if peer else {})
     session.remote.post("/v1/cluster/nodes", body)
     session.output.say(f"replaced {node}; start it with an empty node.data_dir: wheelsched serve -c FILE --node {node}")
-    return _follow(session, node, watch, _has_come)
+    return _follow(session, node, watch, _has_joined)
 
 
 @cluster.command()
@@ -240,7 +240,7 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
         if session.output.as_json:
             session.output.document(session.remote.get("/v1/cluster"))
         return OK
-    told, missed = "", 0
+    message, missed = "", 0
     while True:
         try:
             found = session.remote.get("/v1/cluster")
@@ -251,15 +251,15 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
                 raise CommandFailed(f"{session.remote.url} stopped responding: {error}", exit_code=UNREACHABLE) from error
         else:
             missed = 0
-            if (line := _progress(found, node)) != told:
+            if (line := _progress(found, node)) != message:
                 session.output.say(line)
-                told = line
+                message = line
             if is_done(found, node):
                 if session.output.as_json:
                     session.output.document(found)
                 session.output.say("done")
                 return OK
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
 def _progress(found: Cluster, node: str) -> str:
@@ -280,7 +280,7 @@ def _is_quiet(groups: Iterable[dict[str, Any]]) -> bool:
     return not any(group["change"] or group["transfer_to"] for group in groups)
 
 
-def _has_come(found: Cluster, node: str) -> bool:
+def _has_joined(found: Cluster, node: str) -> bool:
     """Return whether a node is active and holds its share of replicas.
 
     Replicas move only while all nodes are up, so the share is not awaited if one is down.

@@ -1,4 +1,4 @@
-"""`wheelsched config …`: work with a node's configuration file."""
+"""`wheelsched config …`: check a configuration file, or list all settings."""
 
 from __future__ import annotations
 

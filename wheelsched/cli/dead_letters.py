@@ -10,7 +10,7 @@ import click
 
 from wheelsched.cli.errors import NOT_FOUND, OK, CommandFailed, exit_code_of
 from wheelsched.cli.jobs import COLUMNS, job_cells
-from wheelsched.cli.options import DURATION, KEY, Session, be_sure, remote_options
+from wheelsched.cli.options import DURATION, KEY, Session, remote_options, require_confirmation
 from wheelsched.client.sync import BlockingDeadLetters
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
@@ -59,7 +59,7 @@ def errors(session: Session, queue: str | None) -> None:
       wheelsched dead-letters errors
       wheelsched jobs redrive --error-group 5f1c09ab77d2e310 --rate 5
     """
-    answer = session.remote.asked(session.client.dead_letters.errors, queue)
+    answer = session.remote.call_json(session.client.dead_letters.errors, queue)
     if session.output.as_json:
         session.output.document(answer)
     rows = ([group[name] for name in ("error_group", "queue", "jobs", "last_at", "error")] for group in answer["groups"])
@@ -110,12 +110,12 @@ def discard(session: Session, queue: str, job_ids: tuple[str, ...], everything: 
       wheelsched dead-letters discard mail job_01j9x2m4r8t6v0c3e5g7k9n1p4
       wheelsched dead-letters discard mail --all --yes
     """
-    be_sure(yes or not everything, f"permanently delete the dead letters of {queue}")
+    require_confirmation(yes or not everything, f"permanently delete the dead letters of {queue}")
     return _change(session, _patient(session).discard, queue, "discarded", job_ids, everything, choice)
 
 
 def _patient(session: Session) -> BlockingDeadLetters:
-    return session.remote.again(timeout_s=_CHANGE_S).client.dead_letters
+    return session.remote.with_timeout(timeout_s=_CHANGE_S).client.dead_letters
 
 
 def _change(
@@ -129,10 +129,10 @@ def _change(
     key = choice.pop("key") or uuid.uuid4().hex
     named = list(dict.fromkeys(job_ids))
     try:
-        count = session.remote.told(change, queue, "all" if everything else named, idempotency_key=key, **choice)
+        count = session.remote.call_sdk(change, queue, "all" if everything else named, idempotency_key=key, **choice)
     except (Unavailable, OutcomeUnknown) as error:
-        told = f"{error.detail}\nsome jobs may already be {done}; repeat the command with --key {key} to continue"
-        raise CommandFailed(told, exit_code=exit_code_of(error), code=error.code) from error
+        message = f"{error.detail}\nsome jobs may already be {done}; repeat the command with --key {key} to continue"
+        raise CommandFailed(message, exit_code=exit_code_of(error), code=error.code) from error
     if session.output.as_json:
         session.output.document({done: count})
     others = len(named) - count

@@ -80,7 +80,7 @@ def run_and_report(invoke: Callable[[], Any], *, as_json: bool) -> int:
         return result if isinstance(result, int) else OK
     except click.ClickException as error:
         if as_json:
-            _tell(CommandFailed(error.format_message(), exit_code=error.exit_code, code="usage"), as_json=True)
+            _report(CommandFailed(error.format_message(), exit_code=error.exit_code, code="usage"), as_json=True)
         else:
             error.show()
         return error.exit_code
@@ -94,11 +94,11 @@ def run_and_report(invoke: Callable[[], Any], *, as_json: bool) -> int:
         failure = failure_of(error)
         if failure is None:
             raise
-        _tell(failure, as_json=as_json)
+        _report(failure, as_json=as_json)
         return failure.exit_code
 
 
-def _tell(failure: CommandFailed, *, as_json: bool) -> None:
+def _report(failure: CommandFailed, *, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps({"error": {"code": failure.code, "detail": failure.message}}), err=True)
     else:

@@ -38,7 +38,7 @@ def events(session: Session, follow: bool, from_: str | None, **wanted: Any) -> 
     output, cursor = session.output, None
     while output.is_read:
         place: dict[str, Any] = {"cursor": cursor, "wait_s": FOLLOW_WAIT_S * follow} if cursor else {"from_": from_}
-        page = session.remote.asked(session.client.events.list, limit=PAGE_MAX, **place, **wanted)
+        page = session.remote.call_json(session.client.events.list, limit=PAGE_MAX, **place, **wanted)
         for event in page["events"]:
             if output.as_json:
                 output.document(event)
@@ -89,7 +89,7 @@ def put(session: Session, name: str, to: str, headers: tuple[str, ...], secrets:
       wheelsched sinks put warehouse https://etl.example.com/in --secret-header Authorization=etl-token
     """
     sent: dict[str, Any] = dict(map(_pair, headers)) | {header: {"secret": secret} for header, secret in map(_pair, secrets)}
-    found = session.remote.asked(session.client.sinks.put, name, to, headers=sent, **fields)
+    found = session.remote.call_json(session.client.sinks.put, name, to, headers=sent, **fields)
     if session.output.as_json:
         session.output.document(found)
     session.output.table(_COLUMNS, [_cells(found)])
@@ -112,7 +112,7 @@ def get(session: Session, name: str) -> None:
     Example:
       wheelsched sinks get oncall
     """
-    session.output.document(session.remote.asked(session.client.sinks.get, name))
+    session.output.document(session.remote.call_json(session.client.sinks.get, name))
 
 
 @sinks.command("list")
@@ -144,7 +144,7 @@ def delete(session: Session, name: str) -> None:
     Example:
       wheelsched sinks delete oncall
     """
-    session.remote.told(session.client.sinks.delete, name)
+    session.remote.call_sdk(session.client.sinks.delete, name)
     if session.output.as_json:
         session.output.document({"deleted": name})
     session.output.say(f"deleted sink {name}")

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import JsonValue, Session, be_sure, remote_options
+from wheelsched.cli.options import JsonValue, Session, remote_options, require_confirmation
 from wheelsched.core import exact
 from wheelsched.core.documents import load_one_json, reject_repeated_keys
 from wheelsched.core.schemas.enums import FINAL
@@ -105,15 +105,15 @@ def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes
     if only and not names:
         raise click.UsageError("--only needs a task name: wheelsched jobs clear JOB_ID TASK --only")
     output = session.output
-    flow = session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False)
+    flow = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
     tasks = flow.get("tasks", {})
     if again := _again(tasks, names, following=not only):
         notes = {"SUCCEEDED": "already succeeded; will repeat its work with a new idempotency key"}
         rows = ((name, tasks[name]["status"], notes.get(tasks[name]["status"])) for name in again)
         output.table(("TASK", "STATUS", "NOTE"), rows, title="will run again")
-        be_sure(yes, f"run {len(again)} of {len(tasks)} tasks again")
+        require_confirmation(yes, f"run {len(again)} of {len(tasks)} tasks again")
     # Send the request even if nothing would run, because the node gives the best error message.
-    after = session.remote.asked(session.client.jobs.clear, job_id, names or None, following=not only)
+    after = session.remote.call_json(session.client.jobs.clear, job_id, names or None, following=not only)
     if output.as_json:
         output.document(after)
     output.say(f"{job_id} {after['status']}{', nothing to clear' if after['version'] == flow['version'] else ''}")

@@ -27,7 +27,7 @@ def forecast(session: Session, from_: str | None, to: str | None, top: int) -> N
       wheelsched forecast
       wheelsched forecast --from 2026-11-27T00:00:00Z --to 2026-11-28T00:00:00Z --top 5
     """
-    found = session.remote.asked(session.client.forecast, from_at=from_, to_at=to)
+    found = session.remote.call_json(session.client.forecast, from_at=from_, to_at=to)
     minutes: list[dict[str, Any]] = found["minutes"]
     if session.output.as_json:
         session.output.document(found)

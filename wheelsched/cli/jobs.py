@@ -14,8 +14,8 @@ from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
-from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, KEY, TIME, Session, remote_options, said, work_options
+from wheelsched.cli.many import each, lines_of, once, report_lines, send
+from wheelsched.cli.options import DURATION, KEY, TIME, Session, given_options, remote_options, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
@@ -77,7 +77,7 @@ def create(session: Session, queue: str | None, key: str | None, source: IO[byte
       wheelsched jobs create reminders --delay 1h --job-key invoice-7 --on-conflict replace
       wheelsched jobs create --from jobs.jsonl
     """
-    given = said(options)
+    given = given_options(options)
     if source is not None:
         if given or queue:
             raise click.UsageError("--from cannot be combined with job options other than --key; put them in the file")
@@ -101,9 +101,9 @@ def _conflict_words(job: dict[str, Any]) -> str:
 def _create_many(session: Session, source: IO[bytes], key: str | None) -> int:
     run = key or uuid.uuid4().hex
     items = ((line, _with_key(text, job, f"{run}-{line}")) for line, text, job in lines_of(source, "a queue"))
-    way_on = f"repeat the command with --key {run} to continue without creating duplicates"
-    sent = send(session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", way_on=way_on)
-    tell_lines(session, sent, "jobs created", key=run)
+    resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
+    sent = send(session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", resume_hint=resume_hint)
+    report_lines(session, sent, "jobs created", key=run)
     return FAILURE if sent.refused else OK
 
 
@@ -124,7 +124,7 @@ def get(session: Session, job_id: str) -> None:
     Example:
       wheelsched jobs get job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    job = session.remote.asked(session.client.jobs.get, job_id, fetch_blob=False)
+    job = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
     tasks = None if session.output.as_json else job.pop("tasks", None)
     session.output.document(job)
     if tasks:
@@ -145,7 +145,7 @@ def wait(session: Session, job_id: str, timeout_s: float | None) -> None:
       wheelsched jobs wait job_01j9x2m4r8t6v0c3e5g7k9n1p4 --timeout 5m
     """
     try:
-        session.output.document(session.remote.asked(session.client.jobs.wait, job_id, timeout_s=timeout_s))
+        session.output.document(session.remote.call_json(session.client.jobs.wait, job_id, timeout_s=timeout_s))
     except JobFailed as error:
         raise CommandFailed(error.detail, code=error.code) from None
     except TimeoutError as error:
@@ -162,7 +162,7 @@ def why(session: Session, job_id: str) -> None:
     Example:
       wheelsched jobs why job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.asked(session.client.jobs.waiting, job_id)
+    answer = session.remote.call_json(session.client.jobs.waiting, job_id)
     if session.output.as_json:
         session.output.document(answer)
     ahead = answer["ahead"] and f", behind {answer['ahead']:,}{' or more' * (answer['ahead'] >= 1_000)}"
@@ -200,7 +200,7 @@ def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options:
     if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
         return change_many(session, verb, job_ids, **options)
     act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)
-    return each(session, job_ids, act, told=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
+    return each(session, job_ids, act, describe=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
 
 
 @jobs.command()
@@ -277,10 +277,10 @@ def set_(session: Session, job_id: str, if_version: int | None, **options: Any) 
     Example:
       wheelsched jobs set job_01j9x2m4r8t6v0c3e5g7k9n1p4 --delay 1h --priority critical
     """
-    changes = said(options)
+    changes = given_options(options)
     if not changes:
         raise click.UsageError("nothing to change; give at least one option, such as --delay 1h")
-    job = session.remote.asked(session.client.jobs.set, job_id, if_version=if_version, **changes)
+    job = session.remote.call_json(session.client.jobs.set, job_id, if_version=if_version, **changes)
     if session.output.as_json:
         session.output.document(job)
     else:
@@ -297,7 +297,7 @@ def events(session: Session, job_id: str) -> None:
     Example:
       wheelsched jobs events job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.asked(session.client.jobs.events, job_id)
+    answer = session.remote.call_json(session.client.jobs.events, job_id)
     if session.output.as_json:
         session.output.document(answer)
     rows = [
@@ -317,7 +317,7 @@ def attempts(session: Session, job_id: str) -> None:
     Example:
       wheelsched jobs attempts job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.asked(session.client.jobs.attempts, job_id)
+    answer = session.remote.call_json(session.client.jobs.attempts, job_id)
     if session.output.as_json:
         session.output.document(answer)
     rows = [

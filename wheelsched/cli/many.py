@@ -17,7 +17,7 @@ from typing import IO, Any, Final, Generic, TypeVar, cast
 
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
 from wheelsched.cli.options import Session
-from wheelsched.cli.remote import PASSING, Remote, Result
+from wheelsched.cli.remote import TEMPORARY_ERRORS, Remote, Result
 from wheelsched.core import exact
 from wheelsched.core.documents import load_json, load_one_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
@@ -41,10 +41,10 @@ def once(session: Session, call: Callable[..., object], *args: Any, key: str | N
     """
     key = key or uuid.uuid4().hex
     try:
-        return session.remote.asked(call, *args, **options, idempotency_key=key)
+        return session.remote.call_json(call, *args, **options, idempotency_key=key)
     except OutcomeUnknown as error:
-        told = f"{error.detail}\nit is safe to repeat the command with --key {key} and the same options"
-        raise CommandFailed(told, exit_code=exit_code_of(error), code=error.code) from error
+        message = f"{error.detail}\nit is safe to repeat the command with --key {key} and the same options"
+        raise CommandFailed(message, exit_code=exit_code_of(error), code=error.code) from error
 
 
 # One request per item
@@ -55,14 +55,14 @@ def each(
     names: Sequence[str],
     act: Callable[[str], object],
     *,
-    told: Callable[[Any], str],
+    describe: Callable[[Any], str],
     key: str,
     member: str,
     done_key: str = "",
 ) -> int:
     """Call the client method `act` for every name, continuing after rejections. Return the highest exit code.
 
-    `told` formats a response for people.
+    `describe` formats a response for people.
     `key` is the JSON field that lists the responses and rejections.
     `member` is the field that holds the name in a rejection.
     `done_key`, if given, is a JSON field that lists the names that succeeded.
@@ -73,9 +73,9 @@ def each(
     stopped: CommandFailed | None = None
     for done, name in enumerate(names):
         try:
-            answer = session.remote.asked(act, name)
+            answer = session.remote.call_json(act, name)
         except (CommandFailed, WheelschedError, KeyboardInterrupt) as error:
-            if not isinstance(error, WheelschedError) or isinstance(error, PASSING) or error.status >= 500:
+            if not isinstance(error, WheelschedError) or isinstance(error, TEMPORARY_ERRORS) or error.status >= 500:
                 if done == 0:
                     raise
                 stopped = _stop(error, f"{done} of {len(names)} done", f"remaining: {' '.join(names[done:])}")
@@ -86,7 +86,7 @@ def each(
         else:
             results.append(answer or {member: name})
             succeeded.append(name)
-            session.output.say(f"{name}: {told(answer)}")
+            session.output.say(f"{name}: {describe(answer)}")
     if session.output.as_json:
         session.output.document({key: results} | ({done_key: succeeded} if done_key else {}))
     if stopped is not None:
@@ -94,10 +94,10 @@ def each(
     return code
 
 
-def _stop(error: BaseException, done: str, way_on: str) -> CommandFailed:
+def _stop(error: BaseException, done: str, resume_hint: str) -> CommandFailed:
     failure = failure_of(error) if isinstance(error, Exception) else CommandFailed("interrupted", exit_code=INTERRUPTED, code="interrupted")
     assert failure is not None
-    return CommandFailed(f"{done}, then: {failure.message}\n{way_on}", exit_code=failure.exit_code, code=failure.code)
+    return CommandFailed(f"{done}, then: {failure.message}\n{resume_hint}", exit_code=failure.exit_code, code=failure.code)
 
 
 # Batches
@@ -123,12 +123,12 @@ def send(
     *,
     doing: str,
     done: str,
-    way_on: str,
+    resume_hint: str,
     on_done: Callable[[P, Result], None] = lambda _place, _result: None,
 ) -> Sent[P]:
     """Send JSON items in batches to `path`, which must be safe to retry.
 
-    If sending stops midway, the error message uses `done` to describe the finished items, and `way_on` to say how to continue.
+    If sending stops midway, the error message uses `done` to describe the finished items, and `resume_hint` to say how to continue.
     """
     sent: Sent[P] = Sent()
     with session.output.progress() as bar:
@@ -144,9 +144,9 @@ def send(
                     if bar is not None and task is not None:
                         bar.advance(task)
         except (CommandFailed, WheelschedError, KeyboardInterrupt) as error:
-            if not session.remote.was_there:
+            if not session.remote.was_reachable:
                 raise
-            sent.stopped = _stop(error, f"{sent.done} {done}", way_on)
+            sent.stopped = _stop(error, f"{sent.done} {done}", resume_hint)
     return sent
 
 
@@ -248,7 +248,7 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
         yield last, exact.encode(item), item
 
 
-def tell_lines(session: Session, sent: Sent[int], done: str, **more: str) -> None:
+def report_lines(session: Session, sent: Sent[int], done: str, **more: str) -> None:
     """Report how many lines succeeded, described by `done`, and which were rejected. Then raise `sent.stopped` if it is set."""
     if session.output.as_json:
         refused = [{"line": line, "problem": problem} for line, problem in sent.refused]

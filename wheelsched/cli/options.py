@@ -98,7 +98,7 @@ class IdempotencyKey(ParamType[str]):
         return str(value)
 
 
-def be_sure(yes: bool, what: str) -> None:
+def require_confirmation(yes: bool, what: str) -> None:
     """Ask for confirmation before an irreversible action. Without a terminal, `--yes` is required."""
     if yes:
         return
@@ -191,7 +191,7 @@ def work_options(command: F) -> F:
     return command
 
 
-def said(options: Mapping[str, Any]) -> dict[str, Any]:
+def given_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that were given, as keyword arguments for the SDK."""
     found = {name: value for name, value in options.items() if name not in _RETRY and value is not None and value != {}}
     retry = {name: options[name] for name in _RETRY if options.get(name) is not None}

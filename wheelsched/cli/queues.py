@@ -81,7 +81,7 @@ def get(session: Session, queue: str) -> None:
     Example:
       wheelsched queues get mail
     """
-    session.output.document(session.remote.asked(session.client.queues.get, queue))
+    session.output.document(session.remote.call_json(session.client.queues.get, queue))
 
 
 _SECONDS_BY_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
@@ -166,7 +166,7 @@ def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:
     changes = {name: None if value == "none" else value for name, value in given.items() if value is not None}
     if not changes and not reset:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
-    answer = session.remote.asked(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
+    answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
     if session.output.as_json:
         session.output.document(answer)
     session.output.say(f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
@@ -206,8 +206,8 @@ def resume(session: Session, queue: str) -> None:
     _switch(session, queue, session.client.queues.resume, "resumed")
 
 
-def _switch(session: Session, queue: str, call: Callable[[str], object], told: str) -> None:
-    answer = session.remote.asked(call, queue)
+def _switch(session: Session, queue: str, call: Callable[[str], object], message: str) -> None:
+    answer = session.remote.call_json(call, queue)
     if session.output.as_json:
         session.output.document(answer)
-    session.output.say(f"{queue}: {told}")
+    session.output.say(f"{queue}: {message}")

@@ -27,7 +27,7 @@ TIMEOUT_S: Final = 30.0
 RETRIES: Final = 4
 BACKOFF: Final = Backoff(initial_s=0.5, cap_s=5.0)
 # Temporary errors, which a retry may fix.
-PASSING: Final = (Unavailable, OutcomeUnknown, QuotaExceeded)
+TEMPORARY_ERRORS: Final = (Unavailable, OutcomeUnknown, QuotaExceeded)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,13 +37,13 @@ Params = Mapping[str, str | int | None]
 class _Transport(BlockingTransport):
     """A transport that keeps the body of the last successful response, and fails fast if no node was ever reachable.
 
-    `was_there` says whether any node has accepted a connection.
+    `was_reachable` says whether any node has accepted a connection.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.answer = b""
-        self.was_there = False
+        self.was_reachable = False
         self._refusals = 0
 
     async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
@@ -52,7 +52,7 @@ class _Transport(BlockingTransport):
             status, headers, content = await super().exchange(address, request)
         except Unreachable as error:
             self._refusals += 1
-            if self.was_there or self._refusals < len(self._addresses):
+            if self.was_reachable or self._refusals < len(self._addresses):
                 raise
             remedy = "start one with `wheelsched dev`, or set --url or WHEELSCHED_URL"
             if "certificate verify failed" in error.detail:
@@ -61,9 +61,9 @@ class _Transport(BlockingTransport):
                 f"cannot reach a wheelsched node at {address.url} ({error.detail}); {remedy}", exit_code=UNREACHABLE, code="unreachable"
             ) from error
         except OutcomeUnknown:
-            self.was_there = True
+            self.was_reachable = True
             raise
-        self.was_there = True
+        self.was_reachable = True
         if status < 300:
             self.answer = content
         return status, headers, content
@@ -80,7 +80,7 @@ class Result(msgspec.Struct):
     def value(self) -> Result | WheelschedError:
         """Return the error if it is temporary, so that the item is retried. Otherwise return this result."""
         error = None if self.status < 300 else item_error(self.status, self.problem)
-        return error if isinstance(error, PASSING) else self
+        return error if isinstance(error, TEMPORARY_ERRORS) else self
 
 
 class Remote:
@@ -110,19 +110,19 @@ class Remote:
         return self._transport.url
 
     @property
-    def was_there(self) -> bool:
-        return self._transport.was_there
+    def was_reachable(self) -> bool:
+        return self._transport.was_reachable
 
-    def again(self, *, timeout_s: float) -> Remote:
+    def with_timeout(self, *, timeout_s: float) -> Remote:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""
         return Remote(*self._given, timeout_s=timeout_s)
 
-    def asked(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
+    def call_json(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a method of `client` and return the raw JSON of its response, or None if the response has no body."""
-        self.told(call, *args, **kwargs)
+        self.call_sdk(call, *args, **kwargs)
         return self._read(self._transport.answer)
 
-    def told(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call_sdk(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a method of `client` and return its result. An argument that the SDK rejects becomes a usage error."""
         try:
             return call(*args, **kwargs)
@@ -141,7 +141,7 @@ class Remote:
         cursor: str | None = None
         left = limit
         while left is None or left > 0:
-            page = self.asked(call, *args, **options, limit=PAGE_MAX if left is None else min(left, PAGE_MAX), cursor=cursor)
+            page = self.call_json(call, *args, **options, limit=PAGE_MAX if left is None else min(left, PAGE_MAX), cursor=cursor)
             yield page
             left = None if left is None else left - len(page[key])
             cursor = page.get("next_cursor")
@@ -171,5 +171,5 @@ class Remote:
         try:
             return exact.read(answer) if answer else None
         except ValueError:
-            told = f"{self.url} did not return JSON; is it a wheelsched node?"
-            raise CommandFailed(told, exit_code=UNREACHABLE, code="unreachable") from None
+            message = f"{self.url} did not return JSON; is it a wheelsched node?"
+            raise CommandFailed(message, exit_code=UNREACHABLE, code="unreachable") from None

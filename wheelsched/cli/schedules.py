@@ -15,8 +15,8 @@ from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
-from wheelsched.cli.many import each, lines_of, once, send, tell_lines
-from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, remote_options, said, work_options
+from wheelsched.cli.many import each, lines_of, once, report_lines, send
+from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, given_options, remote_options, work_options
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 
 POLICIES: Final = ("run_latest", "run_all", "skip")
@@ -52,10 +52,10 @@ def when(schedule: Mapping[str, Any]) -> str:
 
 def schedule_cells(schedule: dict[str, Any]) -> tuple[object, ...]:
     last = schedule.get("last_run")
-    told = None if last is None else f"{last['status']} {last.get('scheduled_for') or last['fire_at']}"
+    message = None if last is None else f"{last['status']} {last.get('scheduled_for') or last['fire_at']}"
     state = "paused" if schedule.get("paused") else "shadow" if schedule.get("shadow") else None
     following = schedule.get("next_runs") or [None]
-    return (schedule["name"], when(schedule), schedule.get("time_zone"), schedule["job_template"]["queue"], following[0], told, state)
+    return (schedule["name"], when(schedule), schedule.get("time_zone"), schedule["job_template"]["queue"], following[0], message, state)
 
 
 @click.group(cls=GroupWithAliases)
@@ -137,7 +137,7 @@ def _spec_options(command: Any) -> Any:
 
 
 def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
-    given = said(options)
+    given = given_options(options)
     if "queue" not in given:
         raise click.UsageError("--queue is missing; it sets the queue for the schedule's jobs")
     return given
@@ -159,7 +159,7 @@ def create(session: Session, name: str, key: str | None, **options: Any) -> None
       wheelsched schedules create report --cron "0 9 * * MON-FRI" --zone Europe/Berlin --queue reports
       wheelsched schedules create poll --every 15m --queue feeds --overlap forbid
     """
-    _tell(session, once(session, session.client.schedules.create, name, key=key, **_whole(options)))
+    _report(session, once(session, session.client.schedules.create, name, key=key, **_whole(options)))
 
 
 @schedules.command()
@@ -178,20 +178,22 @@ def put(session: Session, name: str | None, source: IO[bytes] | None, **options:
       wheelsched schedules put --from schedules.jsonl
     """
     if source is not None:
-        if name or said(options):
+        if name or given_options(options):
             raise click.UsageError("--from cannot be combined with schedule options; put them in the file")
         return _put_many(session, source)
     if name is None:
         raise click.UsageError("NAME is missing: wheelsched schedules put NAME")
-    _tell(session, session.remote.asked(session.client.schedules.put, name, **_whole(options)))
+    _report(session, session.remote.call_json(session.client.schedules.put, name, **_whole(options)))
     return OK
 
 
 def _put_many(session: Session, source: IO[bytes]) -> int:
     items = ((line, text) for line, text, _ in lines_of(source, "a name and a job_template"))
-    way_on = "repeat the command; schedules that were already stored will not change"
-    sent = send(session, "/v1/schedules:batch", "schedules", items, doing="storing schedules", done="schedules stored", way_on=way_on)
-    tell_lines(session, sent, "schedules stored")
+    resume_hint = "repeat the command; schedules that were already stored will not change"
+    sent = send(
+        session, "/v1/schedules:batch", "schedules", items, doing="storing schedules", done="schedules stored", resume_hint=resume_hint
+    )
+    report_lines(session, sent, "schedules stored")
     return FAILURE if sent.refused else OK
 
 
@@ -209,13 +211,13 @@ def set_(session: Session, name: str, unset: tuple[str, ...], if_version: int | 
       wheelsched schedules set report --cron "30 9 * * MON-FRI"
       wheelsched schedules set poll --timeout 10m --unset end_at
     """
-    changes: dict[str, Any] = said(options) | dict.fromkeys(unset)
+    changes: dict[str, Any] = given_options(options) | dict.fromkeys(unset)
     if not changes:
         raise click.UsageError('nothing to change; give at least one option, such as --cron "30 9 * * *"')
-    _tell(session, session.remote.asked(session.client.schedules.set, name, if_version=if_version, **changes))
+    _report(session, session.remote.call_json(session.client.schedules.set, name, if_version=if_version, **changes))
 
 
-def _tell(session: Session, schedule: dict[str, Any]) -> None:
+def _report(session: Session, schedule: dict[str, Any]) -> None:
     """Print a schedule that was just stored, with its next runs and warnings."""
     output = session.output
     if output.as_json:
@@ -279,7 +281,7 @@ def get(session: Session, name: str) -> None:
     Example:
       wheelsched schedules get report
     """
-    session.output.document(session.remote.asked(session.client.schedules.get, name))
+    session.output.document(session.remote.call_json(session.client.schedules.get, name))
 
 
 @schedules.command()
@@ -301,13 +303,13 @@ def preview(session: Session, expression: str | None, local: bool, count: int, n
     """
     if expression is not None and options["cron"] is not None:
         raise click.UsageError("give EXPR or --cron, not both")
-    spec: dict[str, Any] = said(options) | ({"cron": expression} if expression is not None else {})
+    spec: dict[str, Any] = given_options(options) | ({"cron": expression} if expression is not None else {})
     if "cron" not in spec and "every_s" not in spec:
         raise click.UsageError('EXPR is missing: wheelsched schedules preview "0 9 * * *"')
     if local:
         found = preview_here(spec, name=name, after=after, count=count)
     else:
-        found = session.remote.asked(session.client.schedules.preview, name=name, after=after, count=count, **spec)
+        found = session.remote.call_json(session.client.schedules.preview, name=name, after=after, count=count, **spec)
     if session.output.as_json:
         session.output.document(found)
         return
@@ -405,7 +407,7 @@ def delete(session: Session, names: tuple[str, ...]) -> int:
     Example:
       wheelsched schedules delete report
     """
-    return each(session, names, session.client.schedules.delete, told=_state, key="schedules", member="name", done_key="deleted")
+    return each(session, names, session.client.schedules.delete, describe=_state, key="schedules", member="name", done_key="deleted")
 
 
 @schedules.command()
@@ -436,7 +438,7 @@ def resume(session: Session, names: tuple[str, ...]) -> int:
 
 
 def _each(session: Session, names: tuple[str, ...], act: Callable[[str], object]) -> int:
-    return each(session, names, act, told=_state, key="schedules", member="name")
+    return each(session, names, act, describe=_state, key="schedules", member="name")
 
 
 def _state(schedule: dict[str, Any] | None) -> str:
@@ -463,7 +465,7 @@ def run(session: Session, name: str, key: str | None, **options: Any) -> None:
       wheelsched schedules run report
       wheelsched schedules run report --payload '{"month": "2026-01"}'
     """
-    job = once(session, session.client.schedules.run, name, key=key, **said(options))
+    job = once(session, session.client.schedules.run, name, key=key, **given_options(options))
     if session.output.as_json:
         session.output.document(job)
     else:
@@ -484,7 +486,7 @@ def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: b
       wheelsched schedules backfill report --from 2026-01-01T00:00:00Z --to 2026-02-01T00:00:00Z
     """
     until = to or datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    counts = session.remote.asked(session.client.schedules.backfill, name, from_, until, dry_run=dry_run)
+    counts = session.remote.call_json(session.client.schedules.backfill, name, from_, until, dry_run=dry_run)
     if session.output.as_json:
         session.output.document(counts)
     else:
@@ -501,7 +503,7 @@ def reload_zones(session: Session) -> None:
     Example:
       wheelsched schedules reload-zones
     """
-    found = session.remote.asked(session.client.reload_zones)
+    found = session.remote.call_json(session.client.reload_zones)
     if session.output.as_json:
         session.output.document(found)
     else:

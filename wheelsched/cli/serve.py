@@ -142,7 +142,7 @@ def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
             raise _first(group) from None
 
 
-def calm_gc() -> None:
+def tune_gc() -> None:
     """Exempt everything loaded so far from garbage collection, and collect a hundred times less often.
 
     Rows, commands and replies are not tracked (`gc=False`), so a collection would find little.
@@ -162,7 +162,7 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
 
 
 async def _serve(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...]) -> int:
-    stop, reload = _Stop(), ReloadHandler(settings, load)
+    stop, reload = _StopSignal(), ReloadHandler(settings, load)
     stop.listen()
     reload.listen()
     # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
@@ -181,7 +181,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
         if opening.cancelled():
             return OK
     node = await opening
-    calm_gc()
+    tune_gc()
     executors, systemd = ExecutorPool(node), Systemd()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
@@ -191,7 +191,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
             tasks.create_task(executors.run(), name="executors"),
         ]
         try:
-            return await _answer_until_stopped(node, running, executors, settings, output, stop, systemd)
+            return await _serve_until_stopped(node, running, executors, settings, output, stop, systemd)
         finally:
             for task in beside:
                 task.cancel()
@@ -217,8 +217,14 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
         raise CommandFailed(f"the node cannot start: {error}") from error
 
 
-async def _answer_until_stopped(
-    node: Node, running: asyncio.Task[None], executors: ExecutorPool, settings: Settings, output: Output, stop: _Stop, systemd: Systemd
+async def _serve_until_stopped(
+    node: Node,
+    running: asyncio.Task[None],
+    executors: ExecutorPool,
+    settings: Settings,
+    output: Output,
+    stop: _StopSignal,
+    systemd: Systemd,
 ) -> int:
     from wheelsched import api
 
@@ -275,7 +281,7 @@ def _announce(settings: Settings, port: int, output: Output) -> None:
     sys.stdout.flush()
 
 
-class _Stop:
+class _StopSignal:
     """A shutdown request from SIGTERM or SIGINT. A second signal exits immediately."""
 
     def __init__(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from wheelsched.cli.options import Session, be_sure, remote_options
+from wheelsched.cli.options import Session, remote_options, require_confirmation
 
 
 @click.group()
@@ -38,7 +38,7 @@ def put(session: Session, name: str, reject_credentials: bool, **limits: int | N
       wheelsched tenants put acme
       wheelsched tenants put acme --weight 3 --creates-per-s 500 --max-pending 1000000
     """
-    answer = session.remote.asked(session.client.tenants.put, name, reject_credentials=reject_credentials, **limits)
+    answer = session.remote.call_json(session.client.tenants.put, name, reject_credentials=reject_credentials, **limits)
     if session.output.as_json:
         session.output.document(answer)
     session.output.say(f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
@@ -54,7 +54,7 @@ def get(session: Session, name: str) -> None:
     Example:
       wheelsched tenants get acme
     """
-    session.output.document(session.remote.asked(session.client.tenants.get, name))
+    session.output.document(session.remote.call_json(session.client.tenants.get, name))
 
 
 @tenants.command("list")
@@ -90,8 +90,8 @@ def delete(session: Session, name: str, yes: bool) -> None:
     Example:
       wheelsched tenants delete acme --yes
     """
-    be_sure(yes, f"delete tenant {name} and all its data")
-    answer = session.remote.asked(session.client.tenants.delete, name)
+    require_confirmation(yes, f"delete tenant {name} and all its data")
+    answer = session.remote.call_json(session.client.tenants.delete, name)
     if session.output.as_json:
         session.output.document(answer)
     session.output.say(f"deleted tenant {name}; its data is being removed in the background")

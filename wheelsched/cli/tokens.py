@@ -64,7 +64,9 @@ def create(
       wheelsched tokens create mailer --tenant acme --scope work --queue "mail*" > worker-token
     """
     options: dict[str, Any] = {"tenant": None} if cluster else {}
-    made = session.remote.asked(session.client.tokens.create, name, scopes=scopes, queues=queues or None, expires_at=expires_at, **options)
+    made = session.remote.call_json(
+        session.client.tokens.create, name, scopes=scopes, queues=queues or None, expires_at=expires_at, **options
+    )
     _show(session, made)
 
 
@@ -80,7 +82,7 @@ def rotate(session: Session, token_id: str, overlap_s: float | None, expires_at:
     Example:
       wheelsched tokens rotate tok_0123456789abcdef0123 > fresh && mv fresh worker-token
     """
-    _show(session, session.remote.asked(session.client.tokens.rotate, token_id, overlap_s=overlap_s, expires_at=expires_at))
+    _show(session, session.remote.call_json(session.client.tokens.rotate, token_id, overlap_s=overlap_s, expires_at=expires_at))
 
 
 def _show(session: Session, made: dict[str, Any]) -> None:
@@ -127,7 +129,7 @@ def revoke(session: Session, token_id: str) -> None:
     Example:
       wheelsched tokens revoke tok_0123456789abcdef0123
     """
-    session.remote.asked(session.client.tokens.revoke, token_id)
+    session.remote.call_json(session.client.tokens.revoke, token_id)
     if session.output.as_json:
         session.output.document({"revoked": token_id})
     session.output.say(f"revoked {token_id}; every node will reject it within a second")

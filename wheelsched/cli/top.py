@@ -32,12 +32,12 @@ def top(session: Session, once: bool, prefix: str | None) -> None:
     """
     is_live = sys.stdout.isatty() and not once and not session.output.as_json
     while True:
-        overview = session.remote.asked(session.client.overview)
+        overview = session.remote.call_json(session.client.overview)
         room = shutil.get_terminal_size().lines - min(len(overview["trouble"]), _TROUBLE_LINES) - 10 if is_live else 20
         queues = []
         # Without a leader the listing would fail, and the overview matters more.
         if all(trouble["code"] != "no-leader" for trouble in overview["trouble"]):
-            queues = session.remote.asked(session.client.queues.list, prefix=prefix, order="trouble", limit=max(room, 3))["queues"]
+            queues = session.remote.call_json(session.client.queues.list, prefix=prefix, order="trouble", limit=max(room, 3))["queues"]
         if is_live:
             click.clear()
         _show(session, overview, queues)

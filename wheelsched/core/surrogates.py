@@ -37,10 +37,10 @@ def hide_halves(body: bytes) -> bytes:
 
 def decode_with_halves(decode: Callable[[bytes], T], body: bytes) -> T:
     """Call a msgspec `decode` function on UTF-8 `body`, allowing lone surrogates inside `Raw` values. Its errors propagate."""
-    return _shown(decode(hide_halves(body)))  # type: ignore[no-any-return]
+    return _unhide(decode(hide_halves(body)))  # type: ignore[no-any-return]
 
 
-def _shown(value: Any) -> Any:
+def _unhide(value: Any) -> Any:
     """Restore the hidden backslashes in every `Raw` within `value`.
 
     Even frozen structs are changed in place, as they are not yet shared.
@@ -49,10 +49,10 @@ def _shown(value: Any) -> Any:
         text = bytes(value)
         return Raw(text.replace(_HIDDEN, b"\\")) if _HIDDEN in text else value
     if isinstance(value, list | tuple):
-        return type(value)(map(_shown, value))
+        return type(value)(map(_unhide, value))
     if isinstance(value, dict):
-        return {name: _shown(item) for name, item in value.items()}
+        return {name: _unhide(item) for name, item in value.items()}
     if isinstance(value, Struct):
         for name in value.__struct_fields__:
-            force_setattr(value, name, _shown(getattr(value, name)))
+            force_setattr(value, name, _unhide(getattr(value, name)))
     return value

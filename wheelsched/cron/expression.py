@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron.calendar import LENGTHS, mask_index
-from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldSet, day_masks, fault, parse_field, shown
+from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldSet, day_masks, fault, parse_field, quoted
 from wheelsched.cron.translation import extended_readings, looks_like_field, translate
 
 EXPRESSION_LENGTH_MAX: Final = 1_000
@@ -84,7 +84,7 @@ def _replacement(text: str, name: str | None) -> str | None:
         _parse(found.cron, name)
     except InvalidSchedule:
         return None
-    return f"'{found.cron}'" + (f" with time_zone {shown(found.time_zone)}" if found.time_zone else "")
+    return f"'{found.cron}'" + (f" with time_zone {quoted(found.time_zone)}" if found.time_zone else "")
 
 
 def _parse(text: str, name: str | None) -> CronExpression:
@@ -143,9 +143,9 @@ def _expand_macro(tokens: list[tuple[str, int]]) -> str:
         fault("@reboot is not a time; run the job manually or through the API", column)
     expansion = MACROS.get(macro.lower())
     if expansion is None:
-        fault(f"macro {shown(macro)} is unknown; use one of {', '.join(MACROS)}", column)
+        fault(f"macro {quoted(macro)} is unknown; use one of {', '.join(MACROS)}", column)
     if len(tokens) > 1:
-        fault(f"{shown(tokens[1][0])} follows {macro}; a macro must stand alone, and this one means {expansion}", tokens[1][1])
+        fault(f"{quoted(tokens[1][0])} follows {macro}; a macro must stand alone, and this one means {expansion}", tokens[1][1])
     return expansion
 
 
@@ -155,7 +155,7 @@ def _check_count(tokens: list[tuple[str, int]]) -> None:
     if first[0] in "'\"`":
         fault("the expression begins with a quote; remove the quotes", column)
     if "=" in first:
-        fault(f"{shown(first)} is not a field; write the zone in time_zone", column)
+        fault(f"{quoted(first)} is not a field; write the zone in time_zone", column)
     for token, at in tokens:
         if token.startswith("#") and (len(tokens) > 5 or at == column):
             fault("comments are not allowed; remove the comment", at)
@@ -163,7 +163,7 @@ def _check_count(tokens: list[tuple[str, int]]) -> None:
         return
     if len(tokens) < 5:
         if len(tokens) == 1 and f"@{first.lower()}" in MACROS:
-            fault(f"{shown(first)} is not an expression; write @{first.lower()}", column)
+            fault(f"{quoted(first)} is not an expression; write @{first.lower()}", column)
         fault(
             f"the expression has {len(tokens)} of five fields (minute hour day-of-month month day-of-week)",
             tokens[-1][1] + len(tokens[-1][0]),
@@ -180,16 +180,16 @@ def _too_many(words: list[str]) -> str:
     count = next((number for number, word in enumerate(words) if not looks_like_field(word)), len(words))
     if 5 <= count < len(words):
         remedy = f"write '{' '.join(words[:5])}' and put" if count == 5 else "put"
-        return f"{shown(' '.join(words[count:]))} looks like a command, not a field; {remedy} the command in the payload"
+        return f"{quoted(' '.join(words[count:]))} looks like a command, not a field; {remedy} the command in the payload"
     if readings := extended_readings(words):
         return f"the expression has {'six' if len(words) == 6 else 'seven'} fields; {'; '.join(map(str, readings))}"
     return f"the expression has {len(words)} fields; expected five: minute hour day-of-month month day-of-week"
 
 
 def _impossible(days: FieldSet, months: FieldSet, weekdays: FieldSet) -> NoReturn:
-    when = f"{DAY.name} {shown(days.written)} in {MONTH.name} {shown(months.written)}"
+    when = f"{DAY.name} {quoted(days.written)} in {MONTH.name} {quoted(months.written)}"
     if weekdays.written != "*":
-        when += f" on day of week {shown(weekdays.written)}"
+        when += f" on day of week {quoted(weekdays.written)}"
     longest = max(max(_LENGTHS_OF[month]) for month in _months(months.mask))
     fault(f"{when} never occurs (days 1-{longest}); change the day or the month, or the schedule would never run", days.column)
 

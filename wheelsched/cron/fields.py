@@ -181,7 +181,7 @@ def _item_values(field: Field, item: str, column: int) -> range:
     elif slash:
         last = field.star_high
         if first > last:  # only weekday 7 with a step gets here
-            fault(f"{field.name} {shown(item)} runs from {first} to {last}; write 0/{step_text} to count from Sunday", column)
+            fault(f"{field.name} {quoted(item)} runs from {first} to {last}; write 0/{step_text} to count from Sunday", column)
     else:
         last = first
     return range(first, last + 1, step)
@@ -189,7 +189,7 @@ def _item_values(field: Field, item: str, column: int) -> range:
 
 def _step(field: Field, text: str, column: int) -> int:
     if not _STEP.fullmatch(text):
-        problem = f"step {shown(text)} is not a number of one to three digits" if text else "has no step after '/'"
+        problem = f"step {quoted(text)} is not a number of one to three digits" if text else "has no step after '/'"
         fault(f"{field.name} {problem}; write */15, 10-40/5 or 5/20", column)
     step = int(text)
     if step < 1:
@@ -217,12 +217,12 @@ def _backwards(field: Field, base: str, first: int, last: int, column: int, step
         head = f"{first}-{field.star_high}" if first != field.star_high else f"{first}"
         tail = f"{field.low}-{last}" if last != field.low else f"{last}"
         instead = f"{head},{tail}"
-    fault(f"{field.name} range {shown(base)} runs backwards ({first} is above {last}); write {instead}", column)
+    fault(f"{field.name} range {quoted(base)} runs backwards ({first} is above {last}); write {instead}", column)
 
 
 def _not_a_value(field: Field, text: str, item: str) -> str:
     """Explain why `text` is not a valid value, and what to write instead."""
-    what = f"{shown(text)} is not a valid value" if text == item else f"{shown(text)} in {shown(item)} is not a valid value"
+    what = f"{quoted(text)} is not a valid value" if text == item else f"{quoted(text)} in {quoted(item)} is not a valid value"
     names = list(field.names)
     allowed = f"{field.low}-{field.high} or {names[0]}..{names[-1]}" if names else f"{field.low}-{field.high}"
     return f"{what}; {_advice(field, text.upper(), item.upper())} (allowed: {allowed})"
@@ -287,7 +287,7 @@ def _day_rule(field: Field, item: str, column: int) -> DayRule | None:
 
 def _within(field: Field, item: str, value: int, low: int, high: int, column: int) -> int:
     if not low <= value <= high:
-        fault(f"{field.name} {shown(item)}: {value} is out of range {low}-{high}", column)
+        fault(f"{field.name} {quoted(item)}: {value} is out of range {low}-{high}", column)
     return value
 
 
@@ -295,7 +295,7 @@ def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -
     """Resolve an H field to its plain text and its mask. The digest has 128 bits, so taking a remainder adds no noticeable bias."""
     item = found.group()
     if name is None:
-        fault(f"{field.name} {shown(item)} is hashed from the schedule's name, which is missing; provide a name", column)
+        fault(f"{field.name} {quoted(item)} is hashed from the schedule's name, which is missing; provide a name", column)
     low, high, offset_max = field.low, field.hash_high, field.hash_high - field.low
     if found["low"] is not None:
         low = _value(field, found["low"], column + found.start("low"), item)
@@ -316,7 +316,7 @@ def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -
     return resolved, _mask(field, range(first, high + 1, step))
 
 
-def shown(text: str) -> str:
+def quoted(text: str) -> str:
     """Quote the caller's text for an error message, escaped to ASCII and truncated."""
     return ascii(text) if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]!a}..."
 

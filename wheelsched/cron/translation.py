@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron.fields import DAY, FIELDS, WEEKDAY, Field, parse_field, shown
+from wheelsched.cron.fields import DAY, FIELDS, WEEKDAY, Field, parse_field, quoted
 
 SecondsField = Literal["first", "last"]
 
@@ -49,7 +49,7 @@ def translate(text: str, *, seconds: SecondsField | None = None) -> Translation:
     if seconds is not None and (len(parts) == 6 or (len(parts) == 7 and parts[6] in ("*", "?"))):
         second, parts = (parts[0], parts[1:6]) if seconds == "first" else (parts[5], parts[:5])
         if not _ZERO.fullmatch(second):
-            raise InvalidSchedule(f"the seconds field (the {seconds}) is {shown(second)}, not 0; use every_s for less than a minute")
+            raise InvalidSchedule(f"the seconds field (the {seconds}) is {quoted(second)}, not 0; use every_s for less than a minute")
         changes.append(f"dropped the seconds field (the {seconds}), which is 0")
     if len(parts) == len(FIELDS):
         translated = [translate_field(field, part) for field, part in zip(FIELDS, parts, strict=True)]
@@ -71,7 +71,7 @@ def _every_s(text: str) -> float:
         if not text[-1].isalpha():
             raise ValueError("is not a duration, because its last number has no unit; write one like 90s, 15m or 1h30m")
     except ValueError as error:
-        raise InvalidSchedule(f"@every {shown(text)} {error}".replace("such as 90,", "such as 90s,")) from None
+        raise InvalidSchedule(f"@every {quoted(text)} {error}".replace("such as 90,", "such as 90s,")) from None
     return float(max(1, int(duration_s)))
 
 
@@ -138,8 +138,8 @@ def extended_readings(parts: Sequence[str]) -> list[ExtendedReading]:
         translated = [translate_field(field, text)[0] for field, text in zip(FIELDS, fields, strict=True)]
         if not _YEAR.fullmatch(year) or not _are_valid([second, *translated], (FIELDS[0], *FIELDS)):
             continue
-        lost = [] if _ZERO.fullmatch(second) else [f"this loses the seconds {shown(second)}: use every_s for less than a minute"]
-        lost += [] if year in ("*", "?") else [f"use start_at and end_at for the year {shown(year)}"]
+        lost = [] if _ZERO.fullmatch(second) else [f"this loses the seconds {quoted(second)}: use every_s for less than a minute"]
+        lost += [] if year in ("*", "?") else [f"use start_at and end_at for the year {quoted(year)}"]
         reading = ExtendedReading(dialect, dropped, " ".join(translated), ", and ".join(lost))
         readings.setdefault((reading.cron, reading.lost), reading)
     return list(readings.values())

@@ -206,8 +206,8 @@ def _read_index(text: str) -> tuple[str, frozenset[str], dict[str, str]]:
 
 
 def _unknown_zone(name: str, names: frozenset[str], version: str) -> InvalidSchedule:
-    shown = ascii(name) if len(name) <= _NAME_LENGTH_MAX else f"{name[:_NAME_LENGTH_MAX]!a}..."
-    detail = f"time zone {shown} is not in the IANA database ({version}); {_zone_advice(name, names)}"
+    quoted = ascii(name) if len(name) <= _NAME_LENGTH_MAX else f"{name[:_NAME_LENGTH_MAX]!a}..."
+    detail = f"time zone {quoted} is not in the IANA database ({version}); {_zone_advice(name, names)}"
     return InvalidSchedule(detail, errors=[{"pointer": "/time_zone", "detail": detail}])
 
 

@@ -19,7 +19,7 @@ from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpResponse, NoResponse, requested_wait_s
 from wheelsched.runtime.containment import Contained
 
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 
 
 async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
@@ -39,12 +39,12 @@ async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
                 for number, raw in decode(response, dict[int, msgspec.Raw]).items():
                     calls.create_task(send(number, raw), name=f"batch {number}")
                 continue
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
 
 
-def _report(number: int, came: HttpResponse | NoResponse) -> bytes:
-    if isinstance(came, NoResponse):
-        return msgspec.json.encode(BatchReport(number, f"{came.trouble}: {came.text[:200]}"))
-    error = "" if came.status < 300 else f"http-status: the server returned {came.status}"
-    wait_s = requested_wait_s(came, now_s=time.time()) or 0
-    return msgspec.json.encode(BatchReport(number, error, came.status, wait_s))
+def _report(number: int, response: HttpResponse | NoResponse) -> bytes:
+    if isinstance(response, NoResponse):
+        return msgspec.json.encode(BatchReport(number, f"{response.trouble}: {response.text[:200]}"))
+    error = "" if response.status < 300 else f"http-status: the server returned {response.status}"
+    wait_s = requested_wait_s(response, now_s=time.time()) or 0
+    return msgspec.json.encode(BatchReport(number, error, response.status, wait_s))

@@ -23,14 +23,14 @@ class BlobSource:
 
     def __init__(self, socket: str) -> None:
         self._session = aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket, limit=0), timeout=aiohttp.ClientTimeout())
-        self._places: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._read_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def close(self) -> None:
         await self._session.close()
 
     async def read(self, tenant: str, ref: str, take: Callable[[bytes], Awaitable[None]]) -> int:
         """Pass each piece of a blob to `take`, and return the blob's size. Raise `BlobUnavailable`, or whatever `take` raises."""
-        place = self._places.setdefault(tenant, asyncio.Semaphore(_READS_MAX))
+        place = self._read_slots.setdefault(tenant, asyncio.Semaphore(_READS_MAX))
         async with place, self._session.get(f"http://node/v1/blobs/{ref}", headers={"Wheelsched-Tenant": tenant}) as response:
             if response.status != 200:
                 raise BlobUnavailable((await response.json(content_type=None))["detail"])

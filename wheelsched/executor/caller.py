@@ -153,10 +153,10 @@ class CallbackSender:
                 )
             if progress.refused and not progress.is_dialled:
                 return _refused(progress.refused)
-            return _no_answer(error, job, progress.status)
+            return _classify_error(error, job, progress.status)
 
     async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpResponse | NoResponse:
-        place = _place_of(job.target.url)
+        place = _destination_of(job.target.url)
         if place.address and not self._may_be_called(place.address):
             return _refused(place.address)  # with a proxy, this is the only address check
         host = self._hosts.get(job.tenant, place.host) if place.url.scheme == "https" else None
@@ -229,7 +229,7 @@ def _default_content_type(job: OutgoingCall) -> str:
 
 
 def _job_headers(job: ClaimedCallback) -> dict[str, str]:
-    told = {
+    values = {
         "Wheelsched-Job-Id": job.job_id,
         "Wheelsched-Queue": job.queue,
         "Wheelsched-Attempt": str(job.attempt),
@@ -239,7 +239,7 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
         "Wheelsched-Scheduled-For": job.scheduled_for,
         "traceparent": tracing.traceparent() or job.traceparent,
     }
-    return {name: value for name, value in told.items() if value is not None}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 class _Resolver(AbstractResolver):
@@ -312,7 +312,7 @@ def _refused(address: str) -> NoResponse:
     return NoResponse("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
 
 
-def _no_answer(error: Exception, job: OutgoingCall, status: int | None) -> NoResponse:
+def _classify_error(error: Exception, job: OutgoingCall, status: int | None) -> NoResponse:
     match error:
         case aiohttp.ConnectionTimeoutError():
             return NoResponse("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
@@ -353,7 +353,7 @@ def _is_silent(error: aiohttp.ClientError) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
+class _Destination:
     """The parsed destination of a request.
 
     `host` is in lower case, without brackets. `address` equals `host` if that is an IP address, and is otherwise empty.
@@ -365,9 +365,9 @@ class _Place:
 
 
 @lru_cache(maxsize=4_096)
-def _place_of(text: str) -> _Place:
+def _destination_of(text: str) -> _Destination:
     """Parse a target URL. The path and query are not re-encoded, because turning `%2F` into a slash would break a signature over them."""
     origin, after = origin_of(text), _AUTHORITY.sub("", text)
     host = plain_host(origin.host)
     url = URL(origin.name.replace(origin.host, host, 1) + after, encoded=True)
-    return _Place(url, host, host if is_address(host) else "")
+    return _Destination(url, host, host if is_address(host) else "")

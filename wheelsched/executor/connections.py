@@ -24,13 +24,13 @@ _HEADS_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
 _HEADS_MAX: Final = 8
 _PARSED_AT_ONCE: Final = 8 * 1024
 # Open connections are counted after this many new ones. The number must stay below the spare file descriptors.
-_LOOK_AFTER: Final = 50
+_COUNT_EVERY: Final = 50
 
 _CONNECTOR_NAMES: Final = ("_factory", "_create_connection", "_get", "_acquired", "_conns")
 _HANDLER_NAMES: Final = ("set_response_params", "should_close", "abort", "_buffer", "_payload", "_reading_paused")
 
 
-class _Bounded(ResponseHandler):
+class _BoundedHandler(ResponseHandler):
     """A connection on which a receiver cannot exhaust the executor's memory.
 
     By itself, aiohttp buffers 128 headers of the maximum size and any number of unsolicited responses, even on an idle connection.
@@ -76,7 +76,7 @@ class BoundedConnector(aiohttp.TCPConnector):
             raise RuntimeError(
                 f"aiohttp {aiohttp.__version__} has changed {names}; install a version that this wheelsched was released with"
             )
-        handler: Callable[..., ResponseHandler] = _Bounded
+        handler: Callable[..., ResponseHandler] = _BoundedHandler
         self._factory = partial(handler, loop=loop)
         self._open_max = open_max
         self._made = 0
@@ -87,7 +87,7 @@ class BoundedConnector(aiohttp.TCPConnector):
         Otherwise requests to thousands of hosts would use up the file descriptors.
         """
         self._made += 1
-        if self._made % _LOOK_AFTER == 0 and len(self._acquired) + sum(map(len, self._conns.values())) > self._open_max:
+        if self._made % _COUNT_EVERY == 0 and len(self._acquired) + sum(map(len, self._conns.values())) > self._open_max:
             for protocol, _ in chain.from_iterable(self._conns.values()):
                 protocol.abort()
             self._conns.clear()

@@ -47,7 +47,7 @@ class DnsResolver:
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="names")
         self._running: dict[str, int] = {}
         # The names waiting for a thread, by tenant. Tenants are served round-robin, and a name is queued only once.
-        self._lines: OrderedDict[str, deque[str]] = OrderedDict()
+        self._queues: OrderedDict[str, deque[str]] = OrderedDict()
         self._asked: dict[tuple[str, str], asyncio.Future[Addresses]] = {}
         self._known: OrderedDict[tuple[str, str], tuple[float, Addresses]] = OrderedDict()
 
@@ -59,7 +59,7 @@ class DnsResolver:
             return found
         if key not in self._asked:
             self._asked[key] = asyncio.get_running_loop().create_future()
-            line = self._lines.setdefault(tenant, deque())
+            line = self._queues.setdefault(tenant, deque())
             # A name that has resolved before will probably resolve again, so it goes ahead of names that may hang.
             line.appendleft(host) if found else line.append(host)
             self._begin()
@@ -67,22 +67,22 @@ class DnsResolver:
 
     def close(self) -> None:
         """Drop the queued lookups. Running ones are left to finish on their threads."""
-        self._lines.clear()
+        self._queues.clear()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _begin(self) -> None:
         """Start one queued lookup for each tenant that is below its share of threads."""
-        for tenant in [*self._lines]:
+        for tenant in [*self._queues]:
             running = self._running.get(tenant, 0)
-            line = self._lines[tenant]
+            line = self._queues[tenant]
             if running * (1 if (tenant, line[0]) in self._known else 2) >= self._threads - sum(self._running.values()):
                 continue
             self._running[tenant] = running + 1
             host = line.popleft()
             if line:
-                self._lines.move_to_end(tenant)
+                self._queues.move_to_end(tenant)
             else:
-                del self._lines[tenant]
+                del self._queues[tenant]
             future = asyncio.get_running_loop().run_in_executor(self._pool, self._lookup, host)
             future.add_done_callback(partial(self._on_found, (tenant, host)))
 

@@ -69,34 +69,34 @@ class CallReport(Completion, frozen=True):
 
         The base class encodes each value separately, which costs a tenth of a callback's CPU time.
         """
-        said = {name: value for name, value in asdict(self).items() if value is not None}
-        if said.pop("has_timed_out"):
-            said["outcome"] = "timed_out"  # only the executor may report this outcome
-        return said
+        fields = {name: value for name, value in asdict(self).items() if value is not None}
+        if fields.pop("has_timed_out"):
+            fields["outcome"] = "timed_out"  # only the executor may report this outcome
+        return fields
 
 
-def end_of(token: str, came: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
+def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
     """Return the completion for the attempt with lease `token`.
 
     `retry_on` lists additional 4xx statuses to retry.
     `now_s` is the Unix time, needed if Retry-After holds a date.
     `jitter` is a random number from 0 to 1.
     """
-    if isinstance(came, NoResponse):
-        return _unanswered(token, came)
-    status = came.status
+    if isinstance(response, NoResponse):
+        return _no_response_report(token, response)
+    status = response.status
     if 200 <= status < 300:
-        result = {"http_status": status, "content_type": came.content_type, "body": _text(came.body)}
+        result = {"http_status": status, "content_type": response.content_type, "body": _text(response.body)}
         return CallReport(token, "succeeded", result=result, http_status=status, endpoint="success")
     if 300 <= status < 400:
-        leads = f" (redirect to {came.location})" if came.location else ""
+        leads = f" (redirect to {response.location})" if response.location else ""
         error = _error(
-            "redirect", f"the server returned {status}{leads}; redirects are not followed, so use the final URL as the target", came
+            "redirect", f"the server returned {status}{leads}; redirects are not followed, so use the final URL as the target", response
         )
         return CallReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
-    error = _error("http-status", f"the server returned {status}", came)
+    error = _error("http-status", f"the server returned {status}", response)
     if status in _BUSY or status >= 500:
-        asked_s = requested_wait_s(came, now_s=now_s)
+        asked_s = requested_wait_s(response, now_s=now_s)
         # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
         return CallReport(token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure")
@@ -104,18 +104,18 @@ def end_of(token: str, came: HttpResponse | NoResponse, *, retry_on: Collection[
     return CallReport(token, outcome, error=error, http_status=status, endpoint="alive")
 
 
-def _unanswered(token: str, came: NoResponse) -> CallReport:
-    error = _error(came.trouble, came.text, came)
-    endpoint: Endpoint | None = None if came.trouble in _NOT_THE_RECEIVER else "failure"
+def _no_response_report(token: str, response: NoResponse) -> CallReport:
+    error = _error(response.trouble, response.text, response)
+    endpoint: Endpoint | None = None if response.trouble in _NOT_THE_RECEIVER else "failure"
     # A missing secret may be added later, but a forbidden address will stay forbidden.
-    outcome: Final = "fatal_failure" if came.trouble == "address-refused" else "retryable_failure"
-    has_timed_out = came.trouble == "timeout"
-    return CallReport(token, outcome, error=error, http_status=came.status, endpoint=endpoint, has_timed_out=has_timed_out)
+    outcome: Final = "fatal_failure" if response.trouble == "address-refused" else "retryable_failure"
+    has_timed_out = response.trouble == "timeout"
+    return CallReport(token, outcome, error=error, http_status=response.status, endpoint=endpoint, has_timed_out=has_timed_out)
 
 
-def requested_wait_s(came: HttpResponse, *, now_s: float) -> int | None:
+def requested_wait_s(response: HttpResponse, *, now_s: float) -> int | None:
     """Return the seconds that a 429 or 503 response asks the sender to wait, if any."""
-    return retry_after(came.retry_after, now_s=now_s) if came.status in _WITH_RETRY_AFTER else None
+    return retry_after(response.retry_after, now_s=now_s) if response.status in _WITH_RETRY_AFTER else None
 
 
 def retry_after(values: Sequence[str], *, now_s: float) -> int | None:
@@ -145,15 +145,15 @@ def _text(body: bytes) -> str:
     return codecs.getincrementaldecoder("utf-8")("replace").decode(body[:KEPT_BYTES_MAX], final=not is_cut)
 
 
-def _error(kind: str, message: str, came: HttpResponse | NoResponse) -> dict[str, Any]:
+def _error(kind: str, message: str, response: HttpResponse | NoResponse) -> dict[str, Any]:
     """Build a job's error with `type`, `message`, `http_status` if known, and as much of the response `body` as fits."""
     error: dict[str, Any] = {"type": kind, "message": message[:1_000]}
-    if came.status is not None:
-        error["http_status"] = came.status
-    if isinstance(came, HttpResponse) and came.body:
-        room = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
-        text = _text(came.body)
-        while (over := len(msgspec.json.encode(text)) - 2 - room) > 0:
+    if response.status is not None:
+        error["http_status"] = response.status
+    if isinstance(response, HttpResponse) and response.body:
+        capacity = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
+        text = _text(response.body)
+        while (over := len(msgspec.json.encode(text)) - 2 - capacity) > 0:
             # A character takes at most six bytes in JSON, so about this many certainly have to go.
             text = text[: -(over // 6 + 1)]
         error["body"] = text

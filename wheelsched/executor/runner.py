@@ -28,9 +28,9 @@ from wheelsched.worker.reporter import Answer, Reporter
 log = structlog.get_logger("wheelsched.executor")
 
 # How often leases are checked. It is frequent enough to renew the shortest possible lease after a third of its length.
-_LOOK_S: Final = LEASE_S_MIN / 4
+_LEASE_CHECK_S: Final = LEASE_S_MIN / 4
 # An empty claim that returns sooner than this did not long-poll, so the next claim backs off.
-_EMPTY_ANSWER_S_MIN: Final = 0.1
+_EMPTY_POLL_S_MIN: Final = 0.1
 # The sizes of the two concurrent claims. The first determines throughput: each claim waits for an fsync and for two event loops, so a
 # worker's usual 100 would cap the rate. With many more, requests would queue in this loop while holding concurrency slots, which tenants
 # share evenly and not by weight. The second claim keeps a job from waiting for the round trip of one that became due just before it.
@@ -86,14 +86,14 @@ class Executor:
     async def _claim(self, work: asyncio.TaskGroup, jobs_max: int) -> None:
         failures = 0
         while not self._stopping.is_set():
-            room = min(self._settings.max_concurrency - len(self._calls) - self._asked_count, jobs_max)
-            if room <= 0:
+            capacity = min(self._settings.max_concurrency - len(self._calls) - self._asked_count, jobs_max)
+            if capacity <= 0:
                 await self._wait_change()
                 continue
             asked_at_s = time.monotonic()
-            self._asked_count += room
-            jobs = await self._claim_once(room)
-            self._asked_count -= room
+            self._asked_count += capacity
+            jobs = await self._claim_once(capacity)
+            self._asked_count -= capacity
             if self._stopping.is_set():
                 await self._release(jobs)
                 return
@@ -103,7 +103,7 @@ class Executor:
                         self._begin(job, work)
                         continue
                 self._reporter.submit(_internal_failure(job.lease_token))
-            if jobs or time.monotonic() - asked_at_s >= _EMPTY_ANSWER_S_MIN:
+            if jobs or time.monotonic() - asked_at_s >= _EMPTY_POLL_S_MIN:
                 failures = 0
                 continue
             failures += 1
@@ -132,8 +132,8 @@ class Executor:
     async def _work_on(self, call: _Call) -> None:
         job, end = call.job, None
         with Contained("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
-            came = await self._caller.call(job)
-            end = end_of(job.lease_token, came, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
+            response = await self._caller.call(job)
+            end = end_of(job.lease_token, response, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
         call.task = None
         self._reporter.submit(end or _internal_failure(job.lease_token))
@@ -142,7 +142,7 @@ class Executor:
 
     async def _keep_leases(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_LEASE_CHECK_S)
             now_s = time.monotonic()
             due = [call for call in self._calls.values() if call.beat_at_s <= now_s]
             if due:
@@ -185,12 +185,12 @@ class Executor:
 
     async def _drain(self) -> None:
         await self._wait_calls(max(0.0, self._drained_at_s - time.monotonic()))
-        broken_off = [call for call in self._calls.values() if call.task is not None]
-        for call in broken_off:
+        interrupted = [call for call in self._calls.values() if call.task is not None]
+        for call in interrupted:
             assert call.task is not None
             call.task.cancel()
             self._forget(call.job.lease_token)
-        await self._release(call.job for call in broken_off)
+        await self._release(call.job for call in interrupted)
         await self._wait_calls(_REPORTED_S)
 
     async def _release(self, jobs: Iterable[ClaimedCallback | UnreadableCallback]) -> None:

@@ -14,7 +14,7 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import Serving, serving
 from tests.support.played_cluster import GROUPS, PlayedCluster, PlayedNode
-from wheelsched.cli.cluster import _has_come
+from wheelsched.cli.cluster import _has_joined
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.table import raft_id_of_generation
 from wheelsched.core.schemas.cluster import ClusterGroup, ClusterInfo, ClusterMember, GroupReplica
@@ -105,7 +105,7 @@ async def test_a_lost_node_is_replaced_and_never_taken_for_its_successor() -> No
             info = await view(api)
             replicas = {(replica.node, replica.up) for group in info.groups for replica in group.replicas}
             assert ("n3", False) not in replicas
-            if _has_come(msgspec.to_builtins(info), "n3"):
+            if _has_joined(msgspec.to_builtins(info), "n3"):
                 break
             was_early |= node_of(info, "n3").state == "active" and ("n3/1", False) in replicas
             await cluster.ticks()

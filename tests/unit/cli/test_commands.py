@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from tests.harness.commands import Call, ScriptedNode, problem
 from wheelsched.cli.demo.plan import KIND_BY_NAME, planned_jobs
-from wheelsched.cli.demo.report import Account, DemoRun, Finished, Outage
+from wheelsched.cli.demo.report import DemoResults, DemoRun, JobOutcome, Outage
 from wheelsched.cli.main import cli
 from wheelsched.cli.options import Duration
 from wheelsched.client import Client
@@ -367,10 +367,10 @@ def test_dev_with_a_virtual_clock_starts_where_it_is_told() -> None:
 
 def finished(
     status: str = "SUCCEEDED", outcomes: tuple[str, ...] = ("succeeded",), runs: tuple[int, ...] = (1,), kind: str = "delayed"
-) -> Finished:
+) -> JobOutcome:
     job = None if status == "GONE" else {"status": status, "fire_at": "2026-11-01T07:00:00Z"}
     attempts = [{"attempt": number, "outcome": outcome} for number, outcome in enumerate(outcomes, start=1)]
-    return Finished(KIND_BY_NAME[kind], "job_1", job, attempts, [DemoRun("job_1", attempt, 0.0) for attempt in runs])
+    return JobOutcome(KIND_BY_NAME[kind], "job_1", job, attempts, [DemoRun("job_1", attempt, 0.0) for attempt in runs])
 
 
 @pytest.mark.parametrize(
@@ -389,9 +389,11 @@ def finished(
         (finished(runs=(1, 2)), False, True),
     ],
 )
-def test_demo_account_tells_lost_and_doubled_jobs_from_honest_retries(one: Finished, lost: bool, twice: bool) -> None:
+def test_demo_account_tells_lost_and_doubled_jobs_from_honest_retries(one: JobOutcome, lost: bool, twice: bool) -> None:
     assert (one.lost, one.run_twice) == (lost, twice)
-    account = Account([one], Outage(0, 3, 4), 0, replayed=1, replay_mistakes=0, unknown_jobs=0, flow={"status": "SUCCEEDED", "tasks": {}})
+    account = DemoResults(
+        [one], Outage(0, 3, 4), 0, replayed=1, replay_mistakes=0, unknown_jobs=0, flow={"status": "SUCCEEDED", "tasks": {}}
+    )
     assert account.good is not (lost or twice)
 
 

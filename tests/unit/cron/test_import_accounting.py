@@ -93,8 +93,8 @@ def test_a_time_of_another_dialect_is_translated(time: str, when: str, zone: str
     ],
 )
 def test_a_line_that_is_only_partly_understood_is_a_problem(line: str, cause: str) -> None:
-    told = refusal(crontab(f"\n{line}\n"))
-    assert told.startswith("line 2: ") and cause in told, told
+    description = refusal(crontab(f"\n{line}\n"))
+    assert description.startswith("line 2: ") and cause in description, description
 
 
 def test_a_bare_percent_sign_gets_a_warning() -> None:

@@ -67,9 +67,9 @@ def test_a_module_is_read_without_running_it() -> None:
         "start_deadline_s": 900,
     }
     assert [problem.place for problem in plan.problems] == ["line 21 (sunset)", "line 22", "line 23", "line 30"]
-    told = [str(problem) for problem in plan.problems]
-    assert "follows the sun" in told[0] and "os.environ['TOKEN']" in told[1] and "more_entries" in told[2]
-    assert "add_periodic_task" in told[3]
+    description = [str(problem) for problem in plan.problems]
+    assert "follows the sun" in description[0] and "os.environ['TOKEN']" in description[1] and "more_entries" in description[2]
+    assert "add_periodic_task" in description[3]
 
 
 @pytest.mark.parametrize(
@@ -186,15 +186,17 @@ def test_the_json_form() -> None:
     ],
 )
 def test_what_cannot_be_taken_over_names_the_entry(given: dict[str, Any], what: str) -> None:
-    told = refused(**given)
-    assert told.startswith("entry a: ") and what in told, told
+    description = refused(**given)
+    assert description.startswith("entry a: ") and what in description, description
 
 
 def test_options_without_a_counterpart_are_told() -> None:
     schedule = planned(options={"queue": {"name": "low prio"}, "priority": 9, "routing_key": "x", "time_limit": 90_000, "expires": "x"})
     assert schedule.job_template["queue"].startswith("low-prio-") and schedule.job_template["timeout_s"] == 43_200
-    told = " ".join(schedule.warnings)
-    assert all(text in told for text in ("'low prio' is not a valid queue name", "priority, routing_key", "90000 s becomes", "expires 'x'"))
+    description = " ".join(schedule.warnings)
+    assert all(
+        text in description for text in ("'low prio' is not a valid queue name", "priority, routing_key", "90000 s becomes", "expires 'x'")
+    )
     assert planned(options={"queue": "low prio"}).name == "a"
 
 
@@ -279,8 +281,8 @@ def test_a_dump_of_django_is_joined() -> None:
     ],
 )
 def test_rows_that_cannot_be_taken_over_are_named(fields: dict[str, Any], what: str) -> None:
-    told = refusal(read_celery_beat(json.dumps([*TABLES, task(1, "x", **fields)]), the_settings()))
-    assert told.startswith("row 7 (x): ") and what in told, told
+    description = refusal(read_celery_beat(json.dumps([*TABLES, task(1, "x", **fields)]), the_settings()))
+    assert description.startswith("row 7 (x): ") and what in description, description
 
 
 # Days
@@ -308,8 +310,8 @@ def test_days_of_both_fields_are_said_exactly(days: str, weekdays: str, expected
 
 
 def test_days_that_cron_cannot_say_are_refused() -> None:
-    told = refused(schedule={"crontab": {"minute": 0, "hour": 0, "day_of_month": "13", "day_of_week": "fri"}})
-    assert "Celery runs on days 13 that are also FRI" in told and "have the handler skip" in told
+    description = refused(schedule={"crontab": {"minute": 0, "hour": 0, "day_of_month": "13", "day_of_week": "fri"}})
+    assert "Celery runs on days 13 that are also FRI" in description and "have the handler skip" in description
 
 
 NAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")

@@ -73,13 +73,13 @@ def test_the_format_is_judged_from_the_text(text: str, user: str | None) -> None
 
 
 def test_a_file_that_may_be_meant_either_way_is_told_as_what_it_was_read() -> None:
-    def told(text: str) -> list[str]:
+    def description(text: str) -> list[str]:
         return [note.what for note in read_crontab(text, the_settings(zone="UTC")).notes]
 
-    assert told("0 5 * * * backup /bin/dump\n") == ["read as a user's crontab: backup would be commands"]
-    assert told("0 5 * * * root /bin/dump\n") == ["read as a system crontab, with a user before each command"]
-    assert told("0 5 * * * /bin/dump\n0 6 * * * www-data php x\n") == ["read as a user's crontab: www-data would be commands"]
-    assert told("0 5 * * * /bin/dump /srv\n") == told("0 5 * * * cd /srv && make\n") == []
+    assert description("0 5 * * * backup /bin/dump\n") == ["read as a user's crontab: backup would be commands"]
+    assert description("0 5 * * * root /bin/dump\n") == ["read as a system crontab, with a user before each command"]
+    assert description("0 5 * * * /bin/dump\n0 6 * * * www-data php x\n") == ["read as a user's crontab: www-data would be commands"]
+    assert description("0 5 * * * /bin/dump /srv\n") == description("0 5 * * * cd /srv && make\n") == []
 
 
 async def test_a_restart_at_the_minute_does_not_cost_the_nightly_run_and_an_outage_is_not_caught_up() -> None:
@@ -114,8 +114,8 @@ def test_zones_apply_from_their_line_on() -> None:
 
 def test_a_zone_that_is_none_is_told_at_each_line_it_spoils() -> None:
     plan = read_crontab("CRON_TZ=Europe/Berln\n0 5 * * * a\n", the_settings())
-    told = refusal(plan)
-    assert told.startswith("line 2: ") and "Europe/Berln" in told and "did you mean Europe/Berlin?" in told
+    description = refusal(plan)
+    assert description.startswith("line 2: ") and "Europe/Berln" in description and "did you mean Europe/Berlin?" in description
 
 
 @pytest.mark.parametrize(
@@ -183,9 +183,9 @@ def test_percent_signs_end_the_command(text: str, command: str, stdin: str | Non
     ],
 )
 def test_what_cannot_be_taken_over_names_its_line_and_a_way_out(line: str, what: str) -> None:
-    told = refusal(read_crontab(f"# a comment\n{line}\n", the_settings()))
-    assert told.startswith("line 2: ") and what in told
-    assert ";" in told
+    description = refusal(read_crontab(f"# a comment\n{line}\n", the_settings()))
+    assert description.startswith("line 2: ") and what in description
+    assert ";" in description
 
 
 def test_a_bad_line_leaves_the_others() -> None:

@@ -58,8 +58,8 @@ def test_a_schedule_is_read_with_all_its_members() -> None:
             "timing": {"class": "flexible", "window_s": 900},
         },
     }
-    told = " ".join(schedule.warnings)
-    assert all(text in told for text in ("185 retries", "DELETE", "DeadLetterConfig", "EcsParameters", "EventAge"))
+    description = " ".join(schedule.warnings)
+    assert all(text in description for text in ("185 retries", "DELETE", "DeadLetterConfig", "EcsParameters", "EventAge"))
     assert schedule.document()["next_runs"][0] == "2026-12-01T01:30:00Z"
 
 
@@ -185,8 +185,8 @@ def test_expressions(expression: str, cron: str) -> None:
     ],
 )
 def test_what_cannot_be_taken_over_names_the_schedule(expression: str | None, what: str) -> None:
-    told = refused(expression)
-    assert told.startswith("line 1 (r): ") and what in told, told
+    description = refused(expression)
+    assert description.startswith("line 1 (r): ") and what in description, description
 
 
 def test_other_members_that_are_wrong_are_named() -> None:

@@ -159,15 +159,15 @@ def test_intervals_and_macros() -> None:
     ],
 )
 def test_what_cannot_be_taken_over_names_the_cronjob_and_the_member(schedule: str, spec: dict[str, Any], what: str) -> None:
-    told = refused(schedule, **spec)
-    assert told.startswith("document 1, line 1 (x): ") and what in told, told
+    description = refused(schedule, **spec)
+    assert description.startswith("document 1, line 1 (x): ") and what in description, description
 
 
 def test_limits_above_ours_are_told() -> None:
     schedule = planned(job={"backoffLimit": 500, "activeDeadlineSeconds": 90_000, "completions": 3})
     assert schedule.job_template["retry"]["max_attempts"] == 100 and schedule.job_template["timeout_s"] == 43_200
-    told = " ".join(schedule.warnings)
-    assert "500 retries become 100 attempts" in told and "90000 s becomes 43200 s" in told and "completions 3" in told
+    description = " ".join(schedule.warnings)
+    assert "500 retries become 100 attempts" in description and "90000 s becomes 43200 s" in description and "completions 3" in description
 
 
 def test_a_name_twice_is_a_problem_of_the_second() -> None:

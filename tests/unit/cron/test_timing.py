@@ -160,8 +160,8 @@ def test_the_nominal_reading_is_told_only_where_the_clock_does_not_show_it(text:
     timing, at_ms = Timing.of_cron(parse(text), NEW_YORK), utc_ms(at)
     assert timing.next_after(at_ms - 1) == at_ms
     assert timing.nominal(at_ms) == nominal
-    shown = nominal_reading(parse(text), NEW_YORK, at_ms)
-    assert shown == (nominal.replace("T", " ") or NEW_YORK.local_text(at_ms)[:16].replace("T", " "))
+    quoted = nominal_reading(parse(text), NEW_YORK, at_ms)
+    assert quoted == (nominal.replace("T", " ") or NEW_YORK.local_text(at_ms)[:16].replace("T", " "))
 
 
 def test_a_lost_day_is_told_by_its_date() -> None:

@@ -35,7 +35,7 @@ from wheelsched.core.errors import WheelschedError
 
 _NODES: Final = ("n1", "n2", "n3")
 _BACK_AFTER_S: Final = 6.0
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 _CALL_S: Final = 5.0
 
 
@@ -85,7 +85,7 @@ class ClusterDemo(Demo):
         while len({group for name in others for group in _led(self._nodes[name].url)}) < group_count:
             if time.time() > killed_s + START_S:
                 raise CommandFailed(f"the groups of {victim} have no leader {START_S:g} s after its end; the logs are in {self.data}")
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         ready_s = time.time()
         self.output.say(f"the others lead them after {ready_s - killed_s:.1f} s")
         self._watch(until_s=killed_s + _BACK_AFTER_S)

@@ -14,7 +14,7 @@ from typing import Final
 import click
 
 from wheelsched.cli.demo.cluster import ClusterDemo
-from wheelsched.cli.demo.report import Account, draw_lateness, print_report
+from wheelsched.cli.demo.report import DemoResults, draw_lateness, print_report
 from wheelsched.cli.demo.runner import Demo
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.options import json_option
@@ -65,7 +65,7 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: b
     return OK if account.good else FAILURE
 
 
-def _report(account: Account, output: Output, picture: Path) -> None:
+def _report(account: DemoResults, output: Output, picture: Path) -> None:
     if output.as_json:
         output.document(account.document())
     else:

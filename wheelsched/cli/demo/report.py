@@ -65,7 +65,7 @@ class Outage:
 
 
 @dataclass(slots=True)
-class Finished:
+class JobOutcome:
     """An acknowledged job as the node reports it at the end of the demo. `job` is None if the node does not know it."""
 
     kind: DemoKind
@@ -103,20 +103,20 @@ class Finished:
 
 
 @dataclass(slots=True)
-class Account:
+class DemoResults:
     """The results of a demo run: what happened to every job, and the outage."""
 
-    finished: list[Finished]
+    finished: list[JobOutcome]
     outage: Outage
     start_s: float
     replayed: int
     replay_mistakes: int
     unknown_jobs: int
     flow: dict[str, Any]  # the flow as the node reports it; its tasks' jobs are in `finished`
-    by_kind: dict[str, list[Finished]] = field(init=False)
+    by_kind: dict[str, list[JobOutcome]] = field(init=False)
 
     def __post_init__(self) -> None:
-        grouped: dict[str, list[Finished]] = defaultdict(list)
+        grouped: dict[str, list[JobOutcome]] = defaultdict(list)
         for one in self.finished:
             grouped[one.kind.name].append(one)
         self.by_kind = {name: grouped[name] for name in KIND_BY_NAME if name in grouped}
@@ -136,10 +136,10 @@ class Account:
     def outcomes(self, job_id: object) -> list[str]:
         return [attempt["outcome"] for one in self.finished if one.job_id == job_id for attempt in one.attempts]
 
-    def during_outage(self, one: Finished) -> bool:
+    def during_outage(self, one: JobOutcome) -> bool:
         return one.job is not None and self.outage.killed_s - 0.5 <= one.fire_at_s <= self.outage.ready_s
 
-    def lateness(self, jobs: Iterable[Finished], *, during_outage: bool) -> list[float]:
+    def lateness(self, jobs: Iterable[JobOutcome], *, during_outage: bool) -> list[float]:
         """Return the sorted lateness, in seconds, of the jobs that were due during the outage, or of the others."""
         chosen = (one.lateness_s for one in jobs if self.during_outage(one) is during_outage)
         return sorted(late for late in chosen if late is not None)
@@ -183,7 +183,7 @@ def read_runs(folder: Path) -> dict[str, list[DemoRun]]:
     return runs
 
 
-def _count(jobs: Iterable[Finished], status: str) -> int:
+def _count(jobs: Iterable[JobOutcome], status: str) -> int:
     return sum(one.job is not None and one.job["status"] == status for one in jobs)
 
 
@@ -197,7 +197,7 @@ def _summary(ordered: list[float]) -> dict[str, float | None]:
     return {"p50": quantile(rounded, 0.5), "p99": quantile(rounded, 0.99), "max": rounded[-1] if rounded else None}
 
 
-def print_report(account: Account, screen: Console) -> None:
+def print_report(account: DemoResults, screen: Console) -> None:
     screen.print()
     screen.print(_table(account))
     screen.print()
@@ -207,7 +207,7 @@ def print_report(account: Account, screen: Console) -> None:
     screen.print(_verdict(account))
 
 
-def _table(account: Account) -> Group:
+def _table(account: DemoResults) -> Group:
     rows: list[tuple[object, ...]] = []
     groups = [*account.by_kind.items(), ("all", account.finished)]
     for name, jobs in groups:
@@ -238,7 +238,7 @@ def _table(account: Account) -> Group:
     )
 
 
-def _flow(account: Account) -> Panel:
+def _flow(account: DemoResults) -> Panel:
     rows = [
         (name, status, after, ", ".join(account.outcomes(job))) for name, status, _, job, after in flows.task_rows(account.flow["tasks"])
     ]
@@ -260,7 +260,7 @@ _BOUNDS: Final = (
 )
 
 
-def _histogram(account: Account) -> Panel:
+def _histogram(account: DemoResults) -> Panel:
     up, down = Counter[str](), Counter[str]()
     for counts, during in ((up, False), (down, True)):
         for late in account.lateness(account.finished, during_outage=during):
@@ -285,7 +285,7 @@ def _cells(count: int, most: int) -> int:
     return max(1, round(_BAR * count / most)) if count else 0
 
 
-def _timeline(account: Account) -> Panel:
+def _timeline(account: DemoResults) -> Panel:
     starts: Counter[int] = Counter()
     worst: dict[int, float] = {}
     for one in account.finished:
@@ -314,7 +314,7 @@ def _timeline(account: Account) -> Panel:
     return Panel(lines, title="Starts per second", title_align="left", expand=False)
 
 
-def _verdict(account: Account) -> Text:
+def _verdict(account: DemoResults) -> Text:
     down = account.lateness(account.finished, during_outage=True)
     outage = account.outage
     text = Text()
@@ -363,7 +363,7 @@ _COLOURS: Final = (
 )
 
 
-def draw_lateness(account: Account, path: Path) -> bool:
+def draw_lateness(account: DemoResults, path: Path) -> bool:
     """Save a chart of every job's lateness over time, with the outage shaded. Return False if matplotlib is not installed."""
     try:
         import matplotlib

@@ -21,7 +21,7 @@ from typing import Final
 from wheelsched.cli.demo.plan import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
 from wheelsched.cli.demo.processes import DemoNode, node_process, wait_for_workers, worker_process
 from wheelsched.cli.demo.receiver import receiving
-from wheelsched.cli.demo.report import Account, Finished, Outage, read_runs
+from wheelsched.cli.demo.report import DemoResults, JobOutcome, Outage, read_runs
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.output import Output
 from wheelsched.cli.remote import TIMEOUT_S, Remote
@@ -57,7 +57,7 @@ class Demo:
         return f"{self.url.partition(',')[0]}/ui/"
 
     @contextmanager
-    def run(self) -> Iterator[Account]:
+    def run(self) -> Iterator[DemoResults]:
         """Run the scenario and yield its results. The nodes and workers keep running until the block ends."""
         with ExitStack() as stack:
             self._callback_url = stack.enter_context(receiving(self.data))
@@ -172,7 +172,7 @@ class Demo:
             return None
         return sum(sum(depth.get(status, {}).values()) for status in ("SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"))
 
-    def _account(self, outage: Outage, replayed: int, mistakes: int) -> Account:
+    def _account(self, outage: Outage, replayed: int, mistakes: int) -> DemoResults:
         remote = self._remote()
         known = {job["job_id"]: job for job in remote.listed(remote.client.jobs.list, key="jobs", limit=None, queue=QUEUE)}
         runs = read_runs(self.data)
@@ -182,6 +182,6 @@ class Demo:
         for kind, job_id in wanted + [(FLOW_TASK, task["job_id"]) for task in flow["tasks"].values()]:
             found = known.pop(job_id, None)
             attempts = [] if found is None else remote.get(f"/v1/jobs/{job_id}/attempts")["attempts"]
-            finished.append(Finished(kind, job_id, found, attempts, runs.get(job_id, [])))
+            finished.append(JobOutcome(kind, job_id, found, attempts, runs.get(job_id, [])))
         # Any job still in `known` was never requested, for example because a create was applied twice.
-        return Account(finished, outage, self.start_s, replayed, mistakes, unknown_jobs=len(known), flow=flow)
+        return DemoResults(finished, outage, self.start_s, replayed, mistakes, unknown_jobs=len(known), flow=flow)

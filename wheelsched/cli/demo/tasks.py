@@ -19,7 +19,7 @@ _folder = os.environ.get("WHEELSCHED_DEMO_RUNS", ".")
 _notes = os.open(Path(_folder) / f"runs-{os.getpid()}.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
 
 
-class AsPlanned(Exception):
+class PlannedFailure(Exception):
     """A deliberate failure that the job's payload asked for."""
 
 
@@ -29,5 +29,5 @@ async def handle(job: Job) -> str:
     await asyncio.sleep(job.payload["run_s"])
     fail_times = job.payload["fail_times"]
     if fail_times < 0 or job.attempt <= fail_times:
-        raise AsPlanned(f"attempt {job.attempt} fails, as planned")
+        raise PlannedFailure(f"attempt {job.attempt} fails, as planned")
     return str(job.payload["kind"])

@@ -45,7 +45,7 @@ class ImportOutcome:
 
 
 def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> ImportOutcome:
-    there, outcome = _there(session, plan), ImportOutcome()
+    there, outcome = _existing_schedules(session, plan), ImportOutcome()
     wanted = []
     for schedule in plan.schedules:
         before = there.get(schedule.name)
@@ -68,15 +68,15 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
         doing="creating schedules",
         done="schedules stored",
         on_done=on_done,
-        way_on="repeat the command; schedules that were already stored will not change",
+        resume_hint="repeat the command; schedules that were already stored will not change",
     )
     outcome.refused, outcome.stopped = sent.refused, sent.stopped
     if sent.stopped is None:
-        _take_away(session, plan, there, outcome, shadow=shadow, prune=prune)
+        _delete_obsolete(session, plan, there, outcome, shadow=shadow, prune=prune)
     return outcome
 
 
-def _there(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
+def _existing_schedules(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
     """Fetch the existing schedules that have a planned name, are numbered repeats of a planned command, or came from the same source."""
     planned = {schedule.name for schedule in plan.schedules}
     found: dict[str, dict[str, Any]] = {}
@@ -107,7 +107,7 @@ def _is_of(plan: Plan, schedule: Mapping[str, Any]) -> bool:
     return plan.mark is not None and _mark(schedule) == plan.mark
 
 
-def _take_away(session: Session, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool) -> None:
+def _delete_obsolete(session: Session, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool) -> None:
     """Delete schedules that would run a source entry twice and, with `prune`, all those that the source no longer has."""
     planned = {schedule.name for schedule in plan.schedules}
     put = {schedule["name"] for schedule in outcome.applied}
@@ -143,7 +143,7 @@ def _is_replaced(plan: Plan, name: str, schedule: Mapping[str, Any]) -> bool:
     return any(first in (one.name, _first(plan, one.name)) and (one.cron, one.every_s, one.time_zone) == times for one in plan.schedules)
 
 
-def tell_outcome(session: Session, plan: Plan, outcome: ImportOutcome, *, shadow: bool) -> None:
+def report_outcome(session: Session, plan: Plan, outcome: ImportOutcome, *, shadow: bool) -> None:
     output = session.output
     for name, problem in outcome.refused:
         output.say(f"rejected: {name}: {problem.get('detail')}")
@@ -153,7 +153,7 @@ def tell_outcome(session: Session, plan: Plan, outcome: ImportOutcome, *, shadow
     kept = "kept unchanged, because the entry in the source has a problem"
     if plan.unidentified:
         kept = f"kept, because the problem at {plan.unidentified[0].place} could concern any schedule; nothing is pruned until it is fixed"
-    for names, told in (
+    for names, message in (
         (outcome.kept, kept),
         (outcome.taken, "already existed from another source; if you need both, import with --prefix"),
         (outcome.live, "already live, so left unchanged; `wheelsched schedules set NAME --shadow` stops one"),
@@ -161,6 +161,6 @@ def tell_outcome(session: Session, plan: Plan, outcome: ImportOutcome, *, shadow
         (outcome.gone, f"no longer in the source, but kept; {'--prune deletes them' if plan.schedules else empty}"),
     ):
         if names:
-            output.say(f"{', '.join(names)}: {told}")
+            output.say(f"{', '.join(names)}: {message}")
     if outcome.applied and not shadow:
         output.say("the schedules are live; stop the old scheduler, or jobs will run twice")

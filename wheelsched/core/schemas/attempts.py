@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Answer, Instant, Json, LeaseS, Model, Name, Result
+from wheelsched.core.schemas.base import Instant, Json, LeaseS, Model, Name, ResponseModel, Result
 from wheelsched.core.schemas.enums import OutcomeName, OutcomeShown, StatusName, TriggerName
 from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
 
@@ -87,7 +87,7 @@ class CompletionBatch(Model, kw_only=True):
     completions: Annotated[list[Raw], Meta(min_length=1, extra_json_schema=_COMPLETIONS)]
 
 
-class Attempt(Answer, kw_only=True):
+class Attempt(ResponseModel, kw_only=True):
     attempt: int
     worker: str | None
     started_at: Instant | None
@@ -98,11 +98,11 @@ class Attempt(Answer, kw_only=True):
     http_status: int | UnsetType = UNSET
 
 
-class Attempts(Answer, kw_only=True):
+class Attempts(ResponseModel, kw_only=True):
     attempts: list[Attempt]
 
 
-class ClaimedJobInfo(Answer, kw_only=True):
+class ClaimedJobInfo(ResponseModel, kw_only=True):
     job_id: str
     queue: str
     attempt: int
@@ -128,23 +128,23 @@ class ClaimedJobInfo(Answer, kw_only=True):
     traceparent: str | UnsetType = UNSET
 
 
-class Claimed(Answer, kw_only=True):
+class Claimed(ResponseModel, kw_only=True):
     jobs: list[ClaimedJobInfo]
     results: list[CompletionResult] | UnsetType = UNSET
 
 
-class HeartbeatInfo(Answer, kw_only=True):
+class HeartbeatInfo(ResponseModel, kw_only=True):
     lease_expires_at: Instant
     cancel_requested: bool
 
 
-class CompletionInfo(Answer, kw_only=True):
+class CompletionInfo(ResponseModel, kw_only=True):
     job_id: str
     status: StatusName
     next_attempt_at: Instant | UnsetType = UNSET
 
 
-class ReleaseInfo(Answer, kw_only=True):
+class ReleaseInfo(ResponseModel, kw_only=True):
     job_id: str
     status: StatusName
     next_attempt_at: Instant | UnsetType = UNSET
@@ -155,7 +155,7 @@ class HeartbeatResult(Result, kw_only=True):
     cancel_requested: bool | UnsetType = UNSET
 
 
-class HeartbeatResults(Answer, kw_only=True):
+class HeartbeatResults(ResponseModel, kw_only=True):
     results: list[HeartbeatResult]
 
 
@@ -165,5 +165,5 @@ class CompletionResult(Result, kw_only=True):
     next_attempt_at: Instant | UnsetType = UNSET
 
 
-class CompletionResults(Answer, kw_only=True):
+class CompletionResults(ResponseModel, kw_only=True):
     results: list[CompletionResult]

@@ -67,11 +67,11 @@ class Nothing(Model, kw_only=True):
     """An empty request body, or an empty object."""
 
 
-class Answer(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
+class ResponseModel(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False):
     """The base class of response bodies. Fields that are `UNSET` are omitted from the JSON."""
 
 
-class Result(Answer, kw_only=True):
+class Result(ResponseModel, kw_only=True):
     """The result of one item in a batch. `status` is the HTTP status that the item would have received as a request of its own."""
 
     status: int

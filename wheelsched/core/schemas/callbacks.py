@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Answer, Instant, Model, given
+from wheelsched.core.schemas.base import Instant, Model, ResponseModel, given
 from wheelsched.core.schemas.enums import MethodName, TargetStateName
 from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader
 from wheelsched.core.schemas.problem import Fault, invalid
@@ -229,7 +229,7 @@ class SigningRotation(Model, kw_only=True):
     ) = UNSET
 
 
-class TargetInfo(Answer, kw_only=True):
+class TargetInfo(ResponseModel, kw_only=True):
     """A callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs that are
     waiting for it."""
 
@@ -242,23 +242,23 @@ class TargetInfo(Answer, kw_only=True):
     next_probe_at: Instant | None
 
 
-class TargetPage(Answer, kw_only=True):
+class TargetPage(ResponseModel, kw_only=True):
     targets: list[TargetInfo]
     next_cursor: str | None
 
 
-class SigningSecret(Answer, kw_only=True):
+class SigningSecret(ResponseModel, kw_only=True):
     secret: str
     created_at: Instant
     expires_at: Instant | None
 
 
-class SigningSecrets(Answer, kw_only=True):
+class SigningSecrets(ResponseModel, kw_only=True):
     """A host's signing secrets, newest first."""
 
     secrets: list[SigningSecret]
 
 
-class SigningRotated(Answer, kw_only=True):
+class SigningRotated(ResponseModel, kw_only=True):
     created_at: Instant
     expires_at: Instant | None

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from wheelsched.core.schemas.base import Answer, Instant, Model, Name
+from wheelsched.core.schemas.base import Instant, Model, Name, ResponseModel
 
 
 class ClockAdvance(Model, kw_only=True):
@@ -17,15 +17,15 @@ class ClockAdvance(Model, kw_only=True):
     to: Instant | UnsetType = UNSET
 
 
-class ClockInfo(Answer, kw_only=True):
+class ClockInfo(ResponseModel, kw_only=True):
     now: Instant
 
 
-class Alive(Answer, kw_only=True):
+class Alive(ResponseModel, kw_only=True):
     status: Literal["ok"]
 
 
-class Ready(Answer, kw_only=True):
+class Ready(ResponseModel, kw_only=True):
     ready: bool
     reasons: list[str]
 

@@ -8,13 +8,13 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
-from wheelsched.core.schemas.base import Answer, Instant, Labels, Model, Name
+from wheelsched.core.schemas.base import Instant, Labels, Model, Name, ResponseModel
 from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
 from wheelsched.core.schemas.jobs import JobKey
 from wheelsched.core.schemas.queues import LatenessInfo
 
 
-class TroubleInfo(Answer, kw_only=True):
+class TroubleInfo(ResponseModel, kw_only=True):
     """A current problem. `queue` is null if it concerns the cluster."""
 
     code: TroubleCode
@@ -25,19 +25,19 @@ class TroubleInfo(Answer, kw_only=True):
     detail: str
 
 
-class WorkerInfo(Answer, kw_only=True):
+class WorkerInfo(ResponseModel, kw_only=True):
     worker: str
     queues: Annotated[list[str], Meta(description="The queues that it has claimed from.")]
     running: Annotated[int, Meta(description="The number of jobs that are leased to it.")]
     last_seen_at: Instant
 
 
-class WorkerPage(Answer, kw_only=True):
+class WorkerPage(ResponseModel, kw_only=True):
     workers: list[WorkerInfo]
     next_cursor: str | None
 
 
-class JobSums(Answer):
+class JobSums(ResponseModel):
     scheduled: int
     ready: int
     running: int
@@ -45,12 +45,12 @@ class JobSums(Answer):
     dead: int
 
 
-class LatenessByTiming(Answer):
+class LatenessByTiming(ResponseModel):
     precise: LatenessInfo
     flexible: LatenessInfo
 
 
-class HistoryInfo(Answer):
+class HistoryInfo(ResponseModel):
     """The last hour, with one value per step, or null if unknown. `ready` and `running` count jobs. The other series count the attempts
     started, the attempts failed and the jobs that died in each step."""
 
@@ -63,7 +63,7 @@ class HistoryInfo(Answer):
     dead: list[int | None]
 
 
-class Overview(Answer, kw_only=True):
+class Overview(ResponseModel, kw_only=True):
     now: Instant
     oldest_ready_age_s: float | None
     lateness: LatenessByTiming
@@ -72,12 +72,12 @@ class Overview(Answer, kw_only=True):
     history: HistoryInfo
 
 
-class WaitReason(Answer):
+class WaitReason(ResponseModel):
     code: WaitCode
     detail: str
 
 
-class Waiting(Answer, kw_only=True):
+class Waiting(ResponseModel, kw_only=True):
     status: StatusName
     since: Annotated[Instant, Meta(description="When the job entered this status.")]
     until: Annotated[Instant, Meta(description="The time that the job is waiting for.")] | None
@@ -85,7 +85,7 @@ class Waiting(Answer, kw_only=True):
     ahead: Annotated[int, Meta(description="The number of QUEUED jobs ahead of this one, up to 1,000.")]
 
 
-class DeadLetterGroup(Answer, kw_only=True):
+class DeadLetterGroup(ResponseModel, kw_only=True):
     """Dead letters with a similar error. `error` has numbers and ids replaced by #, and is null if the caller may not see it. `job_id` is
     the job that died last."""
 
@@ -98,7 +98,7 @@ class DeadLetterGroup(Answer, kw_only=True):
     job_id: str
 
 
-class DeadLetterSummary(Answer, kw_only=True):
+class DeadLetterSummary(ResponseModel, kw_only=True):
     """Dead letters grouped by error. `jobs` is the total of all groups, and `is_exact` is false if there are more."""
 
     groups: list[DeadLetterGroup]
@@ -149,7 +149,7 @@ class BulkRedrive(BulkRequest, kw_only=True):
     ) = UNSET
 
 
-class BulkResult(Answer, kw_only=True):
+class BulkResult(ResponseModel, kw_only=True):
     """The counts for this request only. `refused` maps error codes to numbers of jobs."""
 
     matched: int

@@ -7,12 +7,12 @@ from typing import Annotated, Any, Final
 from msgspec import UNSET, Meta, UnsetType, field
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Answer, Instant, Json, Model, Name
+from wheelsched.core.schemas.base import Instant, Json, Model, Name, ResponseModel
 from wheelsched.core.schemas.enums import EventTypeName, StatusName
 from wheelsched.core.schemas.jobs import SecretHeader, TargetHeaders, TargetUrl
 
 
-class JobEventData(Answer, kw_only=True):
+class JobEventData(ResponseModel, kw_only=True):
     """A job's transition. `from` is null if the job was created, and `to` is null if it was removed."""
 
     job_id: str
@@ -34,7 +34,7 @@ class JobEventData(Answer, kw_only=True):
     job_key: str | UnsetType = UNSET
 
 
-class TroubleEventData(Answer, kw_only=True):
+class TroubleEventData(ResponseModel, kw_only=True):
     """A queue problem. `until` is null when it begins. The event for its end has the same `since`."""
 
     queue: Name
@@ -51,7 +51,7 @@ EVENT_DATA: Final = (JobEventData, TroubleEventData)
 _EventData = Annotated[Any, Meta(extra_json_schema={"oneOf": [{"$ref": f"#/components/schemas/{kind.__name__}"} for kind in EVENT_DATA]})]
 
 
-class CloudEvent(Answer, kw_only=True):
+class CloudEvent(ResponseModel, kw_only=True):
     """A CloudEvents 1.0 event. `id` is the same on every delivery. `subject` is the job id, or the queue for a trouble event."""
 
     specversion: str
@@ -63,7 +63,7 @@ class CloudEvent(Answer, kw_only=True):
     data: _EventData
 
 
-class EventPage(Answer, kw_only=True):
+class EventPage(ResponseModel, kw_only=True):
     """A page of events. `next_cursor` is never null, because the feed has no end. `has_more` is true if the page ended early because the
     filter skipped many events."""
 
@@ -82,7 +82,7 @@ class SinkPut(Model, kw_only=True):
     batch_max: Annotated[int, Meta(ge=1, le=limits.PAGE_MAX, extra_json_schema={"default": limits.PAGE_DEFAULT})] | UnsetType = UNSET
 
 
-class SinkInfo(Answer, kw_only=True):
+class SinkInfo(ResponseModel, kw_only=True):
     """A sink and its delivery state. `lag_s` is the age of the oldest undelivered event. `last_error` is the error of a batch that is still
     being retried. Events up to `missed_until` expired before they could be delivered."""
 
@@ -97,6 +97,6 @@ class SinkInfo(Answer, kw_only=True):
     missed_until: Instant | None
 
 
-class SinkPage(Answer, kw_only=True):
+class SinkPage(ResponseModel, kw_only=True):
     sinks: list[SinkInfo]
     next_cursor: str | None

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import NAME_PATTERN, Answer, DelayS, Instant, Json, Labels, Model, Name, Result, SpreadS, TimeoutS
+from wheelsched.core.schemas.base import NAME_PATTERN, DelayS, Instant, Json, Labels, Model, Name, ResponseModel, Result, SpreadS, TimeoutS
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
 
 
@@ -181,7 +181,7 @@ class JobPatch(Model, kw_only=True):
     labels: Labels | UnsetType = UNSET
 
 
-class RetryInfo(Answer, kw_only=True):
+class RetryInfo(ResponseModel, kw_only=True):
     max_attempts: int
     initial_backoff_s: float
     max_backoff_s: float
@@ -191,14 +191,14 @@ TargetJson = Annotated[Raw, Meta(examples=[{"type": "task"}], extra_json_schema=
 NominalReading = Annotated[str, Meta(description="The intended local time, if a DST transition skipped it: 2026-03-08T02:30.")]
 
 
-class IntervalInfo(Answer, kw_only=True):
+class IntervalInfo(ResponseModel, kw_only=True):
     """The time range that a run covers, from the previous occurrence to its own."""
 
     from_: Instant = msgspec.field(name="from")
     to: Instant
 
 
-class FlowTaskInfo(Answer, kw_only=True):
+class FlowTaskInfo(ResponseModel, kw_only=True):
     """The state of a flow's task. `job_id` is its latest job, or null if it has not started."""
 
     status: TaskStatusName
@@ -210,7 +210,7 @@ class FlowTaskInfo(Answer, kw_only=True):
     finished_at: Instant | UnsetType = UNSET
 
 
-class Job(Answer, kw_only=True):
+class Job(ResponseModel, kw_only=True):
     job_id: str
     queue: str
     status: StatusName
@@ -253,16 +253,16 @@ class JobResult(Result, kw_only=True):
     job: Job | UnsetType = UNSET
 
 
-class JobResults(Answer, kw_only=True):
+class JobResults(ResponseModel, kw_only=True):
     results: list[JobResult]
 
 
-class JobPage(Answer, kw_only=True):
+class JobPage(ResponseModel, kw_only=True):
     jobs: list[Job]
     next_cursor: str | None
 
 
-class Event(Answer, kw_only=True):
+class Event(ResponseModel, kw_only=True):
     at: Instant
     from_: StatusName | None = msgspec.field(name="from")
     to: StatusName
@@ -273,7 +273,7 @@ class Event(Answer, kw_only=True):
     job_key: str | UnsetType = UNSET
 
 
-class Events(Answer, kw_only=True):
+class Events(ResponseModel, kw_only=True):
     events: list[Event]
 
 

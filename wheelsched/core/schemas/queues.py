@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Answer, Instant, LeaseS, Model, SpreadS
+from wheelsched.core.schemas.base import Instant, LeaseS, Model, ResponseModel, SpreadS
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.jobs import Retry
 
@@ -75,13 +75,13 @@ class DeadRedrive(DeadSelection, kw_only=True):
     spread_s: SpreadS | UnsetType = UNSET
 
 
-class WeightsInfo(Answer, kw_only=True):
+class WeightsInfo(ResponseModel, kw_only=True):
     critical: int
     default: int
     bulk: int
 
 
-class DefaultRetryInfo(Answer, kw_only=True):
+class DefaultRetryInfo(ResponseModel, kw_only=True):
     """The retry policy of new jobs that have none. An omitted field has the server's default."""
 
     max_attempts: int | UnsetType = UNSET
@@ -89,7 +89,7 @@ class DefaultRetryInfo(Answer, kw_only=True):
     max_backoff_s: float | UnsetType = UNSET
 
 
-class QueueSettingsInfo(Answer, kw_only=True):
+class QueueSettingsInfo(ResponseModel, kw_only=True):
     max_concurrency: int | None
     max_concurrency_per_key: int | UnsetType | None = UNSET
     rate_per_s: float | None
@@ -102,7 +102,7 @@ class QueueSettingsInfo(Answer, kw_only=True):
     retry: DefaultRetryInfo | UnsetType = UNSET
 
 
-class PauseInfo(Answer, kw_only=True):
+class PauseInfo(ResponseModel, kw_only=True):
     """Details of a pause. `by` is the token's name, or null if authentication is off."""
 
     at: Instant
@@ -110,12 +110,12 @@ class PauseInfo(Answer, kw_only=True):
     note: str | None
 
 
-class LatenessInfo(Answer, kw_only=True):
+class LatenessInfo(ResponseModel, kw_only=True):
     p50_s: float | None
     p99_s: float | None
 
 
-class Queue(Answer, kw_only=True):
+class Queue(ResponseModel, kw_only=True):
     name: str
     depth: Annotated[dict[str, dict[str, int]], Meta(description="Jobs by status and priority.")]
     oldest_ready_age_s: float | None
@@ -131,14 +131,14 @@ class Queue(Answer, kw_only=True):
     settings: QueueSettingsInfo
 
 
-class QueuePage(Answer, kw_only=True):
+class QueuePage(ResponseModel, kw_only=True):
     queues: list[Queue]
     next_cursor: str | None
 
 
-class Redriven(Answer, kw_only=True):
+class Redriven(ResponseModel, kw_only=True):
     redriven: int
 
 
-class Discarded(Answer, kw_only=True):
+class Discarded(ResponseModel, kw_only=True):
     discarded: int

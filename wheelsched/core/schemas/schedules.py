@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Answer, DelayS, Instant, Json, Model, Name, Result
+from wheelsched.core.schemas.base import DelayS, Instant, Json, Model, Name, ResponseModel, Result
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy, PriorityName, StatusName
 from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
 from wheelsched.core.schemas.queues import PauseInfo
@@ -185,12 +185,12 @@ class BackfillRequest(Interval, kw_only=True):
     dry_run: Annotated[bool, Meta(description="Only count the runs, without creating them.")] | UnsetType = UNSET
 
 
-class MissedRunsInfo(Answer, kw_only=True):
+class MissedRunsInfo(ResponseModel, kw_only=True):
     policy: MissedPolicy
     starting_deadline_s: float | None
 
 
-class JobTemplateInfo(Answer, kw_only=True):
+class JobTemplateInfo(ResponseModel, kw_only=True):
     """A job template, in a form that can be sent back. A flow has `tasks` instead of `target`, `retry` and `timeout_s`."""
 
     queue: str
@@ -206,7 +206,7 @@ class JobTemplateInfo(Answer, kw_only=True):
     labels: dict[str, str]
 
 
-class LastRun(Answer, kw_only=True):
+class LastRun(ResponseModel, kw_only=True):
     job_id: str
     scheduled_for: Annotated[Instant, Meta(description="The occurrence's scheduled time, or null for a manual run.")] | None
     status: StatusName
@@ -214,7 +214,7 @@ class LastRun(Answer, kw_only=True):
     finished_at: Instant | UnsetType = UNSET
 
 
-class RecentRun(Answer, kw_only=True):
+class RecentRun(ResponseModel, kw_only=True):
     """A recent run. `scheduled_for` is null for a manual run. `job_id` is absent if the occurrence has no job. `reason` says why it was
     SKIPPED."""
 
@@ -224,7 +224,7 @@ class RecentRun(Answer, kw_only=True):
     reason: str | UnsetType = UNSET
 
 
-class Schedule(Answer, kw_only=True):
+class Schedule(ResponseModel, kw_only=True):
     """A schedule. It has `cron` with `time_zone`, `every_s` with `anchor_at`, or neither."""
 
     schedule_id: str
@@ -264,22 +264,22 @@ class ScheduleResult(Result, kw_only=True):
     schedule: Schedule | UnsetType = UNSET
 
 
-class ScheduleResults(Answer, kw_only=True):
+class ScheduleResults(ResponseModel, kw_only=True):
     results: list[ScheduleResult]
 
 
-class SchedulePage(Answer, kw_only=True):
+class SchedulePage(ResponseModel, kw_only=True):
     schedules: list[Schedule]
     next_cursor: str | None
 
 
-class PreviewInfo(Answer, kw_only=True):
+class PreviewInfo(ResponseModel, kw_only=True):
     next_runs: list[Instant]
     next_runs_local: list[str]
     warnings: list[str]
 
 
-class SkippedInfo(Answer, kw_only=True):
+class SkippedInfo(ResponseModel, kw_only=True):
     """A range of occurrences that were skipped without a job, with their count and the reason."""
 
     from_: Instant = msgspec.field(name="from")
@@ -288,24 +288,24 @@ class SkippedInfo(Answer, kw_only=True):
     reason: str
 
 
-class RunPage(Answer, kw_only=True):
+class RunPage(ResponseModel, kw_only=True):
     jobs: list[Job]
     skipped: list[SkippedInfo]
     next_cursor: str | None
 
 
-class BackfillInfo(Answer, kw_only=True):
+class BackfillInfo(ResponseModel, kw_only=True):
     created: int
     skipped: int
     existing: int
 
 
-class QueueDue(Answer, kw_only=True):
+class QueueDue(ResponseModel, kw_only=True):
     queue: Name
     jobs: int
 
 
-class MinuteDue(Answer, kw_only=True):
+class MinuteDue(ResponseModel, kw_only=True):
     """The jobs due in the minute that starts at `at`. With `top`, `other_jobs` sums the queues that are not listed."""
 
     at: Instant
@@ -314,7 +314,7 @@ class MinuteDue(Answer, kw_only=True):
     other_jobs: int | UnsetType = UNSET
 
 
-class Forecast(Answer, kw_only=True):
+class Forecast(ResponseModel, kw_only=True):
     """The jobs due in each minute. Minutes without jobs are omitted."""
 
     from_: Instant = msgspec.field(name="from")
@@ -322,7 +322,7 @@ class Forecast(Answer, kw_only=True):
     minutes: list[MinuteDue]
 
 
-class ZonesInfo(Answer, kw_only=True):
+class ZonesInfo(ResponseModel, kw_only=True):
     version: str
     zones: list[str]
     moved: int

@@ -110,7 +110,7 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
     try:
         outline = decoder.decode(body)
     except msgspec.ValidationError as error:
-        raise _refusal(error, body, kind, field) from None
+        raise _validation_error(error, body, kind, field) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as error:
@@ -140,7 +140,7 @@ def _outline_of(kind: type[Struct], field: str) -> type[Struct]:
     return msgspec.defstruct("Outline", members, forbid_unknown_fields=True)
 
 
-def _refusal(error: msgspec.ValidationError, body: bytes, kind: type[Struct], field: str) -> InvalidRequest | PayloadTooLarge:
+def _validation_error(error: msgspec.ValidationError, body: bytes, kind: type[Struct], field: str) -> InvalidRequest | PayloadTooLarge:
     """Return the error to raise for a body that does not fit its model. `field` names the items of a batch, if the model is an outline."""
     if not (field and str(error).startswith(f"Expected `array` of at most length {BATCH_ITEMS_MAX}")):
         return refuse([explain(str(error), body, kind)])
@@ -157,7 +157,7 @@ def _decode_with_halves(
     try:
         return decode_with_halves(decoder.decode, body)
     except msgspec.ValidationError as other:
-        raise _refusal(other, body, kind, field) from None
+        raise _validation_error(other, body, kind, field) from None
     except RecursionError:
         raise InvalidRequest(_TOO_DEEP) from None
     except msgspec.DecodeError as other:
@@ -240,7 +240,7 @@ _PATH: Final = re.compile(r" - at (`key` in )?`\$([^`]*)`$")
 _STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 _EXPECTED: Final = re.compile(r"Expected `([^`]*)`(.*)")
 _BOUND: Final = re.compile(r"(>=|<=|>|<) ([-0-9.e+]+)")
-_WORDS: Final = {
+_TYPE_NAMES: Final = {
     "str": "a string",
     "int": "an integer",
     "float": "a number",
@@ -250,7 +250,7 @@ _WORDS: Final = {
     "null": "null",
 }
 _KINDS: Final = {str: "str", int: "int", float: "float", bool: "bool", dict: "object", list: "array", type(None): "null"}
-_WAYS_OUT: Final = {
+_REMEDIES: Final = {
     "lease_s": "send heartbeats to extend the lease instead",
     "wait_s": "claim again when the wait ends",
     "max": "claim again for more",
@@ -260,7 +260,7 @@ _WAYS_OUT: Final = {
     "attempt": "it is counted by the server",
 }
 # Fields that a job has but a job template does not, each with the advice to give.
-_OF_ONE_RUN: Final = {
+_JOB_ONLY_FIELDS: Final = {
     "run_at": "the schedule gives its runs their times, so remove it",
     "delay_s": "the schedule gives its runs their times, so remove it; use jitter_s to delay all runs",
     "idempotency_key": "each run has a key of its own, derived from its job id and time, so remove it",
@@ -309,11 +309,11 @@ def explain(message: str, body: bytes, model: type[Struct]) -> Fault:
     kind, rest = expected[1], expected[2]
     bound = _BOUND.search(rest)
     if bound is None:
-        kinds = " or ".join(_WORDS.get(word, word) for word in kind.split(" | "))
+        kinds = " or ".join(_TYPE_NAMES.get(word, word) for word in kind.split(" | "))
         # msgspec names the type that it found, except for the tag of a union.
         got = rest.split("`")[1] if rest.startswith(", got") else _KINDS.get(type(value), "")
-        return _fault(steps, f"{place} {_shown(value)} is {_WORDS.get(got, 'something else')}; expected {kinds}")
-    return _fault(steps, f"{place} {_bound(kind, bound, value)}{_way_out(steps)}")
+        return _fault(steps, f"{place} {_shown(value)} is {_TYPE_NAMES.get(got, 'something else')}; expected {kinds}")
+    return _fault(steps, f"{place} {_bound(kind, bound, value)}{_remedy(steps)}")
 
 
 def _bound(kind: str, bound: re.Match[str], value: Any) -> str:
@@ -383,10 +383,10 @@ def shown(value: object) -> str:
 def _unknown_field_remedy(model: type[Struct], document: Any, steps: Sequence[str]) -> str:
     """Say what to do about the unknown field at `steps`, suggesting the most similar field that is allowed in its place."""
     *parents, name = steps
-    if "job_template" in parents and name in _OF_ONE_RUN:
-        return _OF_ONE_RUN[name]
+    if "job_template" in parents and name in _JOB_ONLY_FIELDS:
+        return _JOB_ONLY_FIELDS[name]
     if name == "idempotency_key":
-        return _WAYS_OUT[name]
+        return _REMEDIES[name]
     known = _field_names(_type_of(model), document, parents)
     # Comparing takes time in proportion to the name's length, and a long name resembles no field anyway.
     close = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.7) if len(name) <= _VALUE_LENGTH_MAX else []
@@ -421,8 +421,8 @@ def _field_names(kind: inspect.Type, value: Any, steps: Sequence[str]) -> set[st
     return set()
 
 
-def _way_out(steps: Sequence[str]) -> str:
-    way = _WAYS_OUT.get(steps[-1]) if steps else None
+def _remedy(steps: Sequence[str]) -> str:
+    way = _REMEDIES.get(steps[-1]) if steps else None
     return f"; {way}" if way else ""
 
 

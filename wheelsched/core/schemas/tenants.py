@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Answer, Instant, Model, Name
+from wheelsched.core.schemas.base import Instant, Model, Name, ResponseModel
 from wheelsched.core.schemas.enums import ScopeName
 
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
@@ -60,7 +60,7 @@ class TokenRotate(Model, kw_only=True):
     expires_at: ExpiresAt | UnsetType | None = UNSET
 
 
-class TokenInfo(Answer, kw_only=True):
+class TokenInfo(ResponseModel, kw_only=True):
     """A token without its secret. `tenant` is null for a cluster token. `last_used_at` is rounded to the hour and updated within a
     minute."""
 
@@ -80,7 +80,7 @@ class TokenMade(TokenInfo, kw_only=True):
     token: str
 
 
-class TokenPage(Answer, kw_only=True):
+class TokenPage(ResponseModel, kw_only=True):
     tokens: list[TokenInfo]
     next_cursor: str | None
 
@@ -89,7 +89,7 @@ class Login(Model, kw_only=True):
     token: str
 
 
-class SessionInfo(Answer, kw_only=True):
+class SessionInfo(ResponseModel, kw_only=True):
     """The caller's identity. `tenant` is null for a cluster token, and `expires_at` is the token's expiry."""
 
     auth: Literal["none", "token"]
@@ -100,14 +100,14 @@ class SessionInfo(Answer, kw_only=True):
     expires_at: Instant | None
 
 
-class AuditActor(Answer, kw_only=True):
+class AuditActor(ResponseModel, kw_only=True):
     """Who made a change. `token_id` is null for a token from the admin token file."""
 
     token_id: str | None
     name: str
 
 
-class AuditEntry(Answer, kw_only=True):
+class AuditEntry(ResponseModel, kw_only=True):
     """One audited change. `tenant` is null for a change to the cluster, and `actor` is null if authentication was off. `object` is the name
     or id of what changed. `detail` is the request body without payloads, text bodies and headers, truncated to 2 KiB."""
 
@@ -119,7 +119,7 @@ class AuditEntry(Answer, kw_only=True):
     detail: str
 
 
-class AuditPage(Answer, kw_only=True):
+class AuditPage(ResponseModel, kw_only=True):
     entries: list[AuditEntry]
     next_cursor: str | None
 
@@ -157,7 +157,7 @@ class TenantPut(Model, kw_only=True):
     ) = UNSET
 
 
-class TenantSettings(Answer, kw_only=True):
+class TenantSettings(ResponseModel, kw_only=True):
     weight: int
     max_concurrency: int | None
     creates_per_s: int | None
@@ -167,7 +167,7 @@ class TenantSettings(Answer, kw_only=True):
     reject_credentials: bool
 
 
-class TenantUsage(Answer, kw_only=True):
+class TenantUsage(ResponseModel, kw_only=True):
     """A tenant's current usage. `pending` counts unfinished jobs, including running ones and each schedule's next occurrence.
     `stored_bytes` counts job definitions, payloads, results and errors until their retention ends."""
 
@@ -177,7 +177,7 @@ class TenantUsage(Answer, kw_only=True):
     stored_bytes: int
 
 
-class TenantInfo(Answer, kw_only=True):
+class TenantInfo(ResponseModel, kw_only=True):
     """A tenant. `usage` is omitted while a group has no leader. `deleting` is true while its data is being deleted."""
 
     name: Name
@@ -186,6 +186,6 @@ class TenantInfo(Answer, kw_only=True):
     deleting: bool
 
 
-class TenantPage(Answer, kw_only=True):
+class TenantPage(ResponseModel, kw_only=True):
     tenants: list[TenantInfo]
     next_cursor: str | None

@@ -17,7 +17,7 @@ from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.userfiles import normalise
 from wheelsched.cron import translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
-from wheelsched.cron.importers.documents import Members, json_documents, shown
+from wheelsched.cron.importers.documents import TypedObject, json_documents, quoted
 from wheelsched.cron.importers.fields import DAY, REWRITE, WEEKDAY
 from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, timing_of, whole
 from wheelsched.cron.importers.python_values import LibraryCall, Moment, Unknown, ZoneName, first_unknown
@@ -90,7 +90,7 @@ def _read_export(collector: Collector, text: str) -> None:
         for value in dags if isinstance(dags, list) else [dags]:
             with collector.entry(f"line {line}"):
                 # Airflow's CLI writes every value as a string.
-                dag = Members({key: None if one in ("None", "") else one for key, one in Members.of(value, "").value.items()})
+                dag = TypedObject({key: None if one in ("None", "") else one for key, one in TypedObject.of(value, "").value.items()})
                 name = dag.needed_text("dag_id")
                 collector.identify(collector.full_name(name), place=f"DAG {name}")
                 timetable = _exported_timetable(dag)
@@ -100,7 +100,7 @@ def _read_export(collector: Collector, text: str) -> None:
         collector.problem("total_entries", f"the export lists {listed} of {total} DAGs", "append the other pages, fetched with ?offset=")
 
 
-def _exported(collector: Collector, name: str, timetable: str, dag: Members) -> _Dag:
+def _exported(collector: Collector, name: str, timetable: str, dag: TypedObject) -> _Dag:
     next_run_ms = _instant(dag, "next_dagrun_run_after") or _instant(dag, "next_dagrun_create_after")
     # Airflow 2 writes `Timezone('Europe/Berlin')`.
     zone = collector.settings.zone or re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "")
@@ -122,14 +122,14 @@ def _exported(collector: Collector, name: str, timetable: str, dag: Members) -> 
     )
 
 
-def _exported_timetable(dag: Members) -> str:
+def _exported_timetable(dag: TypedObject) -> str:
     if not dag.value.keys() & {"timetable_summary", "schedule_interval"}:
         raise Rejected("it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`")
     match dag.get("timetable_summary") or dag.get("schedule_interval") or "None":
         case str(text) | {"value": str(text)}:
             return text.strip()
         case {"__type": "TimeDelta"} as parts:
-            given = Members(parts, "schedule_interval")
+            given = TypedObject(parts, "schedule_interval")
             try:
                 return str(timedelta(*(given.count(unit) or 0 for unit in ("days", "seconds", "microseconds"))))
             except OverflowError:
@@ -139,16 +139,16 @@ def _exported_timetable(dag: Members) -> str:
     raise Rejected("its schedule is neither a cron expression nor a timedelta", REWRITE)
 
 
-def _flag(dag: Members, name: str) -> bool:
+def _flag(dag: TypedObject, name: str) -> bool:
     return dag.get(name) == "True" if dag.get(name) in ("True", "False") else dag.flag(name)
 
 
-def _instant(dag: Members, name: str) -> int | None:
+def _instant(dag: TypedObject, name: str) -> int | None:
     text = dag.text(name)
     try:
         return None if text is None else max(parse_instant(text), 0)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {shown(text)}, not a timestamp with an offset", "correct it at the source") from None
+        raise Rejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "correct it at the source") from None
 
 
 # DAG files
@@ -172,12 +172,12 @@ def _read_file(collector: Collector, text: str) -> None:
                 _add(collector, _written(collector, place, dag, timetable, zone, file.version))
 
 
-def _known(name: str, value: Any, kinds: Any, told: str) -> Any:
+def _known(name: str, value: Any, kinds: Any, description: str) -> Any:
     """Return an argument that is None or of one of the `kinds`, and reject any other."""
     if unknown := first_unknown(value):
         raise Rejected(f"{name} is unknown (line {unknown.line}: {unknown.why})", EXPORT)
     if value is not None and not isinstance(value, kinds):
-        raise Rejected(f"{name} is {shown(value)}, not {told}", EXPORT)
+        raise Rejected(f"{name} is {quoted(value)}, not {description}", EXPORT)
     return value
 
 
@@ -335,9 +335,9 @@ def _check_is_cron(timetable: str) -> None:
     if len(parts) > 1 and all(part.startswith("@") or len(part.split()) in (5, 6) for part in parts):
         raise _several(timetable)
     if timetable.startswith(("@every", "TZ=", "CRON_TZ=")):
-        raise Rejected(f"Airflow does not accept {shown(timetable)}", "use a timedelta for an interval, and start_date for the zone")
+        raise Rejected(f"Airflow does not accept {quoted(timetable)}", "use a timedelta for an interval, and start_date for the zone")
     if not timetable.startswith("@") and not translation.looks_like_field(timetable.partition(" ")[0]):
-        raise Rejected(f"its timetable {shown(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
+        raise Rejected(f"its timetable {quoted(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
 
 
 def _several(expressions: str) -> Rejected:

@@ -24,7 +24,7 @@ from wheelsched.core.userfiles import InputError
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers.celery_python import read_module
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
-from wheelsched.cron.importers.documents import Members, json_documents, shown
+from wheelsched.cron.importers.documents import TypedObject, json_documents, quoted
 from wheelsched.cron.importers.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
 from wheelsched.cron.importers.plan import (
     NAME,
@@ -115,7 +115,7 @@ def _read_python(collector: Collector, text: str) -> None:
             if not isinstance(value, dict):
                 raise Rejected("the entry is not a dict", _LITERAL)
             members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
-            _add(collector, _entry(place, name, Members(members, "")), module.settings)
+            _add(collector, _entry(place, name, TypedObject(members, "")), module.settings)
     for problem in sorted(module.problems, key=lambda problem: problem.line):
         collector.problem(f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or export them as JSON")
     for note in module.notes:
@@ -123,22 +123,22 @@ def _read_python(collector: Collector, text: str) -> None:
 
 
 def _read_json(collector: Collector, text: str) -> None:
-    rows: list[tuple[str, Members]] = []
+    rows: list[tuple[str, TypedObject]] = []
     for line, document in json_documents(text):
         if isinstance(document, list):
             for number, row in enumerate(document, 1):
                 with collector.at(f"row {number}"):
-                    rows.append((f"row {number}", Members.of(row, "")))
+                    rows.append((f"row {number}", TypedObject.of(row, "")))
             continue
         if not isinstance(document, dict):
-            raise InvalidRequest(f"line {line}: {shown(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
+            raise InvalidRequest(f"line {line}: {quoted(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
         settings, entries = _simple_form(document)
         settings.add_notes(collector)
         for name, value in entries.items():
             place = f"entry {name}"
             with collector.entry(place):
                 collector.identify(collector.full_name(name))
-                _add(collector, _entry(place, name, Members.of(value, "")), settings)
+                _add(collector, _entry(place, name, TypedObject.of(value, "")), settings)
     if rows:
         _read_rows(collector, rows)
 
@@ -150,7 +150,7 @@ def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[s
     return (settings, entries) if isinstance(entries, dict) else (CelerySettings(), document)
 
 
-def _entry(place: str, name: str, members: Members) -> _Entry:
+def _entry(place: str, name: str, members: TypedObject) -> _Entry:
     unknown = sorted(members.value.keys() - _ENTRY_MEMBERS)
     if unknown:
         raise Rejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
@@ -170,7 +170,7 @@ def _entry(place: str, name: str, members: Members) -> _Entry:
     )
 
 
-def _is_disabled(members: Members) -> bool:
+def _is_disabled(members: TypedObject) -> bool:
     return members.get("enabled") is not None and not members.flag("enabled")
 
 
@@ -181,7 +181,7 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
             fields = value.bound(*_CRONTAB_ORDER)
             return CrontabCall({name: sorted(one) if isinstance(one, frozenset) else one for name, one in fields.items()})
         case LibraryCall(name="schedule"):
-            given = Members(value.bound("run_every", "relative"), "schedule")
+            given = TypedObject(value.bound("run_every", "relative"), "schedule")
             if given.others("run_every", "relative") or not isinstance(given.get("run_every"), int | float | timedelta):
                 raise Rejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
             inner = _timing(given.get("run_every"))
@@ -194,20 +194,20 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
         case bool() | None:
             pass
         case int() | float() | Decimal():
-            return IntervalCall(Members({"schedule": value}).number("schedule") or 0)
+            return IntervalCall(TypedObject({"schedule": value}).number("schedule") or 0)
         case {"crontab": dict(fields), **rest} if not rest:
             return CrontabCall(fields)
         case {"every_s": int() | float() | Decimal() as every_s, **rest} if not rest and not isinstance(every_s, bool):
             return _timing(every_s)
         case {"timedelta": dict(parts), **rest} if not rest and parts and parts.keys() <= _PERIODS_S.keys():
-            given = Members(parts, "schedule.timedelta")
+            given = TypedObject(parts, "schedule.timedelta")
             return IntervalCall(sum((given.number(unit) or 0) * _PERIODS_S[unit] for unit in parts))
         case {"solar": _}:
             raise _not_recurring("solar")
         case {"clocked": _}:
             raise _not_recurring("clocked")
-    told = "missing" if value is None else f"{shown(value)}, which is not a schedule"
-    raise Rejected(f"schedule is {told}", 'write seconds, {"crontab": {"hour": 4, "minute": 30}} or {"every_s": 30}')
+    description = "missing" if value is None else f"{quoted(value)}, which is not a schedule"
+    raise Rejected(f"schedule is {description}", 'write seconds, {"crontab": {"hour": 4, "minute": 30}} or {"every_s": 30}')
 
 
 def _not_recurring(kind: str) -> Rejected:
@@ -221,9 +221,9 @@ def _not_recurring(kind: str) -> Rejected:
 # dumpdata
 
 
-def _read_rows(collector: Collector, rows: Iterable[tuple[str, Members]]) -> None:
-    tables: dict[str, dict[Any, Members]] = {model: {} for model in _MODELS}
-    tasks: list[tuple[str, Members]] = []
+def _read_rows(collector: Collector, rows: Iterable[tuple[str, TypedObject]]) -> None:
+    tables: dict[str, dict[Any, TypedObject]] = {model: {} for model in _MODELS}
+    tasks: list[tuple[str, TypedObject]] = []
     for place, row in rows:
         with collector.at(place):
             app, _, model = row.needed_text("model").lower().partition(".")
@@ -245,13 +245,13 @@ def _key(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[str, Mapping[Any, Members]]) -> None:
+def _add_row(collector: Collector, place: str, task: TypedObject, tables: Mapping[str, Mapping[Any, TypedObject]]) -> None:
     name = task.needed_text("name")
     collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
     if len(kinds) != 1:
-        told = f"{', '.join(kinds)} are all set" if kinds else "none of crontab, interval, solar, clocked is set"
-        raise Rejected(told, "set one of them at the source")
+        description = f"{', '.join(kinds)} are all set" if kinds else "none of crontab, interval, solar, clocked is set"
+        raise Rejected(description, "set one of them at the source")
     kind = kinds[0]
     if kind in ("solar", "clocked"):
         raise _not_recurring(kind)
@@ -259,7 +259,7 @@ def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[st
         raise Rejected("one_off: it runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
     row = tables[f"{kind}schedule"].get(_key(task.get(kind)))
     if row is None:
-        raise Rejected(f"{kind} {shown(task.get(kind))} is not in the dump", "dump all of django_celery_beat, not one table")
+        raise Rejected(f"{kind} {quoted(task.get(kind))} is not in the dump", "dump all of django_celery_beat, not one table")
     options = {name: task.get(name) for name in ("queue", "exchange", "routing_key", "priority") if task.get(name) not in (None, "")}
     headers = _embedded(task, "headers", "{}")
     if headers:
@@ -290,7 +290,7 @@ def _add_row(collector: Collector, place: str, task: Members, tables: Mapping[st
     )
 
 
-def _row_timing(kind: str, row: Members) -> CrontabCall | IntervalCall:
+def _row_timing(kind: str, row: TypedObject) -> CrontabCall | IntervalCall:
     if kind == "crontab":
         return CrontabCall({name: row.get(name) for name in _FIELDS if row.get(name) is not None})
     period = row.needed_text("period")
@@ -299,20 +299,20 @@ def _row_timing(kind: str, row: Members) -> CrontabCall | IntervalCall:
     return IntervalCall((row.number("every") or 0) * _PERIODS_S[period])
 
 
-def _embedded(task: Members, name: str, empty: str) -> Any:
+def _embedded(task: TypedObject, name: str, empty: str) -> Any:
     """Parse the JSON that is stored in a text column."""
     text = task.text(name) or empty
     try:
         value = load_one_json(text)
     except InputError as error:
         what = error.what if error.what.startswith("not JSON") else f"in which {error.what}"
-        raise Rejected(f"{name} is {shown(text)}, {what}", "correct it at the source") from None
+        raise Rejected(f"{name} is {quoted(text)}, {what}", "correct it at the source") from None
     if not isinstance(value, list if empty == "[]" else dict):
-        raise Rejected(f"{name} is {shown(text)}, not {'a list' if empty == '[]' else 'an object'}", "correct it at the source")
+        raise Rejected(f"{name} is {quoted(text)}, not {'a list' if empty == '[]' else 'an object'}", "correct it at the source")
     return value
 
 
-def _instant(task: Members, name: str, zones: ZoneData) -> int | None:
+def _instant(task: TypedObject, name: str, zones: ZoneData) -> int | None:
     text = task.text(name)
     if text is None:
         return None
@@ -372,14 +372,14 @@ def _seconds(every_s: float) -> float:
 
 
 def _template(collector: Collector, entry: _Entry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
-    options = Members(entry.options, "options")
+    options = TypedObject(entry.options, "options")
     queue = collector.settings.queue or _queue(options) or settings.queue(collector, entry.task)
     named = valid_name(queue)
     if not NAME.fullmatch(queue):
         warnings.append(f"{queue!r} is not a valid queue name, so it becomes {named}")
     for value in contents((entry.args, entry.kwargs)):
         if not (value is None or isinstance(value, str | int | float | Decimal | list | tuple | dict)):
-            raise Rejected(f"the arguments contain {shown(value)}, which JSON cannot represent", "pass a string or a number instead")
+            raise Rejected(f"the arguments contain {quoted(value)}, which JSON cannot represent", "pass a string or a number instead")
     payload = {"task": entry.task, "args": _plain(entry.args), "kwargs": _plain(entry.kwargs)}
     # Celery has no time limit of its own.
     limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
@@ -387,15 +387,15 @@ def _template(collector: Collector, entry: _Entry, settings: CelerySettings, war
     limit_s = options.number("time_limit") or settings.limit_s(collector, "task_time_limit")
     limit_s = limit_s or options.number("soft_time_limit") or settings.limit_s(collector, "task_soft_time_limit")
     if limit_s:
-        template["timeout_s"], told = capped_timeout(limit_s)
-        warnings += told
+        template["timeout_s"], description = capped_timeout(limit_s)
+        warnings += description
     expires = options.get("expires")
     if isinstance(expires, timedelta):
         template["start_deadline_s"] = whole(expires.total_seconds())
     elif isinstance(expires, int | float | Decimal) and not isinstance(expires, bool):
         template["start_deadline_s"] = whole(options.number("expires") or 0)
     elif expires is not None:
-        warnings.append(f"options.expires {shown(expires)} is not imported; set start_deadline_s")
+        warnings.append(f"options.expires {quoted(expires)} is not imported; set start_deadline_s")
     dropped = sorted(options.others(*_OPTIONS))
     if dropped:
         warnings.append(f"options not imported: {', '.join(dropped)}")
@@ -409,13 +409,13 @@ def _plain(value: Any) -> Any:
     return [_plain(one) for one in value] if isinstance(value, list | tuple) else value
 
 
-def _queue(options: Members) -> str | None:
+def _queue(options: TypedObject) -> str | None:
     """Return the name in the `queue` option, which is a string or, in old configurations, a dict with a `name`."""
     value = options.get("queue")
     if isinstance(value, dict):
         value = value.get("name")
     if value is not None and not isinstance(value, str):
-        raise Rejected(f"options.queue is {shown(value)}, not a valid name", "give one with --queue")
+        raise Rejected(f"options.queue is {quoted(value)}, not a valid name", "give one with --queue")
     return value
 
 
@@ -521,7 +521,7 @@ def _number(kind: FieldKind, value: Any) -> int:
         elif value[:3].upper() in kind.names:
             value = kind.names[value[:3].upper()]  # Celery reads only the first three letters, so `monday` is valid
     if isinstance(value, bool) or not isinstance(value, int):
-        raise Rejected(f"{kind.name} {shown(value)} is not a valid value", REWRITE)
+        raise Rejected(f"{kind.name} {quoted(value)} is not a valid value", REWRITE)
     if not kind.low <= value <= kind.high:
         raise Rejected(f"{kind.name} {value} is out of Celery's range {kind.low}-{kind.high}", REWRITE)
     return value

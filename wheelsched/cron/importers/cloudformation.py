@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from wheelsched.cron.importers.cloudformation_functions import Evaluator
-from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
 from wheelsched.cron.importers.plan import Collector, Rejected
 from wheelsched.cron.importers.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
@@ -40,7 +40,7 @@ def read_cloudformation(collector: Collector, template: Mapping[str, Any], line:
     for transform in transforms if isinstance(transforms, list) else [transforms]:
         if transform not in _KNOWN_TRANSFORMS:
             place = f"line {line_of(template, 'Transform', line)}"
-            collector.note(place, f"the macro {shown(transform)} may add or change schedules", f"if it does, {DEPLOYED_EXPORT}")
+            collector.note(place, f"the macro {quoted(transform)} may add or change schedules", f"if it does, {DEPLOYED_EXPORT}")
     for section, value in template.items():
         if section not in ("Resources", "Parameters", "Mappings", "Conditions", "Metadata", "Outputs", "Rules") and mentions_schedule(
             value
@@ -86,11 +86,11 @@ class _Resource:
                 self._collector.skip(self._place, "skipped: a nested stack may have schedules of its own", "import its template too")
             elif mentions_schedule(resource.value):
                 raise Rejected(
-                    f"it has a schedule, but its Type is {shown(kind)}, not {_RULE} or {_SCHEDULE}",
+                    f"it has a schedule, but its Type is {quoted(kind)}, not {_RULE} or {_SCHEDULE}",
                     "correct the type, or create the schedule manually",
                 )
 
-    def _add(self, resource: Members, properties: Members, origin: Origin) -> None:
+    def _add(self, resource: TypedObject, properties: TypedObject, origin: Origin) -> None:
         condition = resource.get("Condition")
         holds = True if condition is None else self._evaluator.condition(condition)
         if isinstance(holds, Unresolved):
@@ -100,7 +100,7 @@ class _Resource:
             return
         add_rule(self._collector, properties, origin)
 
-    def _read_events(self, resource: Members, export: str) -> None:
+    def _read_events(self, resource: TypedObject, export: str) -> None:
         properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", export)
         for part, read in ((resource, "Properties"), (properties, "Events")):
             if mentions_schedule({key: value for key, value in part.value.items() if key != read}):
@@ -115,9 +115,9 @@ class _Resource:
                     with self._collector.entry(place):
                         self._add_event(resource, event, Origin(place, kind == "Schedule", self._logical_id + name, self._export))
                 elif mentions_schedule(event.value):
-                    raise Rejected(f"it has a schedule, but its Type is {shown(kind)}", "write Schedule or ScheduleV2")
+                    raise Rejected(f"it has a schedule, but its Type is {quoted(kind)}", "write Schedule or ScheduleV2")
 
-    def _add_event(self, resource: Members, event: Members, origin: Origin) -> None:
+    def _add_event(self, resource: TypedObject, event: TypedObject, origin: Origin) -> None:
         check_members(event, "Type", "Properties")
         given = require_object(event.get("Properties"), "Properties", RULE_EXPORT if origin.is_rule else SCHEDULE_EXPORT)
         check_members(given, *_SAM_MEMBERS[event.needed_text("Type")], *_SAM_TARGET_MEMBERS)
@@ -126,10 +126,10 @@ class _Resource:
             rule = {"Name": given.get("Name"), "ScheduleExpression": given.get("Schedule"), "State": _state(given), "Targets": [target]}
         else:
             rule = {member: given.get(member) for member in (*TIME_MEMBERS, "Name", "GroupName")} | {"Target": target}
-        self._add(resource, Members(rule), origin)
+        self._add(resource, TypedObject(rule), origin)
 
 
-def _state(event: Members) -> Any:
+def _state(event: TypedObject) -> Any:
     enabled = event.get("Enabled")
     if enabled is None:
         return event.get("State")
@@ -144,4 +144,4 @@ def state_of(enabled: Any, member: str) -> str | Unresolved:
         return "ENABLED" if enabled else "DISABLED"
     if isinstance(enabled, Unresolved):
         return replace(enabled, cause=f"comes from {member}, and that {enabled.cause}")
-    return Unresolved(f"comes from {member}, which is {shown(enabled)}", "write true or false, without quotes")
+    return Unresolved(f"comes from {member}, which is {quoted(enabled)}", "write true or false, without quotes")

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from wheelsched.core import exact
-from wheelsched.cron.importers.documents import shown
+from wheelsched.cron.importers.documents import quoted
 from wheelsched.cron.importers.template_values import AmbiguousNumber, Budget, Unresolved, joined, map_members, walk
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")
@@ -69,7 +69,7 @@ class Evaluator:
             return name
         definition = self._section("Conditions", name)
         if definition is None:
-            return _invalid(f"names the condition {shown(name)}, which the template does not define")
+            return _invalid(f"names the condition {quoted(name)}, which the template does not define")
         result = self._test(definition)
         return Unresolved.deployed(f"the condition {name}") if result is None else result
 
@@ -128,7 +128,7 @@ class Evaluator:
                 found = _member(_member(self._section("Mappings", name), joined([first])), joined([second]))
                 if found is None and options:
                     found = _member(options[0], "DefaultValue")
-                return _invalid(f"looks up {shown(arguments[:3])}, which is not in Mappings") if found is None else self.resolve(found)
+                return _invalid(f"looks up {quoted(arguments[:3])}, which is not in Mappings") if found is None else self.resolve(found)
         return _invalid(f"has a {function} whose arguments cannot be read")
 
     def _ref(self, name: str) -> Any:
@@ -136,7 +136,7 @@ class Evaluator:
             return None
         if (parameter := self._section("Parameters", name)) is not None:
             default = parameter.get("Default") if isinstance(parameter, dict) and not parameter.get("NoEcho") else None
-            return Unresolved.deployed(f"the parameter {name}" + (f" (default {shown(default)})" if isinstance(default, str) else ""))
+            return Unresolved.deployed(f"the parameter {name}" + (f" (default {quoted(default)})" if isinstance(default, str) else ""))
         # SAM lets `Function.Alias` and `Function.Version` refer to resources that it generates.
         logical_id = name.partition(".")[0]
         resource = self._section("Resources", logical_id)

@@ -17,7 +17,7 @@ from wheelsched import cron
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.userfiles import check_encoding, normalise
 from wheelsched.cron.expression import MACROS
-from wheelsched.cron.importers.documents import shown
+from wheelsched.cron.importers.documents import quoted
 from wheelsched.cron.importers.fields import FIELDS, REWRITE, check_plain, items_of, translated
 from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, name_with_digest
 from wheelsched.cron.translation import extended_readings, looks_like_field, split_zone
@@ -55,7 +55,7 @@ _COMMANDS: Final = _PREPARATIONS.union(
 
 
 @dataclass
-class _Reading:
+class _ParserState:
     """The parser's state: the crontab's format, and what earlier lines have set."""
 
     system: bool
@@ -74,7 +74,7 @@ def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = N
     """
     collector = Collector("crontab", settings)
     lines = [line.strip() for line in normalise(text).split("\n")]
-    reading = _Reading(_judge(collector, lines, path) if system is None else system)
+    reading = _ParserState(_judge(collector, lines, path) if system is None else system)
     for number, line in enumerate(lines, 1):
         place = f"line {number}"
         if "\r" in line and (line.startswith("#") or any(_is_entry(part) for part in line.split("\r")[1:])):
@@ -119,8 +119,8 @@ def _judge(collector: Collector, lines: list[str], path: str | None) -> bool:
     # `backup /usr/local/bin/dump` may be a command with an argument or a user with a command. Only the file's owner knows.
     doubtful = accounts or (set(users) - _COMMANDS - {""} if could_be_users or is_hinted else set())
     if doubtful:
-        told = ", ".join(sorted(doubtful))
-        collector.note("the file", f"read as a user's crontab: {told} would be commands", "give --system if they are users")
+        description = ", ".join(sorted(doubtful))
+        collector.note("the file", f"read as a user's crontab: {description} would be commands", "give --system if they are users")
     return False
 
 
@@ -152,7 +152,7 @@ def _split(line: str, *, system: bool) -> tuple[list[str], str]:
     return words[:count], parts[count] if len(parts) > count else ""
 
 
-def _set_variable(collector: Collector, reading: _Reading, place: str, match: re.Match[str]) -> None:
+def _set_variable(collector: Collector, reading: _ParserState, place: str, match: re.Match[str]) -> None:
     name = match[1] or match[2] or match[3] or ""
     value = match[4]
     if len(value) >= 2 and value[0] == value[-1] and value[0] in "'\"":
@@ -180,7 +180,7 @@ def _set_variable(collector: Collector, reading: _Reading, place: str, match: re
             raise Rejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
 
 
-def _add_entry(collector: Collector, reading: _Reading, place: str, line: str) -> None:
+def _add_entry(collector: Collector, reading: _ParserState, place: str, line: str) -> None:
     check_encoding(line)
     warnings: list[str] = []
     own_zone, line = split_zone(line)
@@ -256,7 +256,7 @@ def _check_shape(time: list[str], rest: str, line: str) -> None:
     if not line.startswith("@") and (len(time) < 5 or not any(map(looks_like_field, time))):
         count = len(list(takewhile(looks_like_field, time)))
         raise Rejected(
-            f"{shown(line)} has {count} of five time fields" + (" and no command" if count == len(line.split()) else ""), _FORMAT
+            f"{quoted(line)} has {count} of five time fields" + (" and no command" if count == len(line.split()) else ""), _FORMAT
         )
 
 
@@ -283,7 +283,7 @@ def _unknown_macro(macro: str) -> Rejected:
     return Rejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(MACROS))}, or @every 1h30m")
 
 
-def _user_and_command(reading: _Reading, rest: str, line: str) -> tuple[str | None, str]:
+def _user_and_command(reading: _ParserState, rest: str, line: str) -> tuple[str | None, str]:
     if not reading.system:
         if not rest:
             raise Rejected(f"{line!r} has no command", _FORMAT)

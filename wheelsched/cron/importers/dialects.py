@@ -23,7 +23,7 @@ from wheelsched.cron.importers.times import instants_of_reading
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 YEAR_MS: Final = 366 * _DAY_MS
 _AROUND_MS: Final = 4 * _HOUR_MS  # no zone plans a change of more than two hours
-_TOLD_MAX, _LISTED_MAX = 3, 100  # how many instants a warning shows, and how many the JSON lists
+_SHOWN_MAX, _LISTED_MAX = 3, 100  # how many instants a warning shows, and how many the JSON lists
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +72,8 @@ class Divergence:
         parts = []
         for who, runs in ((self.scheduler, self.only_there_ms), ("wheelsched", self.only_here_ms)):
             if runs:
-                more = f" and {len(runs) - _TOLD_MAX:,} more" if len(runs) > _TOLD_MAX else ""
-                parts.append(f"only {who} would run at {', '.join(map(zone.local_text, runs[:_TOLD_MAX]))}{more}")
+                more = f" and {len(runs) - _SHOWN_MAX:,} more" if len(runs) > _SHOWN_MAX else ""
+                parts.append(f"only {who} would run at {', '.join(map(zone.local_text, runs[:_SHOWN_MAX]))}{more}")
         aside = " (for comparison; Vixie cron agrees with wheelsched)" if self.scheduler == "croniter" else ""
         return f"in the coming year {'; '.join(parts)}{aside}"
 

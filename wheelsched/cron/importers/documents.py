@@ -20,16 +20,16 @@ _NUMBER_MAX: Final = 10**18
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class TypedObject:
     """A JSON or YAML object with typed access to its fields. `path` is its location in the document, for error messages."""
 
     value: Mapping[str, Any]
     path: str = ""
 
     @classmethod
-    def of(cls, value: Any, path: str) -> Members:
+    def of(cls, value: Any, path: str) -> TypedObject:
         if not isinstance(value, dict):
-            raise Rejected(f"{path or 'the document'} is {shown(value)}, not an object", "export it again")
+            raise Rejected(f"{path or 'the document'} is {quoted(value)}, not an object", "export it again")
         return cls(value, path)
 
     def where(self, name: str) -> str:
@@ -62,9 +62,9 @@ class Members:
         elif isinstance(value, Decimal):
             value = float(value)
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise Rejected(f"{self.where(name)} is {shown(value)}, not a number", "correct it at the source")
+            raise Rejected(f"{self.where(name)} is {quoted(value)}, not a number", "correct it at the source")
         if not abs(value) < _NUMBER_MAX:
-            raise Rejected(f"{self.where(name)} is {shown(self.get(name))}, not a number in range", "correct it at the source")
+            raise Rejected(f"{self.where(name)} is {quoted(self.get(name))}, not a number in range", "correct it at the source")
         return value
 
     def count(self, name: str) -> int | None:
@@ -73,13 +73,13 @@ class Members:
         if value is None:
             return None
         if value != int(value) or value < 0:
-            raise Rejected(f"{self.where(name)} is {shown(value)}, not a whole number of at least 0", "correct it at the source")
+            raise Rejected(f"{self.where(name)} is {quoted(value)}, not a whole number of at least 0", "correct it at the source")
         return int(value)
 
-    def members(self, name: str) -> Members:
+    def members(self, name: str) -> TypedObject:
         """Return the nested object `name`, or an empty object if it is missing or null."""
         value = self.get(name)
-        return Members.of({} if value is None else value, self.where(name))
+        return TypedObject.of({} if value is None else value, self.where(name))
 
     def items(self, name: str) -> list[Any]:
         return list(self._typed(name, list, "a list") or ())
@@ -88,21 +88,21 @@ class Members:
         found = self.items(name)
         for number, value in enumerate(found):
             if not isinstance(value, str):
-                raise Rejected(f"{self.where(name)}[{number}] is {shown(value)}, not a string", "quote it at the source")
+                raise Rejected(f"{self.where(name)}[{number}] is {quoted(value)}, not a string", "quote it at the source")
         return found
 
     def others(self, *known: str) -> list[str]:
         """Return the names of the members that are not `known`, so that a reader can report them instead of dropping them."""
         return [name for name, value in self.value.items() if name not in known and value is not None]
 
-    def _typed(self, name: str, kind: type[Any], told: str) -> Any:
+    def _typed(self, name: str, kind: type[Any], description: str) -> Any:
         value = self.get(name)
         if value is not None and not isinstance(value, kind):
-            raise Rejected(f"{self.where(name)} is {shown(value)}, not {told}", "correct it at the source")
+            raise Rejected(f"{self.where(name)} is {quoted(value)}, not {description}", "correct it at the source")
         return value
 
 
-def shown(value: Any) -> str:
+def quoted(value: Any) -> str:
     """Format a value for an error message, truncated if it is long."""
     text = str(value) if isinstance(value, Decimal) else repr(value)
     return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."

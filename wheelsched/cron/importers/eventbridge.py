@@ -13,7 +13,7 @@ from wheelsched.core.userfiles import MIB, InputError, normalise
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
 from wheelsched.cron.importers.cloudformation_functions import short_tag
-from wheelsched.cron.importers.documents import Members, whole_file
+from wheelsched.cron.importers.documents import TypedObject, whole_file
 from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
 from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, Rejected
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
@@ -103,7 +103,7 @@ def _read(collector: Collector, document: Any, line: int, path: str) -> None:
         for key in lists:
             with collector.at(place):
                 require_value(document[key], key, "")
-                for number, one in enumerate(Members(document).items(key)):
+                for number, one in enumerate(TypedObject(document).items(key)):
                     _read_export(collector, one, f"line {getattr(one, 'line', None) or line}{path}, {key}[{number}]")
         if document.get("NextToken"):
             place = f"line {line_of(document, 'NextToken', line)}{path}"
@@ -116,7 +116,7 @@ def _read_export(collector: Collector, value: Any, place: str) -> None:
     if isinstance(value, dict) and isinstance(value.get("Name"), str) and value["Name"]:
         place = f"{place} ({value['Name']})"
     with collector.entry(place):
-        item = Members.of(value, "")
+        item = TypedObject.of(value, "")
         if "TemplateBody" in item.value:
             raise Rejected("this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`")
         if item.value.keys() == {"Targets"}:

@@ -11,7 +11,7 @@ from typing import Final
 
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.documents import shown
+from wheelsched.cron.importers.documents import quoted
 from wheelsched.cron.importers.fields import DAY, FIELDS, REWRITE, WEEKDAY, WEEKDAYS, FieldKind, Item, items_of, spread, written
 from wheelsched.cron.importers.plan import Rejected
 from wheelsched.cron.importers.times import parse_instant, year_start_ms
@@ -41,10 +41,10 @@ def read_expression(expression: str, zone: Zone, warnings: list[str]) -> Express
     if len(expression) > _LENGTH_MAX:
         raise Rejected(f"the expression has {len(expression)} characters, and EventBridge allows {_LENGTH_MAX}", REWRITE)
     if foreign := re.search(r"[^\0-\x7f]", expression):
-        raise Rejected(f"the expression {shown(expression)} contains the character U+{ord(foreign[0]):04X}", "retype it in ASCII")
+        raise Rejected(f"the expression {quoted(expression)} contains the character U+{ord(foreign[0]):04X}", "retype it in ASCII")
     match = _EXPRESSION.fullmatch(expression)
     if match is None:
-        raise Rejected(f"ScheduleExpression {shown(expression)} is not valid", "use cron(...), rate(...) or at(...)")
+        raise Rejected(f"ScheduleExpression {quoted(expression)} is not valid", "use cron(...), rate(...) or at(...)")
     inside = match["inside"]
     if match["kind"] == "at":
         raise _once(inside.strip(), zone)

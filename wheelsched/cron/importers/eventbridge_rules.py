@@ -16,7 +16,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
 from wheelsched.cron.importers.fields import REWRITE
 from wheelsched.cron.importers.plan import Collector, PlannedSchedule, Rejected, capped_attempts, valid_name
@@ -69,7 +69,7 @@ class Origin:
         return self.export or (RULE_EXPORT if self.is_rule else SCHEDULE_EXPORT)
 
 
-def add_rule(collector: Collector, item: Members, origin: Origin) -> None:
+def add_rule(collector: Collector, item: TypedObject, origin: Origin) -> None:
     """Plan a schedule for each target, or skip the rule. Call it inside `collector.entry`."""
     if item.get("ManagedBy") is not None:
         collector.skip(origin.place, f"skipped: the rule is managed by {item.text('ManagedBy')}")
@@ -96,7 +96,7 @@ def add_rule(collector: Collector, item: Members, origin: Origin) -> None:
             collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, template, own))
 
 
-def _check_members(item: Members, origin: Origin) -> list[str]:
+def _check_members(item: TypedObject, origin: Origin) -> list[str]:
     """Reject a member that AWS would reject. Return a warning for one that a newer AWS CLI may have added to an export."""
     if origin.is_template:
         check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
@@ -107,7 +107,7 @@ def _check_members(item: Members, origin: Origin) -> list[str]:
     return [f"not imported: {', '.join(others)}"] if others else []
 
 
-def _group_and_name(item: Members, origin: Origin, warnings: list[str]) -> tuple[str | None, str]:
+def _group_and_name(item: TypedObject, origin: Origin, warnings: list[str]) -> tuple[str | None, str]:
     group_member = "EventBusName" if origin.is_rule else "GroupName"
     for member in ("Name", group_member):
         value = item.get(member)
@@ -119,7 +119,7 @@ def _group_and_name(item: Members, origin: Origin, warnings: list[str]) -> tuple
     return None if group == "default" else group, item.text("Name") or origin.default_name or item.needed_text("Name")
 
 
-def _targets(item: Members, origin: Origin) -> list[Members]:
+def _targets(item: TypedObject, origin: Origin) -> list[TypedObject]:
     if item.get("Target") is not None:
         if item.get("Targets") is not None:
             raise Rejected("it has both Target and Targets", "remove one")
@@ -127,10 +127,10 @@ def _targets(item: Members, origin: Origin) -> list[Members]:
     else:
         require_value(item.get("Targets"), "Targets", origin.remedy)
         found = {f"Targets[{number}]": target for number, target in enumerate(item.items("Targets"))}
-    return [Members.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
+    return [TypedObject.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
 
 
-def _target_id(target: Members) -> str | None:
+def _target_id(target: TypedObject) -> str | None:
     value = target.get("Id")
     if isinstance(value, Unresolved) and not value.remedy:
         return None
@@ -138,7 +138,7 @@ def _target_id(target: Members) -> str | None:
     return str(value) if type(value) is int else target.text("Id")
 
 
-def _check_expression_is_given(item: Members, origin: Origin, group: str | None, name: str) -> None:
+def _check_expression_is_given(item: TypedObject, origin: Origin, group: str | None, name: str) -> None:
     if item.text("ScheduleExpression"):
         if item.get("EventPattern") is not None:
             raise Rejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
@@ -152,7 +152,7 @@ def _check_expression_is_given(item: Members, origin: Origin, group: str | None,
 
 
 def _planned(
-    collector: Collector, item: Members, origin: Origin, name: str, source_name: str, template: dict[str, Any], warnings: list[str]
+    collector: Collector, item: TypedObject, origin: Origin, name: str, source_name: str, template: dict[str, Any], warnings: list[str]
 ) -> PlannedSchedule:
     zone, expression = _zone(collector, item), item.needed_text("ScheduleExpression")
     start_ms, end_ms = _instant(item, "StartDate"), _instant(item, "EndDate")
@@ -170,7 +170,7 @@ def _planned(
         warnings.append("ActionAfterCompletion DELETE is not imported: a schedule that has ended is kept, and does nothing")
     state = item.text("State") or "ENABLED"
     if state not in _STATES:
-        raise Rejected(f"State is {shown(state)}", "it must be ENABLED or DISABLED")
+        raise Rejected(f"State is {quoted(state)}", "it must be ENABLED or DISABLED")
     return PlannedSchedule(
         name=name,
         place=origin.place,
@@ -188,7 +188,7 @@ def _planned(
     )
 
 
-def _zone(collector: Collector, item: Members) -> Zone:
+def _zone(collector: Collector, item: TypedObject) -> Zone:
     """Return a rule's time zone. One that names no zone is in UTC, whatever the user's default."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
@@ -198,13 +198,13 @@ def _zone(collector: Collector, item: Members) -> Zone:
         raise Rejected(f"ScheduleExpressionTimezone: {what}", remedy or REWRITE) from error
 
 
-def _instant(item: Members, name: str) -> int | None:
+def _instant(item: TypedObject, name: str) -> int | None:
     """Parse a timestamp from the AWS CLI: ISO 8601, or Unix seconds in version 1."""
     value = item.get(name)
     if value is not None and not isinstance(value, str):
         seconds = item.number(name) or 0
         if not 0 <= seconds < _EPOCH_S_MAX:
-            raise Rejected(f"{name} is {shown(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z")
+            raise Rejected(f"{name} is {quoted(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z")
         return round(seconds * 1000)
     text = item.text(name)
     if text is None:
@@ -212,11 +212,11 @@ def _instant(item: Members, name: str) -> int | None:
     try:
         return parse_instant(text)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {shown(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z") from None
+        raise Rejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z") from None
 
 
 def _job_template(
-    collector: Collector, item: Members, origin: Origin, name: str, target: Members | None, warnings: list[str]
+    collector: Collector, item: TypedObject, origin: Origin, name: str, target: TypedObject | None, warnings: list[str]
 ) -> dict[str, Any]:
     payload: dict[str, Any] = {"schedule": name}
     queue = DEFAULT_QUEUE
@@ -242,11 +242,11 @@ def _job_template(
             raise Rejected(f"FlexibleTimeWindow.MaximumWindowInMinutes is {minutes}", f"it must be 1 to {WINDOW_S_MAX // 60}")
         template["timing"] = {"class": "flexible", "window_s": minutes * 60}
     elif window.value and window.text("Mode") != "OFF":
-        raise Rejected(f"FlexibleTimeWindow.Mode is {shown(window.get('Mode'))}", "it must be OFF or FLEXIBLE")
+        raise Rejected(f"FlexibleTimeWindow.Mode is {quoted(window.get('Mode'))}", "it must be OFF or FLEXIBLE")
     return template
 
 
-def _check_target(target: Members, origin: Origin, warnings: list[str]) -> None:
+def _check_target(target: TypedObject, origin: Origin, warnings: list[str]) -> None:
     extras = [name for name in sorted(target.value) if name.endswith("Parameters")]
     check_members(target, *_TARGET_MEMBERS, *extras)
     for member in ("Input", "InputPath", "RetryPolicy"):
@@ -263,7 +263,7 @@ def _check_target(target: Members, origin: Origin, warnings: list[str]) -> None:
         warnings.append(f"left out of the payload: {', '.join(used)}")
 
 
-def _address_and_queue(target: Members, origin: Origin, warnings: list[str]) -> tuple[str, str]:
+def _address_and_queue(target: TypedObject, origin: Origin, warnings: list[str]) -> tuple[str, str]:
     """Return the target's ARN and its queue. A template rarely settles the ARN, so there the target's name stands in for it."""
     arn = target.get("Arn")
     if isinstance(arn, Unresolved):
@@ -307,15 +307,15 @@ def target_name(arn: str) -> str:
     return pieces[1] if parts[2] == "lambda" and len(pieces) > 1 else pieces[-1]
 
 
-def _retry(target: Members, warnings: list[str]) -> dict[str, Any]:
+def _retry(target: TypedObject, warnings: list[str]) -> dict[str, Any]:
     policy = target.members("RetryPolicy")
     check_members(policy, "MaximumRetryAttempts", "MaximumEventAgeInSeconds")
     found: dict[str, Any] = {}
     retries = policy.count("MaximumRetryAttempts")
     if retries is not None:
-        attempts, told = capped_attempts(retries)
+        attempts, description = capped_attempts(retries)
         found["retry"] = {"max_attempts": attempts}
-        warnings += told
+        warnings += description
     age_s = policy.count("MaximumEventAgeInSeconds")
     if age_s is not None and age_s != _EVENT_AGE_S_DEFAULT:
         found["start_deadline_s"] = age_s

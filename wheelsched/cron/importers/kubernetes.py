@@ -15,7 +15,7 @@ from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.expression import MACROS
-from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
 from wheelsched.cron.importers.manifests import ManifestObject, check_keys, manifests, placeholder_in
 from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, capped_timeout
@@ -54,7 +54,7 @@ def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
 
 
 def _add(collector: Collector, manifest: ManifestObject) -> None:
-    top = Members.of(manifest.value, "")
+    top = TypedObject.of(manifest.value, "")
     check_keys(top.value, deep=False)
     if manifest.kind != "CronJob":
         _skip(collector, manifest, top)
@@ -80,7 +80,7 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
         raise Rejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
 
 
-def _skip(collector: Collector, manifest: ManifestObject, top: Members) -> None:
+def _skip(collector: Collector, manifest: ManifestObject, top: TypedObject) -> None:
     """Skip an object of another kind, unless it seems to hold a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact.write(top.value)):
         raise Rejected(
@@ -88,11 +88,11 @@ def _skip(collector: Collector, manifest: ManifestObject, top: Members) -> None:
         )
     spec = top.get("spec")
     if isinstance(spec, dict) and spec.keys() & {"schedule", "schedules", "jobTemplate"}:
-        raise Rejected(f"kind {shown(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually")
-    collector.skip(manifest.place, f"skipped kind {shown(manifest.kind)}", "only CronJobs have a schedule")
+        raise Rejected(f"kind {quoted(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually")
+    collector.skip(manifest.place, f"skipped kind {quoted(manifest.kind)}", "only CronJobs have a schedule")
 
 
-def _check_members(members: Members, known: tuple[str, ...], warnings: list[str]) -> None:
+def _check_members(members: TypedObject, known: tuple[str, ...], warnings: list[str]) -> None:
     """Reject a misspelt field, whose author expects it to apply, and warn about any other field that is not imported."""
     others = members.others(*known, *_HOUSEKEEPING)
     spellings = {name.lower(): name for name in known}
@@ -103,7 +103,9 @@ def _check_members(members: Members, known: tuple[str, ...], warnings: list[str]
         warnings.append(f"not imported: {', '.join(map(members.where, others))}")
 
 
-def _planned(collector: Collector, place: str, spec: Members, metadata: Members, name: str, namespace: str | None) -> PlannedSchedule:
+def _planned(
+    collector: Collector, place: str, spec: TypedObject, metadata: TypedObject, name: str, namespace: str | None
+) -> PlannedSchedule:
     warnings: list[str] = []
     source = spec.needed_text("schedule")
     zone, rest = _zone_of(collector, spec, source, warnings)
@@ -137,18 +139,18 @@ def _planned(collector: Collector, place: str, spec: Members, metadata: Members,
     )
 
 
-def _labels(labels: Members) -> dict[str, str]:
+def _labels(labels: TypedObject) -> dict[str, str]:
     """Return labels as they were typed: an unquoted `1.10` or `true` is not converted and written back."""
     written = labels.value.written if isinstance(labels.value, ParsedObject) else {}
     found = {}
     for key, value in labels.value.items():
         if isinstance(value, dict | list):
-            raise Rejected(f"{labels.where(key)} is {shown(value)}, not a string", "quote it at the source")
+            raise Rejected(f"{labels.where(key)} is {quoted(value)}, not a string", "quote it at the source")
         found[key] = value if isinstance(value, str) else "" if value is None else written.get(key) or exact.write(value)
     return found
 
 
-def _zone_of(collector: Collector, spec: Members, source: str, warnings: list[str]) -> tuple[str, str]:
+def _zone_of(collector: Collector, spec: TypedObject, source: str, warnings: list[str]) -> tuple[str, str]:
     """Return the time zone, and the schedule without its zone prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
@@ -200,13 +202,13 @@ def _field(kind: FieldKind, text: str) -> str:
 
 
 def _plain(item: Item) -> Item:
-    """Translate one item, treating `?` as `*`."""
+    """Return the item with `?` replaced by `*`."""
     if item.first != "?":
         return item
     return Item(item.text.replace("?", "*", 1), "*", item.last, item.step)
 
 
-def _overlap(spec: Members) -> str | None:
+def _overlap(spec: TypedObject) -> str | None:
     policy = spec.text("concurrencyPolicy")
     if policy is None or policy == "Allow":
         return None
@@ -215,15 +217,15 @@ def _overlap(spec: Members) -> str | None:
     return _OVERLAPS[policy]
 
 
-def _limits(job: Members, warnings: list[str]) -> dict[str, Any]:
+def _limits(job: TypedObject, warnings: list[str]) -> dict[str, Any]:
     limit = job.count("backoffLimit")
-    attempts, told = capped_attempts(_BACKOFF_LIMIT_DEFAULT if limit is None else limit)
-    warnings += told
+    attempts, description = capped_attempts(_BACKOFF_LIMIT_DEFAULT if limit is None else limit)
+    warnings += description
     deadline_s = job.number("activeDeadlineSeconds")
     if deadline_s is not None and deadline_s <= 0:
         raise Rejected(f"jobTemplate.spec.activeDeadlineSeconds is {deadline_s:g}", "write a number above 0")
-    timeout_s, told = capped_timeout(TIMEOUT_S_MAX if deadline_s is None else deadline_s)
-    warnings += told
+    timeout_s, description = capped_timeout(TIMEOUT_S_MAX if deadline_s is None else deadline_s)
+    warnings += description
     if deadline_s is not None and attempts > 1:
         warnings.append("activeDeadlineSeconds limits all attempts together, but timeout_s limits each attempt")
     for name in ("completions", "parallelism"):
@@ -232,9 +234,9 @@ def _limits(job: Members, warnings: list[str]) -> dict[str, Any]:
     return {"retry": {"max_attempts": attempts, "initial_backoff_s": 10, "max_backoff_s": 360}, "timeout_s": timeout_s}
 
 
-def _payload(job: Members, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
+def _payload(job: TypedObject, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
     pod = job.members("template").members("spec")
-    containers = [Members.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))]
+    containers = [TypedObject.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))]
     if not containers:
         raise Rejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
     payload: dict[str, Any] = {"cronjob": name}
@@ -252,7 +254,7 @@ def _payload(job: Members, name: str, namespace: str | None, warnings: list[str]
     return payload
 
 
-def _container(container: Members, warnings: list[str]) -> dict[str, Any]:
+def _container(container: TypedObject, warnings: list[str]) -> dict[str, Any]:
     described: dict[str, Any] = {}
     if container.text("name"):
         described["container"] = container.text("name")
@@ -263,7 +265,7 @@ def _container(container: Members, warnings: list[str]) -> dict[str, Any]:
             described[name] = container.texts(name)
     env, elsewhere = {}, []
     for number, value in enumerate(container.items("env")):
-        variable = Members.of(value, f"{container.where('env')}[{number}]")
+        variable = TypedObject.of(value, f"{container.where('env')}[{number}]")
         if variable.get("valueFrom") is not None:
             elsewhere.append(variable.needed_text("name"))
         else:

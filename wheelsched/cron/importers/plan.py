@@ -171,14 +171,14 @@ class Plan:
         return tuple(problem for problem in self.problems if not problem.names)
 
     def document(self, *, shadow: bool = False) -> dict[str, Any]:
-        def told(problem: ImportProblem) -> dict[str, str]:
+        def description(problem: ImportProblem) -> dict[str, str]:
             return {"place": problem.place, "what": problem.what, "remedy": problem.remedy}
 
         return {
             "source": self.source,
             "schedules": [schedule.document(shadow=shadow) for schedule in self.schedules],
-            "problems": [told(problem) for problem in self.problems],
-            "notes": [told(note) for note in self.notes],
+            "problems": [description(problem) for problem in self.problems],
+            "notes": [description(note) for note in self.notes],
         }
 
 
@@ -320,11 +320,11 @@ class Collector:
                 f"{format_instant(schedule.end_at_ms or self.settings.now_ms)}",
                 "there is nothing to import; remove it from the source",
             )
-        told, found = schedule.warnings, None
+        description, found = schedule.warnings, None
         if timing.expression is not None and timing.zone is not None:
             found = divergence(DIALECTS[self.source], schedule.source, timing, self.settings.zones, now_ms)
-            told += (*warnings(timing.expression, timing.zone, now_ms), *([found.sentence(timing.zone)] if found else ()))
-        return replace(schedule, next_runs_ms=runs, warnings=told, divergence=found)
+            description += (*warnings(timing.expression, timing.zone, now_ms), *([found.sentence(timing.zone)] if found else ()))
+        return replace(schedule, next_runs_ms=runs, warnings=description, divergence=found)
 
 
 def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | None = None) -> Timing:
@@ -352,8 +352,8 @@ def interval_ms(every_s: float) -> int:
 
 def _refused(schedule: PlannedSchedule, error: InvalidSchedule) -> Rejected:
     what, remedy = _what_and_remedy(error)
-    shown = schedule.source if schedule.source == schedule.cron or schedule.cron is None else f"{schedule.source} ({schedule.cron})"
-    return Rejected(f"{shown}: {what}", remedy)
+    quoted = schedule.source if schedule.source == schedule.cron or schedule.cron is None else f"{schedule.source} ({schedule.cron})"
+    return Rejected(f"{quoted}: {what}", remedy)
 
 
 def _what_and_remedy(error: InvalidSchedule) -> tuple[str, str]:

@@ -13,7 +13,7 @@ from wheelsched.core.documents import ParsedObject, load_one_json
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
 from wheelsched.cron.importers.cloudformation_functions import Evaluator
-from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
 from wheelsched.cron.importers.plan import Collector, Rejected
 from wheelsched.cron.importers.serverless_variables import Variables
@@ -97,7 +97,7 @@ class _Service:
         provider = self._variables.resolve(self._service.get("provider"))
         name, syntax = (provider.get("name"), provider.get("variableSyntax")) if isinstance(provider, dict) else (provider, None)
         if isinstance(name, str) and name != "aws":
-            raise Rejected(f"the provider is {shown(name)}, not aws", "create its schedules manually", place=self._place("provider"))
+            raise Rejected(f"the provider is {quoted(name)}, not aws", "create its schedules manually", place=self._place("provider"))
         if isinstance(syntax, str) and not syntax.startswith(("\\${(", "\\$\\{(")):
             raise Rejected("variableSyntax changes how variables are written", _EXPORT, place=self._place("provider"))
 
@@ -111,9 +111,9 @@ class _Service:
         for plugin in plugins if isinstance(plugins, list) else ():
             if isinstance(plugin, str) and _SCHEDULING_PLUGIN.search(plugin) and "offline" not in plugin:
                 remedy = "if it does, import the CloudFormation template that `serverless package` writes"
-                self._collector.note(self._place("plugins"), f"the plugin {shown(plugin)} may add or change schedules", remedy)
+                self._collector.note(self._place("plugins"), f"the plugin {quoted(plugin)} may add or change schedules", remedy)
 
-    def _read_events(self, key: str, function: Members, line: int) -> None:
+    def _read_events(self, key: str, function: TypedObject, line: int) -> None:
         if mentions_schedule({name: value for name, value in function.value.items() if name != "events"}):
             self._collector.problem(f"line {line} ({key})", "it has a schedule outside events", "check the spelling and indentation")
         require_value(function.get("events"), "events", _EXPORT)
@@ -127,13 +127,13 @@ class _Service:
                 name = target.name if count == 1 else f"{target.name}.{count}"
                 self._read_event(require_object(value, "the event", _EXPORT), replace(target, name=name), place)
 
-    def _target(self, key: str, function: Members) -> _Target:
+    def _target(self, key: str, function: TypedObject) -> _Target:
         service, own_name = self._variables.resolve(self._service.get("service")), function.get("name")
         service = service.get("name") if isinstance(service, dict) else service
         arn = Unresolved.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
         return _Target(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
-    def _obstacle(self, key: str, function: Members) -> Rejected | None:
+    def _obstacle(self, key: str, function: TypedObject) -> Rejected | None:
         """Return why the function's schedules may not be deployed as its events describe them."""
         package = "import the CloudFormation template that `serverless package` writes"
         if function.get("condition") is not None and self._evaluator.condition(function.get("condition")) is not True:
@@ -151,15 +151,15 @@ class _Service:
                     return Rejected(f"the resource {logical_id} overrides a rule that is generated for this function", package)
         return None
 
-    def _read_event(self, event: Members, target: _Target, place: str) -> None:
+    def _read_event(self, event: TypedObject, target: _Target, place: str) -> None:
         kind = "eventBridge" if "eventBridge" in event.value else "schedule"
         check_members(event, kind)
         value = event.get(kind)
-        given = Members({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
+        given = TypedObject({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
         check_members(given, *_MEMBERS[kind])
         method = require_value(given.get("method"), "method", _EXPORT)
         if method not in (None, "eventBus", "scheduler"):
-            raise Rejected(f"method is {shown(method)}", "write eventBus or scheduler")
+            raise Rejected(f"method is {quoted(method)}", "write eventBus or scheduler")
         origin = Origin(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
         if origin.is_rule and given.get("timezone") is not None:
             origin = replace(origin, obstacle=Rejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`"))
@@ -171,9 +171,9 @@ class _Service:
         for number, rate in enumerate(rates, 1):
             with self._collector.entry(place):
                 name = target.name if number == 1 else f"{target.name}.rate{number}"
-                add_rule(self._collector, Members(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
+                add_rule(self._collector, TypedObject(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
 
-    def _rule(self, given: Members, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
+    def _rule(self, given: TypedObject, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
         """Return what the framework generates for an event, without the expression."""
         policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
         check_members(policy, "maximumEventAge", "maximumRetryAttempts")

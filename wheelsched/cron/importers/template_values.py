@@ -14,7 +14,7 @@ from typing import Any, Final
 from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.documents import Members, shown
+from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.plan import Rejected
 
 GAP: Final = "\0"
@@ -118,7 +118,7 @@ def joined(parts: Sequence[Any]) -> str | Unresolved:
             first = first or part
             texts.append(part.pattern)
         elif part is None or isinstance(part, dict | list):
-            return Unresolved(f"puts {shown(part)} into a string", "use a string or a number there")
+            return Unresolved(f"puts {quoted(part)} into a string", "use a string or a number there")
         elif isinstance(part, AmbiguousNumber):
             return _ambiguous(part)
         else:
@@ -146,14 +146,14 @@ def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True)
     return value
 
 
-def require_object(value: Any, path: str, export: str) -> Members:
+def require_object(value: Any, path: str, export: str) -> TypedObject:
     """Return an object's members; a missing object has none."""
     if not isinstance(require_value(value, path, export), dict | None):
-        raise Rejected(f"{path} is {shown(value)}, not a mapping", "check its indentation")
-    return Members({} if value is None else value)
+        raise Rejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
+    return TypedObject({} if value is None else value)
 
 
-def check_members(item: Members, *known: str) -> None:
+def check_members(item: TypedObject, *known: str) -> None:
     """Raise `Rejected` for a member that is not `known`, since ignoring a misspelt one would change the schedule."""
     for name in item.others(*known):
         spellings = {one.lower(): one for one in known}

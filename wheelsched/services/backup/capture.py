@@ -31,7 +31,7 @@ SLICE_BYTES: Final = 4 * 1024 * 1024
 VIEW_S: Final = 60.0
 VIEWS_MAX: Final = 8
 TRIES_MAX: Final = 10
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 
 log = structlog.get_logger()
 
@@ -78,8 +78,8 @@ class OpenSnapshots:
         `reader` identifies the backup.
         `sequence` numbers the reads from 0, and each number may be used once. Passing 0 opens a new snapshot.
         """
-        place = (reader, group)
-        view = self._open(place) if sequence == 0 else self._views.get(place)
+        key = (reader, group)
+        view = self._open(key) if sequence == 0 else self._views.get(key)
         if view is None or view.is_busy or view.next_sequence != sequence:
             return ChunkBatch([], is_gone=True)
         view.is_busy = True
@@ -95,28 +95,28 @@ class OpenSnapshots:
         finally:
             view.is_busy = False
         view.next_sequence += 1
-        if self._views.get(place) is view:
+        if self._views.get(key) is view:
             view.timer.cancel()
             if chunk:
-                view.timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, place)
+                view.timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, key)
             else:
-                del self._views[place]
+                del self._views[key]
         return ChunkBatch(chunks, is_last=not chunk)
 
-    def _open(self, place: tuple[bytes, int]) -> _View:
-        self._forget(place)
+    def _open(self, key: tuple[bytes, int]) -> _View:
+        self._forget(key)
         if len(self._views) >= VIEWS_MAX:
             raise Unavailable(f"this node is already reading {VIEWS_MAX} groups for backups; retry in a minute", retry_after_s=60)
-        group = place[1]
+        group = key[1]
         # Read the group's state and open the cursors without an await between them, so that they agree. The message is never sent.
         state = read_group_state(self._store, group)
         message = InstallSnapshot(group, 0, 0, 0, state.applied_index, state.applied_term, Configuration())
-        timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, place)
-        view = self._views[place] = _View(SnapshotView(self._store, message, state).chunks(SLICE_BYTES), timer)
+        timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, key)
+        view = self._views[key] = _View(SnapshotView(self._store, message, state).chunks(SLICE_BYTES), timer)
         return view
 
-    def _forget(self, place: tuple[bytes, int]) -> None:
-        if (view := self._views.pop(place, None)) is not None:
+    def _forget(self, key: tuple[bytes, int]) -> None:
+        if (view := self._views.pop(key, None)) is not None:
             view.timer.cancel()
 
 
@@ -151,10 +151,10 @@ async def take_backup(
     """
     entries = []
     highest_format = OLDEST_SERVED
-    pace = _Pace(bytes_per_s)
+    throttle = _Throttle(bytes_per_s)
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):
-        entry, group_format = await _take_group(folder, group, reader, read, pace, progress, check)
+        entry, group_format = await _take_group(folder, group, reader, read, throttle, progress, check)
         entries.append(entry)
         highest_format = max(highest_format, group_format)
         if objects is not None:
@@ -168,7 +168,7 @@ async def take_backup(
 
 
 async def _take_group(
-    folder: Path, group: int, reader: bytes, read: Read, pace: _Pace, progress: BackupProgress, check: Callable[[], None]
+    folder: Path, group: int, reader: bytes, read: Read, throttle: _Throttle, progress: BackupProgress, check: Callable[[], None]
 ) -> tuple[GroupEntry, int]:
     """Write a group's file, and return its entry in the manifest and its format."""
     reason = ""
@@ -176,12 +176,12 @@ async def _take_group(
     for attempt in range(TRIES_MAX):
         if attempt:
             log.info("backup_group_again", group=group, reason=reason)
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
         progress.rows, progress.bytes = rows, size
         check()
         writer = await asyncio.to_thread(GroupWriter, folder, group)
         try:
-            if await _copy(writer, group, reader, read, pace, progress, check):
+            if await _copy(writer, group, reader, read, throttle, progress, check):
                 return await asyncio.to_thread(writer.finish), writer.format
             reason = "its leader no longer has the snapshot"
         except (Unavailable, OutcomeUnknown) as error:
@@ -197,7 +197,7 @@ async def _take_group(
 
 
 async def _copy(
-    writer: GroupWriter, group: int, reader: bytes, read: Read, pace: _Pace, progress: BackupProgress, check: Callable[[], None]
+    writer: GroupWriter, group: int, reader: bytes, read: Read, throttle: _Throttle, progress: BackupProgress, check: Callable[[], None]
 ) -> bool:
     """Copy a group to `writer`. Return False if its snapshot was closed midway, in which case the copy must start again."""
     rows, size = progress.rows, progress.bytes
@@ -212,10 +212,10 @@ async def _copy(
         if found.is_last:
             return True
         sequence += 1
-        await pace.wait(found.chunks)
+        await throttle.wait(found.chunks)
 
 
-class _Pace:
+class _Throttle:
     """A limit on the average bytes per second. It uses real time, so that a stopped virtual clock cannot stall a backup."""
 
     def __init__(self, bytes_per_s: int) -> None:

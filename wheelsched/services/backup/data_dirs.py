@@ -101,19 +101,19 @@ def _restore_node(
     folder: Path, manifest: Manifest, settings: Settings, node: str, path: Path, hold: bool, on_rows: Callable[[int], None]
 ) -> RestoredNode:
     settings = msgspec.structs.replace(settings, node=msgspec.structs.replace(settings.node, id=node))
-    aside = path / ASIDE_NAME
-    shutil.rmtree(aside, ignore_errors=True)  # left by an interrupted restore
+    staging = path / ASIDE_NAME
+    shutil.rmtree(staging, ignore_errors=True)  # left by an interrupted restore
     cluster = settings.cluster
     identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=node)
-    store = RocksStore(aside, settings.store, identity=identity, fatal=_fail)
+    store = RocksStore(staging, settings.store, identity=identity, fatal=_fail)
     try:
         restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=on_rows)
     finally:
         store.close()
-    sync_directory(aside / DB_NAME)
-    (aside / DB_NAME).rename(path / DB_NAME)
+    sync_directory(staging / DB_NAME)
+    (staging / DB_NAME).rename(path / DB_NAME)
     sync_directory(path)
-    shutil.rmtree(aside)
+    shutil.rmtree(staging)
     return RestoredNode(node, path, len(restored) - 1, sum(entry.rows for entry in restored))
 
 
