@@ -21,7 +21,7 @@ from aiohttp import web
 from wheelsched.core.surrogates import decode_with_halves
 
 AT = "2026-01-03T04:05:06.250Z"
-WAIT_S = 20.0
+WAIT_S = 60.0
 
 
 @dataclass

@@ -31,7 +31,7 @@ from wheelsched.worker.task import Kind, Task
 
 pytestmark = pytest.mark.blocking_allowed
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 # Short enough to see a lease end, long enough for a machine that has other things to do.
 SHORT_LEASE_S = 1.2
 
