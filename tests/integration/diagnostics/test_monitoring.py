@@ -56,7 +56,8 @@ def test_what_is_made_from_a_table_is_up_to_date(tool: str, file: Path) -> None:
 
 def unknown_metrics(text: str) -> set[str]:
     parts = {f"{name}_{part}" for name, family in FAMILIES.items() if family.kind == "histogram" for part in ("bucket", "sum", "count")}
-    return names_in(text) - {*FAMILIES, *parts, "worker_", "outbox", "node", "client", "sync"}  # a prefix, a table and pytest fixtures
+    not_metrics = {"worker_", "outbox", "outbox_order", "node", "client", "sync"}  # a prefix, names in SQL, and pytest fixtures
+    return names_in(text) - {*FAMILIES, *parts, *not_metrics}
 
 
 def test_every_metric_that_a_file_names_exists() -> None:
