@@ -86,7 +86,8 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
             await asyncio.sleep(0)  # parsing a flow costs as much as many jobs
         elif key and isinstance(draft, PendingCreate) and not request.traceparent:
             _cache_spec(key, draft.spec)
-    await _check_blobs(node, request, items, [index for index, _ in unparsed])
+    if unparsed:
+        await _check_blobs(node, request, items, [index for index, _ in unparsed])
     new_ids = node.new_job_ids(request.tenant, sizes.count(6))
     marked_digest = digest_for_keys(node, map(_key_of_item, compress(items, map(_has_key, sizes))))
     fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, marked_digest)
