@@ -1,9 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
-"""Batches between JSON and commands, one pass each: what `wheelsched/api/` does item by item.
+"""Converts whole batches between JSON and commands in one pass. `wheelsched/api/` does the same item by item in Python.
 
-The scanner reads a bytes object, which ends in a NUL that no JSON holds outside of an escape: a loop that stops at what it does not
-expect stops there at the latest, so nothing here compares positions with an end. It takes less than the decoder does and never more:
-where it is not sure it says so, and the decoder reads the same bytes.
+The scanner reads a bytes object, which always ends in a NUL. Valid JSON has no raw NUL, so every loop that stops at an unexpected byte
+stops there at the latest, and no bounds checks are needed. The scanner accepts a subset of what the decoder accepts. When in doubt it
+returns NULL or None, and the decoder then reads the same bytes.
 """
 
 cimport cython
@@ -28,15 +28,15 @@ cdef enum:
     KEY_LENGTH_MAX = 255
     SPEC_SPANS_MAX = 6
     SPEC_KEY_BYTES_MAX = 512
-    DEPTH_MAX = 126  # of an item: two levels of the body are around it
+    DEPTH_MAX = 126  # for one item, which is nested two levels deep in the body
     SPREAD_MS_MAX = 86400000
     ZERO = 48  # the digit
 
 cdef int64_t DELAY_MS_MAX = 31622400000
 cdef int64_t INSTANT_S_MAX = 253402300799
 
-cdef unsigned char[256] IN_STRING  # 1: an ordinary byte of a string
-cdef unsigned char[256] IN_NAME  # 1: may stand in a name, 2: and begin it
+cdef unsigned char[256] IN_STRING  # 1 for a byte that needs no special handling in a string
+cdef unsigned char[256] IN_NAME  # 1 for a byte that may occur in a name, 2 if it may also start one
 cdef unsigned char[256] IS_HEX
 
 cdef void fill_tables() noexcept:
@@ -64,7 +64,7 @@ cdef inline Text skip_space(Text at) noexcept nogil:
 
 
 cdef inline Text skip_letters(Text at) noexcept nogil:
-    """Over the ordinary bytes of a string."""
+    """Skip the bytes of a string that need no special handling."""
     while IN_STRING[at[0]] and IN_STRING[at[1]] and IN_STRING[at[2]] and IN_STRING[at[3]]:
         at += 4
     while IN_STRING[at[0]]:
@@ -73,7 +73,7 @@ cdef inline Text skip_letters(Text at) noexcept nogil:
 
 
 cdef Text skip_string(Text at) noexcept nogil:
-    """From behind the opening quote to behind the closing one; NULL for no string, and for half a surrogate pair or a whole one."""
+    """Skip from after a string's opening quote to after its closing quote. Return NULL if it is invalid or has a surrogate escape."""
     while True:
         at = skip_letters(at)
         if at[0] == b'"':
@@ -138,7 +138,7 @@ cdef Text skip_word(Text at, const char* word) noexcept nogil:
 
 
 cdef Text skip_value(Text at, int depth) noexcept nogil:
-    """From a value's first byte to behind its last; NULL for none, or one nested deeper than `depth`."""
+    """Skip one JSON value. Return NULL if it is invalid or nested deeper than `depth`."""
     cdef unsigned char first = at[0]
     if first == b'"':
         return skip_string(at + 1)
@@ -191,11 +191,11 @@ cdef Text skip_value(Text at, int depth) noexcept nogil:
     return skip_number(at)
 
 
-# --- values that mean something -------------------------------------------------------------------------------------------------
+# --- typed values -----------------------------------------------------------------------------------------------------------------
 
 
 cdef Text read_ms(Text at, int64_t* ms) except? NULL:
-    """Seconds as milliseconds, what is finer rounded up as `times.to_ms` does; NULL for a number written in another way."""
+    """Read seconds into `ms`, rounding up as `times.to_ms` does. Return NULL if the number is not in plain decimal notation."""
     cdef Text start = at
     cdef char* end
     cdef int64_t whole = 0, part = 0
@@ -227,7 +227,7 @@ cdef Text read_ms(Text at, int64_t* ms) except? NULL:
         exact = PyOS_string_to_double(<const char*>start, &end, NULL) * 1000
         ms[0] = <int64_t>ceil(exact - fmax(1e-6, exact * 2.0**-51))
         if ms[0] < exact:
-            return NULL  # rounded down: the number may lie above a bound that its milliseconds keep
+            return NULL  # after rounding, the milliseconds could satisfy a bound that the number exceeds
         return at
     while digits < 3:
         part *= 10
@@ -237,14 +237,14 @@ cdef Text read_ms(Text at, int64_t* ms) except? NULL:
 
 
 cdef inline int two(Text at) noexcept nogil:
-    """Two digits as a number, -1 for others."""
+    """Return the value of two decimal digits, or -1 if they are not digits."""
     if is_digit(at[0]) and is_digit(at[1]):
         return (at[0] - ZERO) * 10 + (at[1] - ZERO)
     return -1
 
 
 cdef inline int64_t days_of(int64_t year, int month, int day) noexcept nogil:
-    """Days from 1970-01-01 (Hinnant, "chrono-Compatible Low-Level Date Algorithms"), for years from 1970 on."""
+    """Return the days since 1970-01-01, for years from 1970 on (Hinnant, "chrono-Compatible Low-Level Date Algorithms")."""
     cdef int64_t era, day_of_year, year_of_era
     year -= month <= 2
     era = year // 400
@@ -260,7 +260,10 @@ cdef int days_in(int year, int month) noexcept nogil:
 
 
 cdef Text read_instant(Text at, int64_t* ms) noexcept nogil:
-    """`2026-11-05T03:34:12[.123]Z`, or with `+01:00`, from behind the opening quote to behind the closing one; NULL for anything else."""
+    """Read a timestamp such as `2026-11-05T03:34:12[.123]Z`, or one with an offset such as `+01:00`.
+
+    `at` points after the opening quote. Return the position after the closing quote, or NULL for any other format.
+    """
     cdef int century, year, month, day, hour, minute, second, offset_hour, offset_minute, digits = 0, fraction = 0, sign
     if two(at) < 0 or two(at + 2) < 0 or at[4] != b"-":
         return NULL
@@ -319,12 +322,12 @@ cdef inline bint is_word(Text at, Text end, const char* word, Py_ssize_t size) n
     return end - at == size and memcmp(at, word, size) == 0
 
 
-# --- bytes that grow ------------------------------------------------------------------------------------------------------------
+# --- output buffer ----------------------------------------------------------------------------------------------------------------
 
 
 @cython.final
 cdef class Out:
-    """Bytes that grow."""
+    """A growable output buffer."""
 
     cdef char* data
     cdef Py_ssize_t size
@@ -393,7 +396,7 @@ cdef class Out:
         return self.add(digits + place, 24 - place)
 
     cdef int add_instant(self, int64_t ms) except -1:
-        """RFC 3339 in UTC, milliseconds only where they are not zero (civil_from_days of Hinnant)."""
+        """Append an RFC 3339 timestamp in UTC, with milliseconds only if they are not zero (Hinnant's `civil_from_days`)."""
         cdef int64_t seconds, days, era, day_of_era, year_of_era, day_of_year, month_from_march, year
         cdef int month, day, rest, of_day
         cdef char* at
@@ -452,12 +455,12 @@ cdef inline uint32_t hex_four(Text at) noexcept nogil:
 
 
 cdef inline bint is_escaped(Text at) noexcept nogil:
-    """Whether `\\uXXXX` begins here."""
+    """Return whether a `\\uXXXX` escape starts at `at`."""
     return at[0] == b"\\" and at[1] == b"u" and IS_HEX[at[2]] and IS_HEX[at[3]] and IS_HEX[at[4]] and IS_HEX[at[5]]
 
 
 cdef int put_letter(Out out, uint32_t letter) except -1:
-    """As UTF-8, halves of surrogate pairs too, with a backslash before a quote and a backslash."""
+    """Append a code point as UTF-8, even a lone surrogate. Quotes and backslashes are escaped."""
     cdef char[5] text
     cdef int size = 0
     if letter == b'"' or letter == b"\\":
@@ -483,7 +486,7 @@ cdef int put_letter(Out out, uint32_t letter) except -1:
 
 
 cdef Text put_string(Out out, Text at) except? NULL:
-    """From the opening quote to behind the closing one; NULL for no string."""
+    """Append the canonical form of the string whose opening quote is at `at`. Return the position after it, or NULL if invalid."""
     cdef Text start
     cdef uint32_t letter, low
     out.add('"', 1)
@@ -524,7 +527,7 @@ cdef Text put_string(Out out, Text at) except? NULL:
 
 
 cdef Text put_value(Out out, Text at, int depth) except? NULL:
-    """From a value's first byte to behind its last; NULL for none, or one nested deeper than `depth`."""
+    """Append the canonical form of a JSON value. Return the position after it, or NULL if it is invalid or deeper than `depth`."""
     cdef Text start = at
     if at[0] == b'"':
         return put_string(out, at)
@@ -556,13 +559,15 @@ cdef Text put_value(Out out, Text at, int depth) except? NULL:
 
 
 cdef struct Member:
-    char** data  # of the `Out` that it was written to, which moves as it grows
+    char** data  # points to the buffer pointer of the `Out`, because the buffer moves as it grows
     Py_ssize_t start, name_size, size
 
 
 cdef int by_name(const void* left, const void* right) noexcept nogil:
-    """No name begins another, for each has its closing quote. Members of one name, which only a client's own value may have, stay as
-    they came."""
+    """Compare two fields by name, for `qsort`. Names include their closing quote, so none is a prefix of another.
+
+    Duplicate names, which only a client's own value may have, keep their order.
+    """
     cdef const Member* one = <const Member*>left
     cdef const Member* other = <const Member*>right
     cdef int order = memcmp(one.data[0] + one.start, other.data[0] + other.start, min(one.name_size, other.name_size))
@@ -570,7 +575,7 @@ cdef int by_name(const void* left, const void* right) noexcept nogil:
 
 
 cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL:
-    """As `put_value`, its members in the order of their names."""
+    """Append the canonical form of an object, with its fields sorted by name. The result is as for `put_value`."""
     cdef Out members = Out.__new__(Out, 8 * sizeof(Member))
     cdef Member member
     if not depth:
@@ -614,10 +619,10 @@ cdef Text put_object(Out out, Text at, int depth, bint is_envelope) except? NULL
 
 
 cdef int sort_members(Out out, Member* members, Py_ssize_t count) except -1:
-    """They are the end of `out`."""
+    """Sort an object's fields in place. They must be the last bytes in `out`."""
     cdef Py_ssize_t place, start = members[0].start, end = out.size
     qsort(members, count, sizeof(Member), by_name)
-    out.need(end - start)  # so that it does not move while it is copied from
+    out.need(end - start)  # reserve space first, so that the buffer does not move during the copy
     for place in range(count):
         out.add(out.data + members[place].start, members[place].size)
     memcpy(out.data + start, out.data + end, end - start)
@@ -686,12 +691,12 @@ cdef inline int priority_of(Text at, Text end) noexcept nogil:
 
 
 cdef class _Jobs:
-    """What stays the same while the items of one body are read."""
+    """The state that is shared while the items of one request body are scanned."""
 
     cdef dict specs
     cdef int64_t payload_max
     cdef int64_t run_at_max_ms
-    cdef str queue  # of the job before: most batches have one
+    cdef str queue  # the previous job's queue; most batches use only one
     cdef Text queue_at
     cdef Py_ssize_t queue_size
     cdef object item
@@ -699,8 +704,7 @@ cdef class _Jobs:
 
 
 cdef Text read_job(_Jobs jobs, Text start) except? NULL:
-    """From an item's first byte to behind its last; NULL where all of the body is better left to the decoder. `jobs.item` is what was
-    read."""
+    """Scan one job into `jobs.item`. Return the position after it, or NULL if the decoder should read the whole body."""
     cdef Text at, key, key_end, value, after
     cdef Text queue = NULL, payload = NULL, idempotency_key = NULL
     cdef Py_ssize_t queue_size = 0, payload_size = 0, key_size = 0
@@ -818,7 +822,7 @@ cdef bytes spec_key_of(Text* span_at, Text* span_end, int spans):
 
 
 def scan_job(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
-    """A body that is one job, as an item of `scan_jobs`; None where the decoder has to look at it."""
+    """Scan a body with a single job. Return an item as `scan_jobs` does, or None if the decoder must read the body."""
     cdef _Jobs jobs = _Jobs.__new__(_Jobs)
     cdef Text start = <Text>PyBytes_AS_STRING(body)
     jobs.specs, jobs.payload_max, jobs.run_at_max_ms, jobs.out = specs, payload_max, run_at_max_ms, Out(64)
@@ -827,11 +831,11 @@ def scan_job(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, di
 
 
 def scan_jobs(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, dict specs not None):
-    """The items of a batch and its spread in ms; None where the decoder has to look at the body. `body` is UTF-8.
+    """Scan a UTF-8 batch of jobs. Return its items and its spread in ms, or None if the decoder must read the body.
 
-    An item is (queue, priority, run_at ms or -1, delay ms, payload, spec), with an idempotency key also that and the canonical form of the
-    body; or (its bytes, key) where it has to be decoded by itself. `specs` holds specs by the bytes of the members they come from; `key`,
-    where not empty, is those of one that was missing.
+    An item is (queue, priority, run_at ms or -1, delay ms, payload, spec), followed by the idempotency key and the body's canonical form if
+    it has a key. An item that the decoder must read is (its bytes, key) instead. `specs` caches specs by the bytes of the fields that they
+    come from, and a non-empty `key` is the cache key of a spec that was missing.
     """
     cdef _Jobs jobs = _Jobs.__new__(_Jobs)
     cdef Text at = <Text>PyBytes_AS_STRING(body)
@@ -897,9 +901,11 @@ def scan_jobs(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, d
 def draft_many(
     list items not None, list ids not None, str tenant not None, int64_t spread_ms, int64_t order, create, draft, id_of_key, digest
 ):
-    """Turn every item that `scan_jobs` has read into `draft(create(...), spec)`, with one of `ids` after the other; one
-    with a key has the id `id_of_key(tenant, key)`, and the fingerprint `digest(canonical form)`. `order`: of the first item; the others
-    follow."""
+    """Turn each item from `scan_jobs` into `draft(create(...), spec)`, taking job ids from `ids` in order.
+
+    An item with an idempotency key gets the id `id_of_key(tenant, key)` and the fingerprint `digest(canonical form)`. `order` is the
+    creation order of the first item, and the others follow it.
+    """
     cdef Py_ssize_t place, used = 0
     cdef tuple item, spec
     spread = spread_ms
@@ -923,13 +929,13 @@ def draft_many(
 
 
 cdef inline tuple tuple_of(object spec):
-    """A named tuple as a tuple: `<tuple?>` takes no subclass."""
+    """Cast a named tuple to a tuple, which `<tuple?>` cannot do because it rejects subclasses."""
     if not isinstance(spec, tuple):
         raise TypeError(f"a spec is a tuple, not {type(spec).__name__}")
     return <tuple>spec
 
 
-# --- answers --------------------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------------------
 
 
 cdef const char* HEX = "0123456789abcdef"
@@ -944,9 +950,10 @@ cdef tuple PRIORITIES = (b'"critical"', b'"default"', b'"bulk"')
 
 
 def created_json(list drafts not None, list replies not None, list others):
-    """The answer to a batch: for each item what `others` has, else the job that its reply made, in its draft's words.
+    """Render the response to a batch of creates. An item comes from `others` if it is there, and otherwise from its reply and draft.
 
-    Without `others` every reply has to be of a job just made; None where one is not."""
+    Without `others`, return None unless every reply is for a newly created job.
+    """
     cdef Out out = Out(1024 + 1024 * len(drafts))
     cdef Py_ssize_t place, used = 0
     cdef bytes job_id
@@ -967,7 +974,7 @@ def created_json(list drafts not None, list replies not None, list others):
         state = field(reply, "state")
         command = field(draft, "command")
         if not field(command, "payload"):
-            return None  # it names a blob
+            return None  # the job references a blob
         spec = tuple_of(field(draft, "spec"))
         fire_at_ms, run_at_ms, created_at_ms = field(state, "fire_at_ms"), field(state, "run_at_ms"), field(state, "created_at_ms")
         updated_at_ms = field(state, "updated_at_ms")
@@ -1005,7 +1012,7 @@ def created_json(list drafts not None, list replies not None, list others):
     return PyBytes_FromStringAndSize(out.data, out.size)
 
 
-# --- attempts that end ----------------------------------------------------------------------------------------------------------
+# --- completions ------------------------------------------------------------------------------------------------------------------
 
 cdef enum:
     TOKEN_HEX = 56
@@ -1041,7 +1048,7 @@ cdef inline int nibble(unsigned char byte) noexcept nogil:
 
 
 cdef Text read_token(Text at, unsigned char* raw) noexcept nogil:
-    """From behind the opening quote to behind the closing one; NULL where it is no token."""
+    """Read a lease token from after its opening quote. Return the position after the closing quote, or NULL if it is invalid."""
     cdef int place, high, low
     if at[0] != b"a" or at[1] != b"t" or at[2] != b"t" or at[3] != b"_":
         return NULL
@@ -1059,7 +1066,7 @@ cdef Text read_token(Text at, unsigned char* raw) noexcept nogil:
 
 
 cdef int outcome_of(Text at, Text end, tuple outcomes) except -2:
-    """The number of an outcome by its name: `outcomes` are those of succeeded, retryable_failure, fatal_failure, cancelled."""
+    """Return the number of a named outcome. `outcomes` has the numbers of succeeded, retryable_failure, fatal_failure and cancelled."""
     if is_word(at, end, "succeeded", 9):
         return outcomes[0]
     if is_word(at, end, "retryable_failure", 17):
@@ -1154,11 +1161,11 @@ cdef Text read_end(Text start, int64_t result_max, int64_t error_max, tuple outc
 
 
 def scan_completions(bytes body not None, int64_t result_max, int64_t error_max, tuple outcomes not None):
-    """(the items of a body's `completions`, the body without them; empty where it has no other member). None where it has none, or the
-    decoder has to look at all of it.
+    """Scan a body's `completions`. Return (items, the rest of the body), where the rest is empty if there is no other field.
 
-    An item is (job id, attempt, fencing, outcome, error, result, retry_after ms), or its bytes where it has to be decoded by itself.
-    `outcomes`: the numbers of succeeded, retryable_failure, fatal_failure, cancelled."""
+    Return None if the body has no completions or the decoder must read all of it. An item is (job id, attempt, fencing, outcome, error,
+    result, retry_after ms), or its bytes if the decoder must read it. `outcomes` is as for `outcome_of`.
+    """
     cdef Text start = <Text>PyBytes_AS_STRING(body)
     cdef Text at = skip_space(start)
     cdef Text key, first = NULL, last = NULL
@@ -1195,7 +1202,7 @@ def scan_completions(bytes body not None, int64_t result_max, int64_t error_max,
 
 
 cdef Text read_ends(Text at, int64_t result_max, int64_t error_max, tuple outcomes, list items) except? NULL:
-    """From the opening bracket to behind the closing one."""
+    """Scan the array of completions into `items`, and return the position after its closing bracket."""
     if at[0] != b"[":
         return NULL
     while True:
@@ -1210,8 +1217,7 @@ cdef Text read_ends(Text at, int64_t result_max, int64_t error_max, tuple outcom
 
 
 def ended_json(list replies not None, other, tuple status_names not None, int retrying):
-    """The answer to a batch of completions: what each reply says its job has become. `other(reply)` writes those that are errors,
-    refusals or repetitions."""
+    """Render the response to a batch of completions, with each job's new status. `other(reply)` renders errors, rejections and replays."""
     cdef Out out = Out(64 + 128 * len(replies))
     cdef Py_ssize_t place
     cdef int status
@@ -1243,8 +1249,11 @@ def ended_json(list replies not None, other, tuple status_names not None, int re
 
 
 def claimed_json(list jobs not None, words, others):
-    """The answer to a claim. `words(spec)`: (what stands for the payload, empty: the payload itself; the members from `timeout_s` on
-    and the closing brace). `other(job)` writes the runs of schedules, which have more to tell."""
+    """Render the response to a claim.
+
+    `words(spec)` returns two pieces of JSON: what replaces the payload (empty to use the payload itself), and the fields from `timeout_s`
+    to the closing brace. The runs of schedules have more fields, so `others(job)` renders them.
+    """
     cdef Out out = Out(64 + 1024 * len(jobs))
     cdef Py_ssize_t place
     cdef bytes job_id, head, tail, payload

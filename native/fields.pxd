@@ -1,4 +1,9 @@
-# Fields of a slotted object by their place in it: 1 ns where an attribute look-up is 25 to 80.
+# Access to the fields of a slotted object by offset, which takes 1 ns where an attribute lookup takes 25 to 80.
+#
+# A class with slots, such as any msgspec.Struct, exposes each slot's offset in its member descriptor (`PyMemberDef.offset` in CPython's C
+# API). Each call site caches the last class that it saw and the offset in it, like the interpreter's inline caches, so the field name must
+# be a literal. A name that is not such a slot raises TypeError instead of reading the wrong memory. A frozen struct may be written only
+# while nothing else refers to it, that is, as a copy made in the same function.
 #
 # A class with slots tells each slot's place in its member descriptor, `PyMemberDef.offset` of CPython's C API; every msgspec.Struct
 # has them. Each line that asks for a field remembers the class that it saw last and the place in that, as the interpreter does: so the

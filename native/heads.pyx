@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=False, wraparound=False
-"""The head of an HTTP request that is as plain as nearly all are, in a tenth of the time that a parser of all of them takes.
+"""Parses the head of a simple HTTP request, as nearly all are, in a tenth of the time that a general parser takes.
 
-It takes far less than aiohttp's parser and never more, and refuses nothing: where it is not sure it says so, and the parser reads the same
-bytes. `tests/contract/test_native_heads.py` holds it to that. A bytes object ends in a NUL, at which every loop here stops.
+It accepts a small subset of what aiohttp's parser accepts, and never rejects a request: when in doubt it returns None, and aiohttp parses
+the same bytes. `tests/contract/test_native_heads.py` checks this. A bytes object ends in a NUL, at which every loop here stops.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING
@@ -16,7 +16,7 @@ cdef enum:
     CONTENT_LENGTH = 1
     CONNECTION = 2
 
-# Each may come once. But for the second, none has a say in where a request ends.
+# The accepted headers, each at most once. Only the second affects where a request ends.
 cdef tuple NAMES = (
     "Host", "Content-Length", "Connection", "Content-Type", "Authorization", "Idempotency-Key", "Accept", "Accept-Encoding", "User-Agent",
     "Wheelsched-Tenant", "traceparent", "X-Request-Id", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP",
@@ -29,7 +29,7 @@ cdef inline bint is_of_path(char byte) noexcept:
 
 
 cdef int number_of(const char* line) noexcept:
-    """Of a header's name; -1: none of those."""
+    """Return the index of this line's header among the accepted ones, or -1."""
     cdef int number
     for number in range(len(BEGINNINGS)):
         beginning = <bytes>BEGINNINGS[number]
@@ -39,7 +39,7 @@ cdef int number_of(const char* line) noexcept:
 
 
 def read_post(bytes data not None):
-    """(path, [(name, value)], where the body begins, where it ends) of the POST whose head `data` begins with; None for anything else."""
+    """Parse the head of a POST at the start of `data`. Return (path, [(name, value)], body start, body end), or None for anything else."""
     cdef const char* start = PyBytes_AS_STRING(data)
     cdef const char* at = start + 5
     cdef const char* value

@@ -1,9 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 # Bounds checks are off because indexes stay below `count`; lengths and counts from outside are checked in the `def`s.
-"""Ready queues: packed QUEUED jobs in claim order, with a bound; the plain-Python twin is `wheelsched/scheduler/structures/ready_queue.py`.
+"""Bounded ready queues of packed QUEUED jobs, in claim order. The Python version is `wheelsched/scheduler/structures/ready_queue.py`.
 
-A binary heap of records by value. Timers fire in ascending order, and an ascending push does not move up, so pushing costs
-a copy and one comparison.
+Each is a binary heap that stores records by value. Timers fire in ascending order, and an ascending push never sifts up, so a push usually
+costs one copy and one comparison.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport int64_t, uint32_t, uint64_t
@@ -30,12 +30,12 @@ cdef uint64_t SIGN = <uint64_t>1 << 63      # flips signed order into unsigned
 
 cdef struct Group:
     uint32_t key
-    int64_t count           # 0: no group here
+    int64_t count  # 0 if this table entry is unused
     char* place             # where its next record goes
 
 
 cdef class ReadyQueue:
-    """The QUEUED jobs of one lane, tenant, queue and priority; holds at most `bound` (>= 4, ValueError below)."""
+    """The QUEUED jobs of one lane, tenant, queue and priority. It holds at most `bound` records; a bound below 4 raises ValueError."""
 
     cdef Timer* heap
     cdef int64_t count
@@ -56,12 +56,12 @@ cdef class ReadyQueue:
 
     @property
     def bound(self):
-        """How many records are held at most."""
+        """The maximum number of records in memory."""
         return self.limit
 
     @property
     def dropped(self):
-        """Records dropped so far, by spilling or for lying at or after the mark."""
+        """The number of records dropped so far, by a spill or because they were at or after `spilled_from`."""
         return self.dropped_count
 
     @property
@@ -71,11 +71,11 @@ cdef class ReadyQueue:
 
     @property
     def spilled_from(self):
-        """(at_ms, serial) of the first job that is in the store alone, or None while all of them are here."""
+        """The spill mark: the (at_ms, serial) of the first job that is only in the store, or None if all jobs are in memory."""
         return (self.mark_at_ms, self.mark_serial) if self.has_mark else None
 
     def set_spilled_from(self, mark):
-        """Move the mark, after a refill up to it; None: everything is here again."""
+        """Move the spill mark after refilling the queue up to it. None means that all jobs are in memory again."""
         self.has_mark = mark is not None
         if mark is not None:
             self.mark_at_ms, self.mark_serial = mark
@@ -84,14 +84,14 @@ cdef class ReadyQueue:
         return self.count
 
     def head(self):
-        """(at_ms, serial) of the next job, or None. O(1)."""
+        """Return the (at_ms, serial) of the next job, or None. O(1)."""
         return (self.heap[0].at_ms, self.heap[0].serial) if self.count else None
 
     cpdef push_batch(self, bytes records):
-        """Add packed records. Those at or after `spilled_from` are dropped; past `bound` the latest quarter is.
+        """Add packed records, dropping those at or after `spilled_from`. If the queue exceeds `bound`, spill its latest quarter.
 
-        ValueError unless the length is a multiple of 24. O(1) a record when ascending, O(log n) otherwise; a spill is
-        O(bound) and drops a quarter of it, so it is O(1) a record too.
+        Raise ValueError unless the length is a multiple of 24. The cost per record is O(1) for ascending input and O(log n) otherwise. A
+        spill costs O(bound) and drops a quarter of the bound, so it is amortised O(1).
         """
         cdef const char* place = PyBytes_AS_STRING(records)
         cdef int64_t size = PyBytes_GET_SIZE(records)
@@ -109,7 +109,7 @@ cdef class ReadyQueue:
                 self.spill()
 
     cpdef put_back(self, bytes records):
-        """Add records taken earlier and not claimed; the same as `push_batch`."""
+        """Put back records that were taken but not claimed. This is the same as `push_batch`."""
         self.push_batch(records)
 
     cpdef bytes take(self, int64_t n):
@@ -130,7 +130,7 @@ cdef class ReadyQueue:
         return records
 
     cpdef clear(self):
-        """Forget all records and the mark; `dropped` keeps counting."""
+        """Remove all records and the spill mark. `dropped` is not reset."""
         free(self.heap)
         self.heap = NULL
         self.count = self.size = 0
@@ -151,7 +151,7 @@ cdef class ReadyQueue:
 
     cdef int push(self, const Timer* timer) except -1:
         if self.count == self.size:
-            # Never past the one record that triggers a spill: doubling a full queue there would copy 6 MB for nothing.
+            # Grow only to the one extra record that triggers a spill. Doubling a full queue would copy 6 MB for nothing.
             self.resize(min(max(64, 2 * self.size), self.limit + 1))
         self.count += 1
         self.move_up(self.count - 1, timer)
@@ -184,19 +184,19 @@ cdef class ReadyQueue:
         cdef int64_t held = self.count
         cdef int64_t kept = rank
         cdef Timer first_dropped = at_rank(self.heap, held, &rank)
-        self.has_mark = True        # a record in memory lies before any mark there was, so this can only lower it
+        self.has_mark = True  # every record in memory is before the old mark, so this can only lower it
         self.mark_at_ms = first_dropped.at_ms
         self.mark_serial = first_dropped.serial
-        # A twin of the first dropped record goes too: it would sit at the mark, once here and once in the refill.
+        # Also drop duplicates of the first dropped record. They are at the mark, so the refill would load them a second time.
         kept -= rank
         self.dropped_count += held - kept
         self.close_gaps(held, kept)
 
     cdef void close_gaps(self, int64_t held, int64_t kept) noexcept:
-        """Make a heap of the `kept` records before the mark among the `held` first.
+        """Restore the heap so that it has only the `kept` records, out of the first `held`, that are before the mark.
 
-        What follows a dropped record in its branch is dropped too, so filling the gaps from the front with records from the
-        back, each moved up from where it lands, is enough; building a new heap took 8 ms for 262,144 random records.
+        All descendants of a dropped record are dropped too, so it is enough to fill each gap with a record from the back and sift it up.
+        Building a new heap takes 8 ms for 262,144 random records.
         """
         cdef int64_t last = held - 1
         cdef int64_t place
@@ -224,7 +224,7 @@ cdef class ReadyQueue:
 
 
 cdef inline bint key_of(const Timer* timer, int field, uint64_t at_key, uint64_t* key) noexcept nogil:
-    """The field as an unsigned number; False if the record has no part in the search (serial: another at_ms)."""
+    """Store the field in `key` as an unsigned number. Return False if the search is by serial and the record has another at_ms."""
     key[0] = <uint64_t>timer.at_ms ^ SIGN
     if field == AT_MS:
         return True
@@ -235,10 +235,11 @@ cdef inline bint key_of(const Timer* timer, int field, uint64_t at_key, uint64_t
 
 
 cdef Timer at_rank(const Timer* timers, int64_t count, int64_t* rank) noexcept nogil:
-    """The (at_ms, serial) at `rank` of the claim order; `rank` becomes how many with the same key come before it. O(count).
+    """Return the (at_ms, serial) at `rank` in claim order, and set `rank` to the number of equal keys before it. O(count).
 
-    Counts at_ms in 2,048 ranges and looks into the one that holds the rank, until few are left in it; then serial likewise.
-    No comparison decides a branch: exchanging records around a pivot took 6 ms for 262,144 random ones, mostly mispredicted.
+    This is a radix selection: count at_ms in 2,048 buckets, descend into the bucket that holds the rank until few records are left, then do
+    the same for serial. It avoids branching on comparisons, because quickselect takes 6 ms for 262,144 random records, mostly in
+    mispredictions.
     """
     cdef uint32_t[1 << RANGE_BITS] found
     cdef Timer[FEW] few
@@ -287,7 +288,7 @@ cdef Timer at_rank(const Timer* timers, int64_t count, int64_t* rank) noexcept n
 
 
 cdef Timer at_rank_of_few(Timer* timers, int count, int64_t* rank) noexcept nogil:
-    """Selection sort up to the rank."""
+    """Do what `at_rank` does for a few records, by selection sort up to the rank."""
     cdef Timer swapped
     cdef int wanted = <int>rank[0]
     cdef int first
@@ -319,7 +320,7 @@ cdef Group* group_of(Group* table, uint64_t mask, uint32_t key) noexcept nogil:
 
 
 def without_partitions(bytes records, int first, int last):
-    """The records whose partition, the low 10 bits of `serial`, is not in [first, last]; their order is kept. O(records)."""
+    """Return, in order, the records whose partition (the low 10 bits of `serial`) is outside [first, last]. O(records)."""
     cdef const char* start = PyBytes_AS_STRING(records)
     cdef int64_t count = PyBytes_GET_SIZE(records) // TIMER_BYTES
     cdef int64_t i

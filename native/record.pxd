@@ -1,7 +1,7 @@
-"""The 24-byte timer record, shared by the native modules: `<qQII` of `wheelsched.scheduler.structures.TIMER`. Leaves: nothing of ours is imported.
+"""The 24-byte timer record that the native modules share. It is `TIMER` (`<qQII`) in `wheelsched/model/rows.py`.
 
-The four fields are naturally aligned, so on a little-endian machine (`setup.py` builds nothing elsewhere) the packed bytes
-are the C struct and one memcpy is the whole codec.
+The native modules import nothing from `wheelsched`. The four fields are naturally aligned, so on a little-endian machine (`setup.py` builds
+for no other) the packed bytes equal the C struct, and decoding is one memcpy.
 """
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
@@ -17,12 +17,12 @@ cdef struct Timer:
 
 
 cdef inline bint same_key(const Timer* left, const Timer* right) noexcept nogil:
-    # The serial first: no two jobs share one.
+    # Compare the serial first, because it is unique to a job.
     return left.serial == right.serial and left.at_ms == right.at_ms and left.version == right.version
 
 
 cdef inline bint before(const Timer* left, const Timer* right) noexcept nogil:
-    """Claim order: (at_ms, serial), then version and word so that equal keys have one order on every build."""
+    """Compare two records in claim order: by (at_ms, serial), then by version and flags so that ties sort alike in every build."""
     if left.at_ms != right.at_ms:
         return left.at_ms < right.at_ms
     if left.serial != right.serial:

@@ -1,8 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
-"""Rows and keys of many jobs in one pass: what `wheelsched/engine/` and `wheelsched/scheduler/` do one by one.
+"""Builds the rows and keys of many jobs in one pass. `wheelsched/engine/` and `wheelsched/scheduler/` do the same job by job.
 
-Types and functions of ours come in as arguments. Keys are big-endian, rows are made of the same bytes as in `model/rows.py` and
-`model/keys.py`; `tests/contract/test_native_rows.py` holds them to it.
+This module imports nothing from `wheelsched`: callers pass in the types and functions that it needs. It reads their attributes by name,
+which mypy cannot check. It must produce the same bytes as `model/rows.py` and `model/keys.py`, which `tests/contract/test_native_rows.py`
+verifies.
 """
 
 cimport cython
@@ -22,7 +23,7 @@ cdef enum:
     START_DEADLINE = 2
     CALLBACK = 4
     PARTITIONS = 1024
-    SEEK_BYTES = 19         # group, lane, fire_at, serial: what a job row's key begins with
+    SEEK_BYTES = 19  # the prefix of a job row's key: group, lane, fire_at and serial
 
 cdef int64_t ORDER_MS_MAX = (<int64_t>1 << 44) - 1      # as in core/ids.py
 
@@ -62,7 +63,7 @@ cdef bytes job_key(int group, int lane, int64_t fire_at_ms, uint64_t serial, con
 
 
 cdef bytes place_key(bytes prefix, int64_t at_ms, uint64_t serial, const char* job_id):
-    """A prefix and a job's place: keys of `index` and `done`."""
+    """Return a key for the `index` or `done` family: `prefix` followed by the job's sort key."""
     cdef Py_ssize_t size = PyBytes_GET_SIZE(prefix)
     cdef bytes key = PyBytes_FromStringAndSize(NULL, size + 16 + ID_BYTES)
     cdef Bytes at = new_bytes(key)
@@ -104,7 +105,7 @@ cdef bytes job_row(str tenant, str queue, int64_t version, int priority, int fla
 
 
 cdef bytes index_row(int lane, int priority):
-    """Of a version of 1."""
+    """Return the index row of a job at version 1."""
     cdef bytes row = PyBytes_FromStringAndSize(NULL, 7)
     cdef Bytes at = new_bytes(row)
     at[0], at[1], at[2] = 1, <uint8_t>lane, <uint8_t>priority
@@ -125,7 +126,7 @@ cdef const char* id_of(bytes job_id) except NULL:
     return PyBytes_AS_STRING(job_id)
 
 
-# --- what a leader does with created jobs ---------------------------------------------------------------------------------------
+# --- the leader's bookkeeping for new jobs ----------------------------------------------------------------------------------------
 
 cdef enum:
     KIND_JOB = 0
@@ -133,21 +134,22 @@ cdef enum:
 cdef uint32_t CALLBACK_BIT = <uint32_t>1 << 31
 
 
-cdef bytes cut_to(bytes room, Py_ssize_t size):
-    return room if size == PyBytes_GET_SIZE(room) else PyBytes_FromStringAndSize(PyBytes_AS_STRING(room), size)
+cdef bytes cut_to(bytes buffer, Py_ssize_t size):
+    return buffer if size == PyBytes_GET_SIZE(buffer) else PyBytes_FromStringAndSize(PyBytes_AS_STRING(buffer), size)
 
 
 def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_precise_ms, int64_t loaded_flexible_ms, number_of):
-    """(tallies, ready records by lane, timers by lane, first `fire_at` by lane or -1, the odd ones, whether any is a callback) of jobs that
-    were just created.
+    """Sort new jobs into ready records and timers.
 
-    Ready is what is due at or under the watermark; a timer what is due before its lane's loaded mark; what lies beyond is the loader's.
-    Held jobs and those with a start deadline are only counted, and left to the caller as the odd ones. `number_of(tenant, queue)`.
+    Return (tallies, ready records by lane, timers by lane, earliest `fire_at` by lane or -1, unusual jobs, whether any job is a callback).
+    A job is ready if it is due at or before the watermark, and gets a timer if it is due before its lane's loaded mark. Later jobs are left
+    to the loader. Held jobs and jobs with a start deadline are only counted, and are returned as unusual for the caller to handle.
+    `number_of(tenant, queue)` returns a queue's number.
     """
     cdef Py_ssize_t count = len(states)
-    cdef list tallies = [], odd = []
+    cdef list tallies = [], unusual = []
     cdef bint has_callbacks = False
-    cdef list rooms = [None] * 4  # ready and timers, of either lane
+    cdef list buffers = [None] * 4  # output buffers: ready records for each lane, then timers for each lane
     cdef Py_ssize_t[4] used
     cdef int64_t[2] earliest
     cdef int64_t[2] loaded
@@ -178,7 +180,7 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
         if earliest[lane] < 0 or fire_at_ms < earliest[lane]:
             earliest[lane] = fire_at_ms
         if field(state, "held") is not False or <int64_t>field(state, "start_deadline_ms") >= 0:
-            odd.append(state)
+            unusual.append(state)
             continue
         if fire_at_ms <= watermark_ms:
             place = lane
@@ -186,9 +188,9 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
             place = 2 + lane
         else:
             continue
-        if rooms[place] is None:
-            rooms[place] = PyBytes_FromStringAndSize(NULL, count * TIMER_BYTES)
-        record = <Timer*>(PyBytes_AS_STRING(<bytes>rooms[place]) + used[place])
+        if buffers[place] is None:
+            buffers[place] = PyBytes_FromStringAndSize(NULL, count * TIMER_BYTES)
+        record = <Timer*>(PyBytes_AS_STRING(<bytes>buffers[place]) + used[place])
         record.at_ms, record.serial = fire_at_ms, field(state, "serial")
         record.version, record.word = field(state, "version"), number << 5 | <uint32_t>priority << 3 | KIND_JOB
         if field(state, "callback") is True:
@@ -197,11 +199,11 @@ def sort_created(list states not None, int64_t watermark_ms, int64_t loaded_prec
         used[place] += TIMER_BYTES
     if made:
         tallies.append((tenant, queue, counted_priority, made, made_bytes, first_ms))
-    cut = [b"" if rooms[place] is None else cut_to(<bytes>rooms[place], used[place]) for place in range(4)]
-    return tallies, (cut[0], cut[1]), (cut[2], cut[3]), (earliest[0], earliest[1]), odd, has_callbacks
+    cut = [b"" if buffers[place] is None else cut_to(<bytes>buffers[place], used[place]) for place in range(4)]
+    return tallies, (cut[0], cut[1]), (cut[2], cut[3]), (earliest[0], earliest[1]), unusual, has_callbacks
 
 
-# --- jobs that are made, claimed, and succeed -----------------------------------------------------------------------------------
+# --- the rules for create, claim and successful completion ------------------------------------------------------------------------
 
 cdef enum:
     SCHEDULED = 0
@@ -213,7 +215,7 @@ cdef enum:
 
 
 cdef Bytes put_bin(Bytes at, bytes value) noexcept:
-    """As msgpack writes bytes; returns where the next value goes."""
+    """Write `value` as a msgpack binary, and return the position after it."""
     cdef Py_ssize_t size = PyBytes_GET_SIZE(value)
     if size < 256:
         at[0], at[1] = 0xC4, <uint8_t>size
@@ -236,7 +238,7 @@ cdef inline Py_ssize_t bin_size(bytes value) noexcept:
 
 
 cdef bytes done_row(bytes state_row, bytes job, bytes result):
-    """Format 1, an array of four: the state, the job row, no error, the result."""
+    """Encode a `DoneRow`: the format byte, then an array of the state, the job row, an empty error and the result."""
     cdef Py_ssize_t packed_size = PyBytes_GET_SIZE(state_row) - 1
     cdef bytes row = PyBytes_FromStringAndSize(NULL, 2 + packed_size + bin_size(job) + bin_size(b"") + bin_size(result))
     cdef Bytes at = new_bytes(row)
@@ -248,8 +250,11 @@ cdef bytes done_row(bytes state_row, bytes job, bytes result):
 
 @cython.final
 cdef class CompiledRules:
-    """Each method applies what stands at `start` and behind it, up to the first with which anything is unusual, and does all that the rule
-    would: rows, book, counts, effects. `context`: as the handlers get it; see `engine/fast_path.py` for the arguments."""
+    """Compiled versions of the common case of the create, claim and complete handlers.
+
+    Each method applies items from index `start` until it meets one that needs the Python handler. It updates rows, the job cache, counts
+    and effects exactly as that handler would. `context` is an `ApplyContext`. `engine/fast_path.py` supplies the constructor's arguments.
+    """
 
     cdef object cached_kind, create_kind, complete_kind, reply_kind, effect_kind, blank, copy
     cdef object encode_body, decode_spec, queue_prefix, spread_hash
@@ -265,7 +270,10 @@ cdef class CompiledRules:
         self.copy = state_kind.__copy__
 
     def create(self, context, list commands not None, Py_ssize_t start):
-        """As `jobs.create`; the replies. Unusual: a key that may have made a job, a blob, a limit for its minute."""
+        """Apply creates as `jobs.create` does, and return their replies.
+
+        Stop at a possibly used idempotency key, a blob or a per-minute quota.
+        """
         txn, group_state = context.txn, context.group_state
         job_cache, writes = txn.job_cache, txn.writes
         cdef dict by_id = job_cache.by_id, by_serial = job_cache.by_serial
@@ -306,7 +314,7 @@ cdef class CompiledRules:
                 base_ms += <int64_t>(spread % <uint64_t>spread_ms)
             lane, fire_at_ms = 0, base_ms
             if window_ms > 0:
-                # The upper half, and nine tenths: see `context.placed`.
+                # Use the upper half of the hash and nine tenths of the window, as `placed` in `engine/context.py` does.
                 lane, fire_at_ms = 1, base_ms + <int64_t>((spread >> 32) % <uint64_t>max(1, window_ms * 9 // 10))
             fire_at_ms = max(fire_at_ms, stamp_ms)
             held = stamp_ms < fire_at_ms <= watermark_ms
@@ -334,16 +342,16 @@ cdef class CompiledRules:
             if fire_at_ms <= now_ms + self.near_ms and free_bytes > 0:
                 by_id[job_id] = by_serial[field(state, "serial")] = self.cached_kind(state, row)
                 free_bytes -= self.overhead_bytes + len(row)
-                job_keys.append(key)  # no serial comes twice
+                job_keys.append(key)  # serials are unique, so this key is new
                 index_keys.append(index_key)
         if job_keys:
             txn.fresh += ((self.jobs, job_keys), (self.index, index_keys))
         group_state.order, job_cache.free_bytes = order, free_bytes
-        self.tell(context, "create", [], states)
+        self.record_changes(context, "create", [], states)
         return [self.reply_kind("", "", state) for state in states]
 
     cdef shared_state(self, str tenant, str queue, spec, now):
-        """What the new jobs of one queue and spec have in common."""
+        """Return a template state with the fields that new jobs of one queue and spec share."""
         state = self.copy(self.blank)
         field_set(state, "tenant", tenant)
         field_set(state, "queue", queue)
@@ -358,7 +366,10 @@ cdef class CompiledRules:
         return state
 
     def claim(self, context, command, Py_ssize_t start):
-        """As `attempts.claim`; the states. Unusual: anything but plainly QUEUED at its version, a start deadline, a schedule or flow."""
+        """Lease jobs as `attempts.claim` does, and return their states.
+
+        Stop at a job that is not cached, is not QUEUED at the given version, has a start deadline, or belongs to a schedule, flow or key.
+        """
         txn, group_state = context.txn, context.group_state
         cdef dict by_id = txn.job_cache.by_id, state_rows = txn.writes[self.states]
         cdef int group = context.group, status
@@ -400,11 +411,14 @@ cdef class CompiledRules:
             befores.append(before)
             afters.append(after)
         group_state.fencing = fencing
-        self.tell(context, "claim", befores, afters)
+        self.record_changes(context, "claim", befores, afters)
         return afters
 
     def succeed(self, context, list commands not None, Py_ssize_t start):
-        """As `attempts.complete`; the replies. Unusual: anything but the success of a RUNNING job's attempt, a schedule or flow."""
+        """Apply completions as `attempts.complete` does, and return their replies.
+
+        Stop at anything other than the success of a cached RUNNING job, and at a job that belongs to a schedule, flow or key.
+        """
         job_cache, writes = context.txn.job_cache, context.txn.writes
         cdef dict by_id = job_cache.by_id, by_serial = job_cache.by_serial, job_rows = writes[self.jobs], index_rows = writes[self.index]
         cdef dict state_rows = writes[self.states], done_rows = writes[self.done]
@@ -422,7 +436,7 @@ cdef class CompiledRules:
             command = commands[start]
             if type(command) is not self.complete_kind or <int>field(command, "outcome") != OUTCOME_SUCCEEDED:
                 break
-            if <bytes?>field(command, "error"):  # it may say why there is no result, and is then kept
+            if <bytes?>field(command, "error"):  # the error may explain a missing result, and must then be stored
                 break
             job_id, result = <bytes?>field(command, "job_id"), <bytes?>field(command, "result")
             cached = by_id.get(job_id)
@@ -462,11 +476,11 @@ cdef class CompiledRules:
             befores.append(before)
             afters.append(after)
         job_cache.free_bytes = free_bytes
-        self.tell(context, "succeeded", befores, afters)
+        self.record_changes(context, "succeeded", befores, afters)
         return [self.reply_kind("", "", after) for after in afters]
 
     cdef bytes state_row(self, state, dict encoded):
-        """It is added to its tenant's in `encoded`, too, without the format byte."""
+        """Encode a state row. Also append it, without the format byte, to its tenant's list in `encoded`."""
         cdef bytes body = self.encode_body(state), row = PyBytes_FromStringAndSize(NULL, 1 + len(body))
         cdef list bodies = encoded.get(field(state, "tenant"))
         if bodies is None:
@@ -476,8 +490,8 @@ cdef class CompiledRules:
         memcpy(new_bytes(row) + 1, PyBytes_AS_STRING(body), len(body))
         return row
 
-    cdef tell(self, context, str cause, list befores, list afters):
-        """What `ApplyContext.change` does beside storing the row, once for all that moved alike. No `befores`: they were made."""
+    cdef record_changes(self, context, str cause, list befores, list afters):
+        """Update counts and emit the effect as `ApplyContext.change` does, but once per batch. `befores` is empty for new jobs."""
         cdef Py_ssize_t place, first = 0
         cdef int64_t grown_bytes = 0
         cdef list tallies = []
@@ -505,7 +519,7 @@ cdef class CompiledRules:
         )
 
 
-# --- claims: from ready records to jobs handed over -----------------------------------------------------------------------------
+# --- claims: from ready records to the jobs that a worker receives ----------------------------------------------------------------
 
 
 cdef Py_ssize_t size_of(bytes records) except -1:
@@ -558,7 +572,7 @@ def found_in(taken, dict by_serial not None, int group_count, kind):
     return by_group, runs, stale
 
 
-def hand_over(list founds not None, tuple states not None, int rank, decode_spec, kind, list handed not None, list order not None):
+def hand_over(list reserved not None, tuple states not None, int rank, decode_spec, kind, list handed not None, list order not None):
     cdef Py_ssize_t place, start, size
     cdef bytes row, spec_bytes = None
     cdef Bytes at
@@ -567,14 +581,14 @@ def hand_over(list founds not None, tuple states not None, int rank, decode_spec
     cdef int64_t order_key
     cdef Py_ssize_t dropped = 0
     spec = None
-    if len(founds) != len(states):
+    if len(reserved) != len(states):
         raise ValueError("a state for each job found")
-    for place in range(len(founds)):
+    for place in range(len(reserved)):
         state = states[place]
         if state is None:
             dropped += 1
             continue
-        row = <bytes?>field(founds[place], "row")
+        row = <bytes?>field(reserved[place], "row")
         size = PyBytes_GET_SIZE(row)
         at = new_bytes(row)
         if size < JOB_HEADER_BYTES or at[0] != 1:
@@ -588,14 +602,14 @@ def hand_over(list founds not None, tuple states not None, int rank, decode_spec
             spec_bytes, last_size = PyBytes_FromStringAndSize(spec_at, spec_size), spec_size
             spec = decode_spec(spec_bytes)
         start += spec_size
-        # rank (7 bits), lane, priority (2), fire_at (48); then as they were made.
+        # Sort by rank (7 bits), lane, priority (2 bits) and fire_at (48 bits), then by creation order.
         order_key = <int64_t>rank << 3 | <int64_t>field(state, "lane") << 2 | <int64_t>field(state, "priority")
         order.append((order_key << 48 | <int64_t>field(state, "fire_at_ms"), field(state, "serial")))
         handed.append(kind(state, spec, PyBytes_FromStringAndSize(<const char*>(at + start), size - start)))
     return dropped
 
 
-# --- commands on their way into the log -----------------------------------------------------------------------------------------
+# --- batching commands for the log ------------------------------------------------------------------------------------------------
 
 cdef enum:
     CREATE_BYTES = 160
@@ -609,8 +623,10 @@ def with_groups(commands not None, int group_count):
 
 
 def by_group(commands not None, create_kind, complete_kind):
-    """Commands, their positions, their bytes together and the first stamp at which one may leave a due job, by group; None where one
-    of them is neither a create nor an end of an attempt."""
+    """Group commands by Raft group, as [commands, their positions, total bytes, earliest stamp at which one may make a job due].
+
+    Return None if any command is neither a create nor a completion.
+    """
     cdef dict groups = {}
     cdef list of_group = None
     cdef Py_ssize_t position = 0

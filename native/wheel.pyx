@@ -1,17 +1,17 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 # Bounds checks are off because every index below is masked to its level or bounded by a chunk's own `used`; what comes
 # from outside (lengths, times, counts) is checked once, in the `def`s at the boundary.
-"""Hierarchical timing wheel over packed 24-byte records; the plain-Python twin is `wheelsched/scheduler/structures/timing_wheel.py`.
+"""A hierarchical timing wheel of packed 24-byte records. The Python version is `wheelsched/scheduler/structures/timing_wheel.py`.
 
-Varghese & Lauck 1987, scheme 7 (hierarchical wheels with overflow lists), laid out as a log: a slot is an append-only list of
-1 KiB chunks that hold records by value, so adding is an append, firing is a memcpy, and cascading reads memory in order
-instead of chasing one pointer per timer. The level of a timer is the highest bit in which it differs from the wheel's tick.
+This is scheme 7 of Varghese & Lauck 1987 (hierarchical wheels with overflow lists), laid out as a log. A slot is an append-only list of 1
+KiB chunks that hold records by value, so adding is an append, firing is a memcpy, and cascading reads memory sequentially instead of
+chasing one pointer per timer. A timer's level is given by the highest bit in which its time differs from the wheel's tick.
 
-A cancel appends a tombstone to the slot its timer is in. Within one slot the log order says which came first, and a cascade
-moves tombstones along with timers in that order, so a tombstone always arrives behind the timer it is for.
+A cancel appends a tombstone to its timer's slot. Cascading preserves the order within a slot, so a tombstone always arrives after the timer
+that it cancels.
 
-Two variables say where the wheel stands. `hand`: everything up to it has been returned. `tick`: the window the slots are
-filed against; never above hand + 1, and nothing in the slots is below it.
+Two variables give the wheel's position. All timers up to `hand` have been returned. `tick` is the time relative to which slots are
+assigned; it is at most hand + 1, and no timer in a slot is earlier.
 """
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport int32_t, int64_t, uint16_t, uint32_t, uint64_t
@@ -45,17 +45,17 @@ cdef enum:
     SEGMENT_CHUNKS_MIN = 16     # an almost empty wheel maps 16 KiB ...
     SEGMENT_CHUNKS_MAX = 1024   # ... a large one 1 MiB at a time: growth never copies, and an empty segment is unmapped
     LEVELS = 4
-    FAR = 4                     # "level" of what lies beyond the top level's turn
+    FAR = 4  # the pseudo-level for times beyond one revolution of the top level
     FAR_SHIFT = 40              # 34.8 years
     CASCADE_MAX = 65536         # entries one call may cascade or sift: about 2 ms
     OVERDUE_MAX = 16384         # a heap pop costs up to ten times a slot's memcpy, so its budget is smaller
-    COMPACT_NOW_MAX = 32768     # a slot up to here is compacted inside the cancel that asks for it: about 1 ms
+    COMPACT_NOW_MAX = 32768  # a slot up to this size is compacted within a single cancel: about 1 ms
     PART_ENTRIES = 8192         # a larger slot is split into parts of about this many
     PARTS_MAX = 32768
     COMPACT_STEP = 64           # entries a cancel contributes to the compaction of a larger slot
-    TRIM_MAX = 2                # empty segments a call gives back: each takes about 0.1 ms
+    TRIM_MAX = 2  # the most empty segments that one call unmaps; each takes about 0.1 ms
     OUTPUT_BYTES_KEPT = 2097152
-    LOOKAHEAD = 8               # how many records ahead the slot's cache line is asked for
+    LOOKAHEAD = 8  # how many records ahead a slot's cache line is prefetched
 
 cdef int64_t TOMB = <int64_t>(<uint64_t>1 << 63)    # sign bit of at_ms; slots hold only times above a hand that is >= 0
 cdef int64_t AT_MASK = ~TOMB
@@ -84,8 +84,8 @@ cdef struct Level:
 
 
 cdef struct Segment:
-    Chunk* chunks               # NULL: this place in the table is free
-    Chunk* spare                # chunks that came back
+    Chunk* chunks  # NULL if this table entry is unused
+    Chunk* spare  # the list of freed chunks
     uint32_t fresh              # chunks from here on were never handed out: their pages are not touched yet
     uint32_t live
     uint32_t size
@@ -95,17 +95,17 @@ cdef struct Segment:
 
 cdef struct Overdue:
     Timer timer
-    uint64_t order              # of adding; separates a timer added again from the cancel before it
+    uint64_t order  # insertion order, which tells a re-added timer from one that was cancelled earlier
 
 
 cdef struct Tomb:
-    Timer key                   # `word` holds 1 + the tombstone's place in the slot's log; 0: no entry here
+    Timer key  # `word` holds 1 + the tombstone's index in the slot's log, or 0 if this entry is unused
 
 
 cdef struct Split:
     # A slot too large to be resolved in one call is first spread over parts by the hash of the key, which can stop after
     # any entry. A key's entries meet in one part in log order, so each part is resolved alone, with a small table.
-    Slot* slot                  # NULL: idle
+    Slot* slot  # NULL if no split is in progress
     int level
     int index
     Slot* parts
@@ -171,7 +171,10 @@ cdef inline uint64_t key_hash(const Timer* key) noexcept nogil:
 
 
 cdef class Pool:
-    """Chunks for one wheel, or for all wheels of a set, in mapped segments that are given back when empty; and the output buffer."""
+    """Allocates chunks for one wheel or a set of wheels from mapped segments, which it unmaps when empty.
+
+    It also owns the output buffer.
+    """
 
     cdef Segment* segments
     cdef int32_t segment_count
@@ -251,9 +254,9 @@ cdef class Pool:
             self.idle_count += 1
 
     cdef inline void trim(self, int32_t most) noexcept:
-        """Unmap up to `most` of the empty segments, all but one."""
-        # Not where the last chunk comes back: timers spread over many slots empty all segments at nearly the same moment,
-        # and unmapping 240 of them in one call stalled it for 28 ms.
+        """Unmap up to `most` empty segments, always keeping one."""
+        # This is not done when a segment's last chunk is freed. Timers that are spread over many slots empty all segments at nearly the
+        # same moment, and unmapping 240 of them in one call takes 28 ms.
         while self.idle_count > 1 and most > 0:
             self.release()
             most -= 1
@@ -276,7 +279,7 @@ cdef class Pool:
             self.segments[segment.older].newer = segment.newer
 
     cdef int grow(self) except -1:
-        # As much again as there is, between the two bounds: small wheels stay small, large ones grow by a fixed, short step.
+        # Double the pool, within the two bounds, so that small wheels stay small and large ones grow by a short, fixed step.
         cdef int64_t size = min(max(self.chunk_count, SEGMENT_CHUNKS_MIN), SEGMENT_CHUNKS_MAX)
         cdef int32_t index = self.idle
         cdef void* address
@@ -346,20 +349,20 @@ cdef class Pool:
 
 
 cdef class TimingWheel:
-    """A wheel whose hand stands at `now_ms` (UTC milliseconds, >= 0; ValueError below)."""
+    """A timing wheel whose hand starts at `now_ms` (Unix milliseconds; a negative value raises ValueError)."""
 
     cdef Pool pool
     cdef bint pool_is_own
     cdef Level[4] levels
     cdef Slot far
-    cdef Slot far_next              # what a cascade of `far` leaves there
+    cdef Slot far_next  # the entries that stay in `far` after its current cascade
     cdef int64_t far_min            # no entry of `far` is earlier
     cdef int64_t far_next_min
     cdef int64_t hand
     cdef int64_t tick
     cdef int cascading              # level of the slot whose cascade has begun and not ended; 0: none
     cdef int64_t entering           # start of that slot's window
-    cdef int64_t timer_count        # in slots; a timer counts until its cancel has met it
+    cdef int64_t timer_count  # timers in slots, including cancelled ones whose tombstone has not reached them
     cdef int64_t chunk_count
     cdef Overdue* overdue           # heap by (at_ms, order)
     cdef int64_t overdue_count
@@ -377,23 +380,23 @@ cdef class TimingWheel:
         self.slots_of(0)
 
     def __dealloc__(self):
-        # Chunks are not handed back one by one: the pool goes with the last wheel that holds it.
+        # Chunks are not freed one by one, because the pool is freed with the last wheel that uses it.
         for level in range(LEVELS):
             free(self.levels[level].slots)
         free(self.overdue)
         free(self.compactor.parts)
         free(self.drainer.parts)
 
-    # -- the boundary
+    # --- public interface ---------------------------------------------------------------------------------------------------------
 
     @property
     def hand_ms(self):
-        """Every timer due up to here has been returned, apart from ones added later than that."""
+        """The time up to which all timers have been returned, except those that were added afterwards."""
         return self.hand
 
     @property
     def reserved_bytes(self):
-        """Bytes held: chunks (of a shared pool, this wheel's share), slot tables, heap, scratch."""
+        """The bytes allocated for chunks (this wheel's share, if the pool is shared), slot tables, the heap and scratch space."""
         cdef int64_t total = self.pool.reserved() if self.pool_is_own else self.chunk_count * <int64_t>sizeof(Chunk)
         cdef int level
         for level in range(LEVELS):
@@ -403,11 +406,11 @@ cdef class TimingWheel:
         return total + <int64_t>sizeof(Level) * LEVELS
 
     def __len__(self):
-        """Timers held. One with a cancel that has not met it yet still counts, so this is an upper bound."""
+        """Return an upper bound on the number of timers. A cancelled timer counts until its tombstone has been resolved."""
         return self.timer_count + self.overdue_count
 
     cpdef add(self, int64_t at_ms, uint64_t serial, uint32_t version, uint32_t word):
-        """Add one timer. At or before the hand: due at the next `advance`. O(1)."""
+        """Add one timer. If it is at or before the hand, the next `advance` returns it. O(1)."""
         cdef Timer timer
         timer.at_ms = at_ms
         timer.serial = serial
@@ -448,10 +451,10 @@ cdef class TimingWheel:
             self.cancel_filed(&timer)
 
     cpdef int64_t next_deadline(self):
-        """No timer is due before this instant (ms); -1 when the wheel is empty. O(levels).
+        """Return a time (ms) before which no timer is due, or -1 if the wheel is empty. O(levels).
 
-        Exact within the current 1,024 ms turn, otherwise the start of the slot to be cascaded. A slot whose timers were
-        all cancelled may still be reported.
+        The time is exact within the current 1,024 ms revolution, and otherwise is the start of the next slot to cascade. A slot whose
+        timers were all cancelled may still be reported.
         """
         cdef int64_t when
         if self.overdue_count:
@@ -459,11 +462,11 @@ cdef class TimingWheel:
         return when if self.next_event(&when) >= 0 else -1
 
     cpdef bytes advance(self, int64_t now_ms, int64_t due_max):
-        """Move the hand to `now_ms`, never back; return at most `due_max` due timers, oldest first, as packed records.
+        """Move the hand forward to `now_ms`, and return at most `due_max` due timers as packed records, oldest first.
 
-        Short of `now_ms` in `hand_ms`, or a `next_deadline()` not after it: a budget (`due_max`, 65,536 cascaded entries,
-        16,384 timers that were added overdue) ran out, call again. Timers of one ms come in no particular order.
-        O(returned + cascaded). Raises ValueError for due_max < 1.
+        Each call has budgets: `due_max`, 65,536 cascaded entries and 16,384 timers that were added overdue. Call again if one ran out,
+        which shows as `hand_ms < now_ms` or as a `next_deadline()` at or before `now_ms`. Timers of the same millisecond come in no
+        particular order. O(returned + cascaded). Raise ValueError if `due_max` is below 1.
         """
         cdef int64_t budget = CASCADE_MAX
         if due_max < 1:
@@ -504,7 +507,7 @@ cdef class TimingWheel:
         self.hand = self.tick = now
         self.pool.trim(self.pool.idle_count)
 
-    # -- filing
+    # --- assigning timers to slots ------------------------------------------------------------------------------------------------
 
     cdef inline int insert(self, Timer* timer) except -1:
         if timer.at_ms <= self.hand:
@@ -514,7 +517,7 @@ cdef class TimingWheel:
         return 0
 
     cdef inline void prefetch(self, const char* record) noexcept:
-        # At 10M timers each append misses the cache on its slot and on its chunk; asking for the slot early hides the first.
+        # With 10M timers, each append misses the CPU cache on its slot and on its chunk. Prefetching the slot hides the first miss.
         cdef int64_t at_ms
         cdef int level
         memcpy(&at_ms, record, sizeof(at_ms))
@@ -525,7 +528,7 @@ cdef class TimingWheel:
             wheel_prefetch(&self.levels[level].slots[index_of(level, at_ms)])
 
     cdef inline int file(self, Timer* timer, int64_t at_ms, int64_t tick) except -1:
-        """Append an entry to the slot that `at_ms` has when the wheel stands at `tick`."""
+        """Append an entry to the slot for `at_ms`, relative to `tick`."""
         cdef int level = level_of(tick, at_ms)
         cdef int index
         if level == FAR:
@@ -590,7 +593,7 @@ cdef class TimingWheel:
     # -- moving the hand
 
     cdef int next_event(self, int64_t* when) noexcept:
-        """Level of the slot to be drained (0) or cascaded (above) next and the tick at which that must happen; -1: none."""
+        """Return the level of the next slot to drain (level 0) or cascade (higher levels), or -1. Store the tick for that in `when`."""
         cdef int level
         cdef int index
         cdef int turn
@@ -614,7 +617,7 @@ cdef class TimingWheel:
         return -1
 
     cdef int64_t run(self, int64_t now_ms, int64_t due_max, int64_t* budget) except -1:
-        """Put up to `due_max` due timers into the pool's output; how many. Takes what it cascades from `budget`."""
+        """Move up to `due_max` due timers to the pool's output buffer, and return how many. Cascaded entries are deducted from `budget`."""
         cdef int64_t when = 0
         cdef int64_t start_bytes = self.pool.output_bytes
         cdef int64_t left = due_max
@@ -640,10 +643,10 @@ cdef class TimingWheel:
         return (self.pool.output_bytes - start_bytes) // TIMER_BYTES
 
     cdef bint cascade(self, int level, int64_t when, int64_t* budget) except -1:
-        """Move the slot that starts at `when` to the levels below, as far as the budget goes; whether it is done.
+        """Move the slot that starts at `when` to the lower levels, as far as the budget allows. Return whether it is finished.
 
-        Until it is, the tick stays in front of the window, so new timers and tombstones for it join the slot's tail: each
-        tombstone still follows its timer down, whether that one has been moved already or not.
+        Until then the tick stays before the slot's window, so new timers and tombstones for that window join the slot's tail. Each
+        tombstone thus still follows its timer down, whether or not the timer has already moved.
         """
         cdef Slot* slot = &self.far if level == FAR else &self.levels[level].slots[index_of(level, when)]
         cdef Chunk* head
@@ -657,7 +660,7 @@ cdef class TimingWheel:
         while slot.tail != NULL:
             head = slot.tail.next
             if head.next != head:
-                wheel_prefetch_chunk(<const char*>head.next)    # a kilobyte is too short for the hardware to see it coming
+                wheel_prefetch_chunk(<const char*>head.next)  # a kilobyte is too short for the hardware prefetcher
             while head.first < head.used:
                 if budget[0] <= 0:
                     return False
@@ -687,7 +690,7 @@ cdef class TimingWheel:
             wheel_prefetch(&self.levels[level].slots[index_of(level, at_ms)])
 
     cdef bint drain(self, int index, int64_t* left, int64_t* budget) except -1:
-        """Return the timers of a level 0 slot, as far as `left` and the budget go; whether it is empty."""
+        """Output the timers of a level 0 slot, as far as `left` and the budget allow. Return whether the slot is now empty."""
         cdef Slot* slot = &self.levels[0].slots[index]
         if self.compactor.slot == slot:
             self.stop(&self.compactor)
@@ -802,7 +805,7 @@ cdef class TimingWheel:
         return 0
 
     cdef int compact_step(self) except -1:
-        """A share of the compaction under way: some entries spread, or one part resolved."""
+        """Do one step of the current compaction: spread some entries over the parts, or resolve one part."""
         cdef int64_t budget = COMPACT_STEP
         cdef Split* work = &self.compactor
         cdef uint32_t count = min(work.unsplit, <uint32_t>COMPACT_STEP)
@@ -817,7 +820,7 @@ cdef class TimingWheel:
         return 0
 
     cdef int resolve(self, Slot* slot) except -1:
-        """Take the tombstones out of a slot, and the timers they are for. O(entries)."""
+        """Remove a slot's tombstones and the timers that they cancel. O(entries)."""
         cdef uint64_t size = 16
         cdef Tomb* table
         if slot.tombs == 0:
@@ -830,7 +833,7 @@ cdef class TimingWheel:
         return 0
 
     cdef void sift(self, Slot* slot, const Tomb* table, uint64_t mask) noexcept:
-        """Write the survivors over the slot's own chunks, from the first on: writing never overtakes reading."""
+        """Compact the surviving entries in place, from the slot's first chunk on. Writing never overtakes reading."""
         cdef Chunk* chunk = slot.tail
         cdef Chunk* target = slot.tail.next
         cdef Timer timer
@@ -850,7 +853,7 @@ cdef class TimingWheel:
                     self.timer_count -= 1
                     continue
                 if filled == CHUNK_ENTRIES:
-                    set_entries(target, filled)     # read to its end already: this entry is from a later chunk
+                    set_entries(target, filled)  # this chunk has been read completely, because the current entry is from a later one
                     target = target.next
                     filled = 0
                 target.entries[filled] = timer
@@ -899,7 +902,7 @@ cdef class TimingWheel:
         return 0
 
     cdef bint spread(self, Split* work, uint32_t count, int64_t* budget) except -1:
-        """Move the first `count` entries of the slot into its parts, as far as the budget goes; whether all were."""
+        """Move the slot's first `count` entries into its parts, as far as the budget allows. Return whether all were moved."""
         cdef Timer key
         cdef Timer* entry
         while count:
@@ -908,7 +911,7 @@ cdef class TimingWheel:
             entry = &work.slot.tail.next.entries[work.slot.tail.next.first]
             key = entry[0]
             key.at_ms &= AT_MASK
-            # The high half of the hash: the low one picks the place in the table, and must not be the same for a whole part.
+            # Use the high half of the hash. The low half picks the table index, and must vary within a part.
             self.append(&work.parts[(key_hash(&key) >> 32) & work.mask], entry)
             self.drop_entry(work.slot)
             count -= 1
@@ -916,7 +919,7 @@ cdef class TimingWheel:
         return True
 
     cdef void stop(self, Split* work) noexcept:
-        """End a split at any point: the parts go back in front of what has not been spread."""
+        """Abort a split at any point, by putting the parts back in front of the entries that have not been spread."""
         cdef uint64_t place
         if work.slot == NULL:
             return
@@ -927,7 +930,7 @@ cdef class TimingWheel:
         free(work.parts)
         memset(work, 0, sizeof(Split))
 
-    # -- added overdue
+    # --- timers that were already due when added ----------------------------------------------------------------------------------
 
     cdef int push_overdue(self, const Timer* timer) except -1:
         cdef Overdue node
@@ -970,7 +973,7 @@ cdef class TimingWheel:
         if self.overdue_count == 0:
             return 0
         self.overdue_cancelled[(key.at_ms, key.serial, key.version)] = self.overdue_order
-        # As for slots: cancels of what is not there must not pile up.
+        # As in slots, cancellations of timers that do not exist must not accumulate.
         if 2 * <int64_t>len(self.overdue_cancelled) > self.overdue_count + 64:
             self.compact_overdue()
         return 0
@@ -1017,7 +1020,7 @@ cdef class TimingWheel:
             child = 2 * place + 1
         self.overdue[place] = node
 
-    # -- the slow, obvious check
+    # --- consistency check, for tests ---------------------------------------------------------------------------------------------
 
     def check(self):
         """Raise AssertionError unless counts, bitmaps, places and the heap agree. O(everything)."""
@@ -1098,7 +1101,7 @@ cdef class WheelSet:
         self.count = count
 
     def wheel(self, index):
-        """The wheel at `index`; IndexError outside 0 .. count - 1."""
+        """Return the wheel at `index`. Raise IndexError if it is outside 0 .. count - 1."""
         if not 0 <= index < self.count:
             raise IndexError(f"wheel {index} is not in 0..{self.count - 1}")
         return self.wheels[index]
@@ -1124,7 +1127,7 @@ cdef class WheelSet:
         return total
 
     def __len__(self):
-        """Timers in all wheels, counted as by `TimingWheel`."""
+        """Return the number of timers in all wheels, counted as `TimingWheel` does."""
         cdef TimingWheel wheel
         cdef int64_t total = 0
         for wheel in self.wheels:
@@ -1132,7 +1135,7 @@ cdef class WheelSet:
         return total
 
     cpdef int64_t next_deadline(self):
-        """The earliest `next_deadline` of the wheels (ms), or -1 when all are empty. O(wheels)."""
+        """Return the earliest `next_deadline` of the wheels (ms), or -1 if all are empty. O(wheels)."""
         cdef TimingWheel wheel
         cdef int64_t earliest = -1
         cdef int64_t deadline
@@ -1143,10 +1146,10 @@ cdef class WheelSet:
         return earliest
 
     cpdef list sweep(self, int64_t now_ms, int64_t due_max):
-        """Advance every wheel in index order; the non-empty batches as (index, packed records).
+        """Advance every wheel in index order, and return the non-empty batches as (index, packed records).
 
-        `due_max` and the cascade budget are shared: once `due_max` is used up the wheels behind are not touched, which their
-        `hand_ms` shows. Raises ValueError for due_max < 1.
+        The wheels share `due_max` and the cascade budget. Once `due_max` is used up, the remaining wheels are not advanced, which their
+        `hand_ms` shows. Raise ValueError if `due_max` is below 1.
         """
         cdef list batches = []
         cdef int64_t budget = CASCADE_MAX
@@ -1211,7 +1214,7 @@ cdef void put_in_front(Slot* slot, Slot* front) noexcept:
 
 
 cdef void gather(Slot* slot, Tomb* table, uint64_t mask) noexcept:
-    """Put a slot's tombstones into the table, each with 1 + its place in the log."""
+    """Put a slot's tombstones into the table, each with 1 + its index in the log."""
     cdef Chunk* chunk = slot.tail
     cdef uint32_t seen = 0
     cdef int place
@@ -1244,7 +1247,7 @@ cdef inline void set_entries(Chunk* chunk, int used) noexcept:
 
 
 cdef inline bint is_cancelled(const Tomb* table, uint64_t mask, const Timer* timer, uint32_t seen) noexcept:
-    """Whether a tombstone for `timer` comes after entry number `seen` (from 1) of the log, which it is."""
+    """Return whether a tombstone for `timer` comes after it in the log. `seen` is the timer's own position, counted from 1."""
     cdef uint64_t place = key_hash(timer) & mask
     while table[place].key.word:
         if same_key(&table[place].key, timer):
