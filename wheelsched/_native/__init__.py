@@ -1,7 +1,7 @@
-"""Compiled modules (`native/*.pyx`), and the one place that says whether there are any.
+"""Loads the compiled modules, which are built from `native/*.pyx`. This is the only place that decides whether they are used.
 
-What they do, Python does as well: a module is an addition, never a condition. Wheels and ready queues have plain twins
-(`wheelsched.scheduler.structures`); what is done with many jobs at once is done one by one without it.
+They are optional, because Python code does everything that they do. The timing wheel and the ready queues have Python versions in
+`wheelsched.scheduler.structures`, and batch operations fall back to handling jobs one by one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 
 
 def compiled(name: str) -> ModuleType | None:
-    """The compiled module of this name; None where it could not be built, and with `WHEELSCHED_PURE=1` in the environment."""
+    """Return the compiled module with this name, or None if it was not built or `WHEELSCHED_PURE=1` is set."""
     if os.environ.get("WHEELSCHED_PURE") == "1":
         return None
     try:

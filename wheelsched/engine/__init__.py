@@ -1,14 +1,19 @@
-"""The state machine: what a command does to a job. Pure: the same entries give the same bytes on every replica.
+"""The replicated state machine: the rules by which a committed command changes jobs, schedules, queues and tenants.
 
-`machine.py` dispatches commands; `jobs.py` holds what clients ask for, `attempts.py` what workers report, `purge.py` the end of history,
-`wiping.py` that of a tenant, `flows.py` and `clearing.py` jobs that consist of tasks, `meta.py` and its like the meta group's commands;
-what comes many at a time (creates, claims, successes) is
-done in streaks by compiled code, where there is any (`streaks.py`). It reads through a `StateReader` and writes into a `Transaction`, which
-the replica hands to the store as one batch together with the applied index. Jobs that are about to run are at hand in `book.py`.
+The package is pure, so the same log entries produce the same bytes on every replica. It reads through a `StateReader` and writes into a
+`Transaction`, which the replica stores in one batch with the applied index. It upholds the invariants `one_live_lease`, `token_grows`,
+`never_early` and `one_job_per_occurrence`. A command that no longer applies changes nothing and says so in its reply. Only an unknown kind
+of command is an error.
 
-Promises: `one_live_lease`, `token_grows`, `never_early`, `one_job_per_occurrence`. A command that no longer applies changes
-nothing and says so in its reply; only an unknown kind is an error. Read `machine.py` first, then `context.py`: the one rule for
-what is due (`settle_due`) and the ways to change a job are there.
+Read `machine.py` first, which maps each command to its handler. Then read `context.py`, which has the operations that change a job and the
+one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
+
+- `jobs.py`, `attempts.py`: what clients request, and what workers report.
+- `schedules/`, `flows.py`, `job_keys.py`: recurring jobs, jobs that consist of tasks, and jobs that have a key.
+- `queues.py`, `tenants.py`, `signing.py`, `cluster.py`: settings, which live in the meta group.
+- `events.py`, `purge.py`: the event feed, and the deletion of finished jobs.
+
+`job_cache.py` and `fast_path.py` only add speed: the first saves reads, and the second applies common commands in compiled code.
 """
 
 from wheelsched.engine.job_cache import JobCache

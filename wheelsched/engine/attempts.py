@@ -1,7 +1,7 @@
-"""What workers and their silence bring: claim, complete, extend, expire, release.
+"""Handlers for the commands that start and end attempts: claim, complete, extend, expire and release.
 
-A token is (attempt, fencing): it counts while the job is leased under exactly that pair, else nothing changes (`one_live_lease`). Nor does
-anything for a caller of another tenant, who is answered as though there were no such job: a job id is no secret.
+A lease token is the pair (attempt, fencing). A command takes effect only while the job is leased under exactly that pair
+(`one_live_lease`). Job ids are not secret, so a caller from another tenant changes nothing and is treated as if the job did not exist.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _O_RELEASED: Final = int(Outcome.RELEASED)
 _RESULT_REFUSED: Final = re.compile(rb'"type"\s*:\s*"ResultRefused"')
 _REPORTED: Final = (_O_SUCCEEDED, _O_RETRYABLE, _O_FATAL, _O_CANCELLED, _O_TIMED_OUT)
 
-# How many times its longest backoff a callback waits at most because its receiver asks for it.
+# A callback's receiver may ask for a retry delay of at most this many times the job's longest backoff.
 _BACKOFFS_ASKED_MAX: Final = 10
 
 # A claim and a release each add one version, so a job's history keeps its newest 100 releases.
@@ -41,7 +41,7 @@ _RELEASE_VERSIONS_KEPT: Final = 200
 _RELEASE_VERSIONS_CHECKED: Final = 4
 
 _JITTER_BITS: Final = 32
-# 2^40 times the least backoff (1 ms) is 35 years, above any cap: a larger shift changes nothing but the size of the integer.
+# Even the smallest backoff (1 ms) times 2^40 is 35 years, which exceeds any cap, so a larger shift would be pointless.
 _SHIFT_MAX: Final = 40
 
 
@@ -55,7 +55,10 @@ class _Token(Protocol):
 
 
 def claim(context: ApplyContext, command: Claim) -> Reply:
-    """Lease each job that is seen QUEUED at the version named; None where another claim, a cancel or a deadline was first."""
+    """Lease each listed job that is QUEUED at the given version.
+
+    The reply has one state per job, or None if another claim, a cancellation or the start deadline came first.
+    """
     jobs, lease_ms, worker = command.jobs, command.lease_ms, command.worker
     states: list[JobState | None] = []
     while len(states) < len(jobs):
@@ -96,7 +99,7 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int
 
 
 def complete(context: ApplyContext, command: Complete) -> Reply:
-    """End the attempt as its worker says; the same end reported twice gets the same answer."""
+    """End an attempt with the outcome that its worker reports. Reporting the same outcome again returns the same reply."""
     outcome = command.outcome
     before = _leased(context, command, command.tenant)
     if before is None:
@@ -125,7 +128,7 @@ def _complete_again(context: ApplyContext, command: Complete) -> Reply:
 
 
 def extend(context: ApplyContext, command: Extend) -> Reply:
-    """Lease the attempt for another length, from the stamp on. No version: timers of the attempt stay good."""
+    """Renew the lease with a new length, counted from the stamp. The version is unchanged, so the attempt's timers stay valid."""
     before = _leased(context, command, command.tenant)
     if before is None:
         return _stale(command)
@@ -135,7 +138,7 @@ def extend(context: ApplyContext, command: Extend) -> Reply:
 
 
 def expire(context: ApplyContext, command: Expire) -> Reply:
-    """End an attempt whose lease or timeout ran out; with attempt 0, a job whose start deadline passed."""
+    """End an attempt whose lease or timeout has expired. If `attempt` is 0, skip a job that has missed its start deadline."""
     if command.attempt == 0:
         return _expire_start(context, command.job_id)
     before = _leased(context, command)
@@ -151,14 +154,14 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
     if before is None or before.status != SCHEDULED or not _start_deadline_passed(context, before):
         return Reply(state=before, replayed=True)
     if before.held and before.run is not None:
-        return Reply(state=before, replayed=True)  # a schedule decides about it, and the deadline counts from its firing
+        return Reply(state=before, replayed=True)  # its schedule has yet to fire it, and the deadline counts from then
     return Reply(state=_skip(context, before))
 
 
 def release(context: ApplyContext, command: Release) -> Reply:
-    """Give the job back, the attempt not counted; CANCELLED where that was asked for meanwhile.
+    """Return a leased job to its queue without counting the attempt, or make it CANCELLED if cancellation was requested.
 
-    A worker that had the job has met its start deadline, however late it gives it back; a claim that reached nobody was no start.
+    A job that reached a worker has met its start deadline, however late it is released. An undelivered claim does not count as a start.
     """
     before = _leased(context, command, command.tenant)
     if before is None:
@@ -170,7 +173,7 @@ def release(context: ApplyContext, command: Release) -> Reply:
     if command.delay_ms > 0:
         return Reply(state=_snooze(context, before, command.delay_ms))
     attempt, now_ms = before.attempt - 1, context.time_ms
-    # It was due when it was claimed, so `fire_at` lies under the watermark and it is seen QUEUED at once.
+    # The job was due when it was claimed, so `fire_at` is at or below the watermark and the job is QUEUED at once.
     again = attempt == before.attempt_base
     after = replace(
         before,
@@ -230,9 +233,9 @@ def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
 
 
 def backoff_ms(*, attempt: int, initial_ms: int, max_ms: int, jitter: int) -> int:
-    """Full jitter after an attempt that failed: jitter / 2^32 of min(max, initial * 2^(attempt - 1)).
+    """Return the retry delay with full jitter: jitter / 2^32 of min(max_ms, initial_ms * 2^(attempt - 1)).
 
-    Never negative, never above `max_ms` (Brooker, "Exponential Backoff and Jitter", AWS 2015).
+    The result is between 0 and `max_ms` (Brooker, "Exponential Backoff and Jitter", AWS 2015).
     """
     assert attempt >= 1
     bound_ms = min(max_ms, initial_ms << min(attempt - 1, _SHIFT_MAX))
@@ -240,7 +243,7 @@ def backoff_ms(*, attempt: int, initial_ms: int, max_ms: int, jitter: int) -> in
 
 
 def _leased(context: ApplyContext, token: _Token, tenant: str = "") -> JobState | None:
-    """The job, while it is leased under this token; `tenant` empty: whosever it is."""
+    """Return the job's state if it is leased under this token, or None. An empty `tenant` matches any tenant."""
     state = context.txn.state(token.job_id)
     if (
         state is None
@@ -262,14 +265,17 @@ def _stale(token: _Token) -> Reply:
 def _end_attempt(
     context: ApplyContext, before: JobState, outcome: int, jitter: int, *, error: bytes = b"", result: bytes = b"", retry_after_ms: int = -1
 ) -> JobState:
-    """The one place that decides what an attempt's end makes of the job. After a cancel request only a success counts."""
+    """End the current attempt, and either schedule a retry or finish the job. Completions and expiries all go through here.
+
+    If cancellation was requested, any outcome other than success makes the job CANCELLED.
+    """
     status, cause = _after_attempt(before, outcome)
     changes = {"version": before.version + 1, "outcome": outcome, "updated_at_ms": context.time_ms}
     if status == RETRYING:
         due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms))
         after = replace(before, status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
         context.mark_held(before, after)
-        context.wants_fire |= retry_after_ms == 0  # the claim that reports it may get it again
+        context.wants_fire |= retry_after_ms == 0  # so that the claim which reported this result can get the job again at once
         context.record_attempt(cause, before, after, outcome=outcome, seen=Status.RETRYING, error=error)
         context.change(cause, before, after)
         return after
@@ -285,7 +291,7 @@ def _end_attempt(
 
 
 def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:
-    """(status, cause), as in states.MOVES."""
+    """Return the job's next `(status, cause)` after an attempt with this outcome. The causes are those of `states.MOVES`."""
     if outcome == _O_SUCCEEDED:
         return SUCCEEDED, "succeeded"
     if before.status == CANCEL_REQUESTED:
@@ -301,7 +307,7 @@ def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:
 
 def _retry_delay_ms(before: JobState, jitter: int, retry_after_ms: int) -> int:
     if retry_after_ms >= 0:
-        # A worker is the user's own and knows. Of a receiver that asks for a year, the job would be lost.
+        # A worker is the user's own code and is trusted. A callback's receiver is not: a delay of a year would in effect lose the job.
         return min(retry_after_ms, _BACKOFFS_ASKED_MAX * before.max_backoff_ms) if before.callback else retry_after_ms
     return backoff_ms(attempt=before.attempt, initial_ms=before.initial_backoff_ms, max_ms=before.max_backoff_ms, jitter=jitter)
 
@@ -321,7 +327,7 @@ def _expiry_error(before: JobState, outcome: int) -> bytes:
 
 
 def _start_deadline_passed(context: ApplyContext, state: JobState) -> bool:
-    """It binds only while no attempt counts."""
+    """Return whether the job has missed its start deadline. The deadline applies only until an attempt has been counted."""
     deadline_ms = state.start_deadline_ms
     return deadline_ms >= 0 and state.attempt == 0 and context.stamp_ms > state.fire_at_ms + deadline_ms
 
@@ -339,5 +345,5 @@ def _skip(context: ApplyContext, before: JobState) -> JobState:
 
 
 def _seconds(ms: int) -> str:
-    """45000 -> 45, 1500 -> 1.500; by integers, so that every replica writes the same."""
+    """Format milliseconds as seconds (45000 as `45`, 1500 as `1.500`), using integers so that every replica writes the same text."""
     return f"{ms // 1000}" if ms % 1000 == 0 else f"{ms // 1000}.{ms % 1000:03d}"

@@ -1,4 +1,4 @@
-"""Who names which blob: rows that come and go with those of their job or schedule. See `model/blobs.py`."""
+"""Maintains the rows that record which jobs and schedules reference a blob. `model/blobs.py` explains how they protect it."""
 
 from __future__ import annotations
 
@@ -9,17 +9,23 @@ from wheelsched.model.commands import Reply
 
 
 def keep_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
+    """Record that the job or schedule with the id `owner` references the blobs in `spec`."""
     for ref in named_by(spec):
         txn.put(keys.META, naming_key(txn.group, ref, owner), b"")
 
 
 def free_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
+    """Delete the references that `keep_blobs` recorded."""
     for ref in named_by(spec):
         txn.delete(keys.META, naming_key(txn.group, ref, owner))
 
 
 def refuse_old_blobs(stamp_ms: int, spec: bytes, *, before: bytes = b"", under: str = "") -> Reply | None:
-    """The refusal of a spec that names a blob too late. What the spec `before` it named may stay. `under`: where it stood in the body."""
+    """Return a rejection if `spec` references a blob that is too old to get new references, or None.
+
+    `before`: the spec that is being replaced. Its references may be kept.
+    `under`: the JSON pointer of the spec in the request body, for the error.
+    """
     for ref, pointer in named_by(spec).items():
         if stamp_ms >= (uploaded_at_ms(ref) or 0) + NAMED_WITHIN_MS and ref not in named_by(before):
             return Reply("invalid-request", cannot_be_named(ref), pointer=under + pointer)

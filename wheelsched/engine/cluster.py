@@ -1,8 +1,8 @@
-"""The meta group: members of the cluster, and who holds which group.
+"""The meta group's handler for changes to the cluster's members and to the placement of groups.
 
-Whoever proposes a change has seen all rows, of the version it names; here is only kept what must hold whatever is proposed: a raft id
-means one data directory for ever, and nobody is removed while a group counts on it. There is no effect: every node has these rows, and
-followers are given no effects, so all of them look at the version.
+The proposer has read all rows at the version that it names, so this module checks only what must hold for any proposal: a Raft id belongs
+to one data directory forever, and a node is not removed while a group depends on it. The handler emits no effect. Followers never receive
+effects, so every node watches the version in its own rows instead.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ _GROUPS_MAX = 256  # 128 data groups, and the meta group
 
 
 def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
+    """Write the command's member and group rows, all or none. The reply's `count` is the new version."""
     txn = context.txn
     data = txn.get(keys.META, cluster.CLUSTER_KEY)
     before = None if data is None else cluster.decode_cluster(data)
@@ -26,7 +27,7 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
             return Reply(refusal="version-mismatch", detail="the cluster has not recorded its members yet; retry shortly")
         after = ClusterRow(1, command.cluster_id, command.replication_factor)
     elif command.if_version == 0:
-        return Reply(replayed=True)  # each leader of a new cluster proposes the first rows
+        return Reply(replayed=True)  # every leader of a new cluster proposes the initial rows
     elif command.if_version != before.version:
         detail = (
             f"the membership changed concurrently (version {before.version}, expected {command.if_version}); check the cluster status "
@@ -48,6 +49,7 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
 
 
 def _find_fault(context: ApplyContext, changed: Sequence[MemberRow], groups: Sequence[GroupRow]) -> str:
+    """Return why the change is not allowed, or an empty string if it is."""
     for after in changed:
         data = context.txn.get(keys.META, cluster.member_key(after.raft_id))
         before = None if data is None else cluster.decode_member(data)

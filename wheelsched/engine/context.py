@@ -1,4 +1,4 @@
-"""What the functions of one entry share: the stamp, the group's state, the transaction, and the ways to change a job."""
+"""The state that all commands of one log entry share, and the primitive operations with which handlers change a job."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from wheelsched.model.rows import (
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Lane, Outcome, Status
 
-# Plain integers: rows hold those, and an enum member costs 0.1 us a look.
+# Statuses as plain integers: rows store integers, and each lookup of an enum member costs 0.1 us.
 SCHEDULED: Final = int(Status.SCHEDULED)
 RUNNING: Final = int(Status.RUNNING)
 RETRYING: Final = int(Status.RETRYING)
@@ -60,7 +60,11 @@ _FORGOTTEN_AT_ONCE: Final = 4
 
 
 class ApplyContext:
-    """One entry under way. `stamp_ms` decides what is due; `time_ms` dates rows and events."""
+    """The state of one log entry while it is being applied. Every command handler receives it.
+
+    `stamp_ms` is the leader's clock when it proposed the entry, and decides what is due.
+    `time_ms` is the highest stamp so far. It never goes back, and is used for the timestamps of rows and events.
+    """
 
     __slots__ = (
         "_on_run_end",
@@ -79,7 +83,7 @@ class ApplyContext:
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[ApplyContext, JobState], None]
     ) -> None:
-        """`on_run_end(context, state)` is told of every run of a schedule and every task of a flow that has ended."""
+        """Begin an entry. `on_run_end(context, state)` is called whenever a run of a schedule or a task of a flow finishes."""
         self._on_run_end = on_run_end
         self.group = group
         self.group_state = group_state
@@ -87,10 +91,11 @@ class ApplyContext:
         self.stamp_ms = stamp_ms
         self.time_ms = group_state.time_ms = max(group_state.time_ms, stamp_ms)
         self.effects: list[Effect] = []
-        # What the feed tells of a change beyond the state that it left, by (job id, version before, cause).
+        # Details for the event feed that the new state does not show, keyed by (job id, version before the change, cause).
         self.records: dict[tuple[bytes, int, str], AttemptRow] = {}
-        self.encoded: dict[str, list[bytes]] = {}  # by tenant, the states that streaks left: the feed need not encode them again
-        self.wants_fire = False  # a job was made due that nobody could foresee when the entry was cut
+        # The states that the fast path has encoded, by tenant, so that the feed need not encode them again.
+        self.encoded: dict[str, list[bytes]] = {}
+        self.wants_fire = False  # set when a job becomes due in a way that the leader could not foresee when it proposed the entry
         self.touched_keys: KeyIndex | None = None
 
     def key_index(self) -> KeyIndex:
@@ -100,13 +105,16 @@ class ApplyContext:
         return self.touched_keys
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:
-        """Of a job that is made now. `order`: where the node that took the request saw it among all; 0: it comes with the entry."""
+        """Allocate the serial number of a new job.
+
+        `order` is the job's rank among those created through the node that received the request. If it is 0, the entry's time is used.
+        """
         last = self.group_state.order
         self.group_state.order = order = max(last + 1, order or order_at(self.time_ms))
         return serial_of(order, job_id)
 
     def new_job(self, wanted: Create, run_at_ms: int) -> JobState:
-        """The first state of a job, not yet stored."""
+        """Return the initial state of a new job, without storing it."""
         job_id, fingerprint, spec = wanted.job_id, wanted.fingerprint, decode_spec(wanted.spec)
         lane, fire_at_ms = placed(job_id, run_at_ms, wanted.window_ms)
         fire_at_ms, held = self.settle_due(fire_at_ms)
@@ -137,7 +145,7 @@ class ApplyContext:
         )
 
     def note(self, author: Author, tenant: str, thing: str) -> None:
-        """Something was changed, and goes on record where it is to. Old records go with new ones."""
+        """Write an audit row for a change, unless `author` has no action. Each new row also deletes a few expired ones."""
         if not author.action:
             return
         prefix = audit.audit_prefix(self.group)
@@ -149,25 +157,26 @@ class ApplyContext:
         self.txn.put(keys.META, prefix + audit.place_of(row), audit.encode(row))
 
     def seen(self, state: JobState) -> Status:
-        """The status everybody sees at this point of the log."""
+        """Return the job's visible status (see `status_of`) at this point in the log."""
         return status_of(state, self.group_state.watermark_ms)
 
     def seen_soon(self, state: JobState) -> Status:
-        """The status once the Fire that follows in this entry moved the watermark to the stamp."""
+        """Return the visible status that the job will have once this entry's `Fire` has moved the watermark to the stamp."""
         return status_of(state, max(self.group_state.watermark_ms, self.stamp_ms))
 
     def settle_due(self, due_at_ms: int) -> tuple[int, bool]:
-        """(instant, held) of a job that is to be due at `due_at_ms`: the one rule for create, update, redrive, retry.
+        """Return `(due time, held)` for a job that should be due at `due_at_ms`. Create, update, redrive and retry all use this rule.
 
-        Due at or before the stamp: the stamp, and the Fire that follows passes it. After the stamp yet not above the watermark
-        (the clock went back, or the last leader's ran ahead): held, else it were seen as QUEUED before its time (`never_early`).
+        A time at or before the stamp becomes the stamp, so the `Fire` that follows makes the job QUEUED. A later time may still be at or
+        below the watermark, if the clock went back or the previous leader's clock ran ahead. Such a job is held, because it would otherwise
+        appear QUEUED before its time (`never_early`).
         """
         if due_at_ms <= self.stamp_ms:
             return self.stamp_ms, False
         return due_at_ms, due_at_ms <= self.group_state.watermark_ms
 
     def change(self, cause: str, before: JobState | None, after: JobState) -> None:
-        """Store the state row, keep the counts and tell the leader."""
+        """Store a job's new state, update its queue's counts and emit a `JobsChanged` effect. `before` is None for a new job."""
         self.txn.put_state(after.job_id, after)
         if after.run is not None and after.job_key:
             self.key_index().on_change(before, after)
@@ -180,7 +189,7 @@ class ApplyContext:
         self.effects.append(JobsChanged(cause, [] if before is None else [before], [after]))
 
     def forget(self, cause: str, before: JobState, job_row: bytes, *, actor: str = "") -> None:
-        """Delete the state row of a job that is gone."""
+        """Delete a job's state row and its blob, run and flow rows, update its queue's counts and emit a `JobsChanged` effect."""
         if cause != "purge":
             record = AttemptRow(self.time_ms, cause, int(self.seen(before)), DISCARDED, before.attempt, actor=actor)
             self.records[before.job_id, before.version, cause] = record
@@ -197,9 +206,9 @@ class ApplyContext:
         self.effects.append(JobsChanged(cause, [before], []))
 
     def put_job(self, state: JobState, spec: bytes, payload: bytes) -> None:
-        """Write job and index rows, and of a run its row among those of its schedule.
+        """Write a job's job row and index row. For a run of a schedule, also add it to the schedule's list of runs.
 
-        Their version is that of this write: a claim or a retry moves on without them.
+        These rows keep the version that the job has now, because claims and retries do not rewrite them.
         """
         group = self.group
         job_key = job_key_of(group, state)
@@ -211,18 +220,18 @@ class ApplyContext:
             self.txn.put(keys.SCHEDULES, self._run_key(state, state.run), b"")
 
     def job_row(self, state: JobState) -> bytes:
-        """The job row of an unfinished job."""
+        """Return the job row (spec and payload) of an unfinished job."""
         return self._read_job(state, job_key_of(self.group, state))
 
     def drop_job(self, state: JobState) -> None:
-        """Delete the rows that `put_job` wrote; its blobs are still kept."""
+        """Delete the rows that `put_job` wrote, except the references to blobs."""
         group, txn = self.group, self.txn
         txn.delete(keys.JOBS, job_key_of(group, state))
         txn.delete(keys.INDEX, index_key_of(group, state))
         self.drop_run(state)
 
     def drop_run(self, state: JobState) -> None:
-        """Delete a run's row among those of its schedule. A finished job has that one still, until it is purged or runs again."""
+        """Remove a job from its schedule's list of runs. A finished job stays in that list until it is purged or redriven."""
         if state.run is not None and state.run.schedule_id:
             self.txn.delete(keys.SCHEDULES, self._run_key(state, state.run))
 
@@ -230,13 +239,13 @@ class ApplyContext:
         return keys.run_key(self.group, run.schedule_id, state.fire_at_ms, run_instant_ms(state), state.job_id)
 
     def mark_held(self, before: JobState, after: JobState) -> None:
-        """Let the job row tell `after.held`, where that is another than before."""
+        """Rewrite the job row if the `held` flag changed, because the row's header has a copy of it."""
         if before.held != after.held:
             spec, payload = split_job(self.job_row(before))
             self.txn.put(keys.JOBS, job_key_of(self.group, after), encode_job(after, spec, payload))
 
     def finish(self, cause: str, before: JobState, after: JobState, *, error: bytes = b"", result: bytes = b"") -> JobState:
-        """Move a job from `jobs` and `index` to `done`; returns the state as stored."""
+        """Move a finished job from the `jobs` and `index` families to `done`, and return the state that was stored."""
         group, txn = self.group, self.txn
         job_key = job_key_of(group, before)
         job = self._read_job(before, job_key)
@@ -254,7 +263,7 @@ class ApplyContext:
         return after
 
     def cancel(self, before: JobState, *, actor: str, detail: str = "", error: bytes = b"") -> JobState:
-        """CANCELLED if it waits; CANCEL_REQUESTED if it is leased, decided in the log so that the completion meets it there."""
+        """Make a waiting job CANCELLED, or a leased job CANCEL_REQUESTED. The log thus decides any race with the job's completion."""
         changes = {"version": before.version + 1, "updated_at_ms": self.time_ms}
         if before.status == RUNNING:
             after = replace(before, status=CANCEL_REQUESTED, **changes)
@@ -266,19 +275,23 @@ class ApplyContext:
         return self.finish("cancel", before, after, error=error)
 
     def done_row(self, state: JobState) -> DoneRow:
-        """Of a finished job."""
+        """Return the `DoneRow` of a finished job."""
         row = self.txn.get(keys.DONE, done_key_of(self.group, state))
         invariant(row is not None, "done_row_of_finished_job", job_id=format_job_id(state.job_id))
         assert row is not None
         return decode_done(row)
 
     def take_done(self, state: JobState) -> DoneRow:
+        """Delete and return the `DoneRow` of a finished job."""
         done = self.done_row(state)
         self.txn.delete(keys.DONE, done_key_of(self.group, state))
         return done
 
     def waiting_again(self, before: JobState, due_at_ms: int) -> JobState:
-        """A finished job's next state: a new `fire_at`, the idempotency key of its first run, `max_attempts` counted anew."""
+        """Return the state in which a finished job waits to run again.
+
+        It gets a new `fire_at` and a fresh allowance of `max_attempts`, and keeps the idempotency key of its first run.
+        """
         fire_at_ms, held = self.settle_due(due_at_ms)
         return replace(
             before,
@@ -294,7 +307,7 @@ class ApplyContext:
         )
 
     def revive(self, before: JobState, after: JobState, *, actor: str) -> JobState:
-        """Move a job from `done` back to `jobs` and `index`."""
+        """Move a redriven job from the `done` family back to `jobs` and `index`, and return the state that was stored."""
         done = self.take_done(before)
         after = replace(after, stored_bytes=before.stored_bytes - len(done.error) - len(done.result))
         self.drop_run(before)
@@ -306,7 +319,7 @@ class ApplyContext:
     def record_attempt(
         self, cause: str, before: JobState, after: JobState, *, outcome: int, seen: Status, error: bytes = b"", detail: str = ""
     ) -> None:
-        """Write how the attempt of `before` ended."""
+        """Write the history row that records how the current attempt of `before` ended."""
         row = AttemptRow(
             self.time_ms,
             cause,
@@ -316,7 +329,7 @@ class ApplyContext:
             outcome,
             before.worker,
             before.started_at_ms,
-            # When it was granted, the lease was to end then; heartbeats moved that in memory, up to the end told here.
+            # Heartbeats extend a lease in memory only, so the stored expiry is too early for a lease that has just expired.
             self.time_ms if outcome == Outcome.LEASE_EXPIRED else before.lease_expires_at_ms,
             before.fencing,
             error,
@@ -327,8 +340,8 @@ class ApplyContext:
         self._record(before, after, row)
 
     def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:
-        """Write a transition that ended no attempt."""
-        # An earlier command of this entry may have told that the job is QUEUED, ahead of the Fire that makes it so.
+        """Write the history row for a transition that does not end an attempt, such as an update or a cancellation."""
+        # An earlier command in this entry may already have reported the job as QUEUED, ahead of the `Fire` that makes it so.
         is_told = any((before.job_id, before.version - 1, earlier) in self.records for earlier in ("update", "run", "redrive"))
         row = AttemptRow(
             self.time_ms,
@@ -349,7 +362,7 @@ class ApplyContext:
         self.records[before.job_id, before.version, row.cause] = row
 
     def find(self, job_id: bytes, tenant: str) -> JobState | None:
-        """The job as this tenant may see it: another tenant's and a discarded one look like none."""
+        """Return the job's state, or None if the job does not exist, was discarded or belongs to another tenant."""
         state = self.txn.state(job_id)
         return None if state is None or state.tenant != tenant or state.status == DISCARDED else state
 
@@ -362,15 +375,18 @@ class ApplyContext:
 
 
 def placed(job_id: bytes, base_ms: int, window_ms: int) -> tuple[int, int]:
-    """(lane, fire_at): a flexible job falls by its id into the first nine tenths of its window, to start inside it too."""
+    """Return a job's `(lane, fire_at_ms)`.
+
+    A hash of its id puts a flexible job in the first nine tenths of its window, which leaves time for it to start inside the window.
+    """
     if window_ms <= 0:
         return _PRECISE, base_ms
-    # The upper half of the hash: a batch's spread is the hash modulo the spread, and the two have to be independent.
+    # Use the upper half of the hash. A batch's spread uses the hash modulo the spread, and the two must be independent.
     return _FLEXIBLE, base_ms + (spread_hash(job_id) >> 32) % max(1, window_ms * 9 // 10)
 
 
 def created_again(existing: JobState, fingerprint: bytes) -> Reply:
-    """The answer to a create whose idempotency key has made a job before."""
+    """Return the reply to a create whose idempotency key has already created the job `existing`."""
     made = f"{format_job_id(existing.job_id)} was created with this Idempotency-Key"
     if existing.status == DISCARDED:
         return Reply("job-finished", f"{made} and has been discarded; use a new key")
@@ -384,7 +400,7 @@ def not_found(job_id: bytes) -> Reply:
 
 
 def finished(state: JobState, verb: str) -> Reply:
-    """The refusal of a command that the job's status rules out."""
+    """Return the rejection of a command that the job's status does not allow. `verb` completes "it cannot be ..."."""
     status = status_of(state, 0)
     why = "has finished" if is_final(state) else "is being cancelled" if status == CANCEL_REQUESTED else "is not dead"
     detail = f"{format_job_id(state.job_id)} {why} ({status.name}), so it cannot be {verb}"

@@ -1,4 +1,8 @@
-"""The event feed's rows: made of an entry's effects and written in its batch, so they survive whatever the jobs survive."""
+"""Writes the event feed, and handles the commands for the feed and its sinks.
+
+Events are derived from an entry's effects and written in the same batch, so they are exactly as durable as the jobs. Sinks are defined in
+the meta group, and each group stores how far each sink has delivered that group's events.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +43,10 @@ _key_of: Final = lru_cache(maxsize=4_096)(key_of)
 
 
 def write_events(context: ApplyContext) -> None:
-    """At the end of an entry: an event for each new version of a job, and for each job that was removed.
+    """Append an event for each new version of a job and for each removed job. This is called once, at the end of an entry.
 
-    Hot. The first job of an effect stands for all, and the bytes do not depend on how jobs fall into effects: replicas with and without
-    compiled streaks write the same.
+    This is a hot path, so the first job of an effect is taken to represent the others. The bytes must not depend on how jobs are grouped
+    into effects, because replicas with and without the fast path must write the same rows.
     """
     states: list[JobState] = []
     records: dict[int, AttemptRow] = {}
@@ -103,7 +107,7 @@ def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
 
 
 def tell_trouble(context: ApplyContext, command: TellTrouble) -> Reply:
-    """One event when it begins and one when it is over, however often leaders say so."""
+    """Record the start or the end of a queue's trouble. Each produces one event, however often leaders report it."""
     trouble = command.trouble
     key = key_of(context.group, TROUBLE, command.tenant, trouble.queue, trouble.code)
     has_begun = context.txn.get(keys.META, key) is not None
@@ -120,7 +124,10 @@ def tell_trouble(context: ApplyContext, command: TellTrouble) -> Reply:
 
 
 def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
-    """One range deletion for each tenant, and the position of the last event that went: a cursor before it has lost something."""
+    """Delete old events with one range deletion per tenant.
+
+    Store the position of the last deleted event, so that a reader with an older cursor can be told that it missed events.
+    """
     txn = context.txn
     for tenant in command.tenants:
         prefix, mark_key = key_of(context.group, EVENTS, tenant), key_of(context.group, TRIMMED, tenant)
@@ -132,13 +139,17 @@ def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
 
 
 def name_feed(context: ApplyContext, command: NameFeed) -> Reply:
+    """Store the feed's identity, which cursors carry, unless the feed already has one."""
     if context.txn.get(keys.META, FEED_ID_KEY) is None:
         context.txn.put(keys.META, FEED_ID_KEY, command.identity)
     return Reply()
 
 
 def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
-    """All at once, so it counts for nothing. What jobs that go in this entry add is gone with the last pass, which finds no job."""
+    """Delete a tenant's feed rows with range deletions, and return 0 because these do not count towards the wipe's limit.
+
+    Events for the jobs that this entry removes are deleted by the final pass, which finds no more jobs.
+    """
     for letter in (EVENTS, TRIMMED, PROGRESS, TROUBLE):
         prefix = key_of(context.group, letter, tenant)
         if context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 1):
@@ -147,7 +158,7 @@ def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
 
 
 def put_sink(context: ApplyContext, command: PutSink) -> Reply:
-    """`count` 1: it is new. One that exists keeps its start."""
+    """Create or replace a sink. An existing sink keeps its starting positions. The reply's `count` is 1 if the sink is new."""
     key, sink = key_of(context.group, SINKS, command.tenant, command.name), command.sink
     row = context.txn.get(keys.META, key)
     if row is not None:
@@ -174,6 +185,7 @@ def drop_sink(context: ApplyContext, command: DropSink) -> Reply:
 
 
 def note_sink_progress(context: ApplyContext, command: NoteSinkProgress) -> Reply:
+    """Store how far a sink has delivered this group's events, or delete that row if the command has no progress."""
     key = key_of(context.group, PROGRESS, command.tenant, command.name)
     if command.progress is None:
         context.txn.delete(keys.META, key)
@@ -183,7 +195,7 @@ def note_sink_progress(context: ApplyContext, command: NoteSinkProgress) -> Repl
 
 
 def drop_sinks_of(context: ApplyContext, tenant: str) -> None:
-    """A tenant that is deleted is sent nothing more."""
+    """Delete all sinks of a tenant, so that nothing more is delivered once the tenant is deleted."""
     for name in _sink_names(context, tenant, SINKS_MAX):
         drop_sink(context, DropSink(tenant, name))
 

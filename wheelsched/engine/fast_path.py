@@ -1,8 +1,8 @@
-"""Commands that follow one another and are alike, applied together by compiled code, where there is any.
+"""Applies consecutive creates, claims or successful completions as one batch in compiled code, if the extension is available.
 
-Most entries under load are such streaks, and what a job costs by itself is the calls around it. The rule is what the handlers in `jobs.py`
-and `attempts.py` do to each: `native/rows.pyx` does the same to those with which nothing is unusual, and stops at the first that is.
-`tests/contract/test_native_rows.py` holds it to that.
+Most entries under load consist of such batches, and function calls are most of the cost of applying them one by one. The handlers in
+`jobs.py` and `attempts.py` are the specification. `native/rows.pyx` implements only their common case, and stops at the first command that
+needs more. `tests/contract/test_native_rows.py` checks that both give the same result.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from wheelsched.model.effects import JobsChanged
 from wheelsched.model.rows import JobState, decode_spec, encode_body
 
 _ROWS: Final = compiled("rows")
-# None: every command goes to its handler.
+# None if the extension is not available. Every command then goes to its Python handler.
 COMPILED_RULES = _ROWS and _ROWS.CompiledRules(
     kinds=(JobState, CachedJob, Create, Complete, Reply, JobsChanged),
     calls=(encode_body, decode_spec, keys.queue_prefix, spread_hash),
@@ -31,7 +31,10 @@ COMPILED_RULES = _ROWS and _ROWS.CompiledRules(
 
 
 def apply_batch(context: ApplyContext, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
-    """Apply the streak that begins at `start`; a reply for each of its commands, none where the first one is for its handler."""
+    """Apply as many commands from index `start` as the fast path can, and return their replies.
+
+    An empty list means that the command at `start` needs its Python handler.
+    """
     kind = type(commands[start])
     if COMPILED_RULES is None or (kind is not Create and kind is not Complete):
         return []
@@ -40,5 +43,5 @@ def apply_batch(context: ApplyContext, commands: Sequence[AnyCommand], start: in
 
 
 def claim_batch(context: ApplyContext, command: Claim, start: int) -> list[JobState]:
-    """Lease the jobs from `start` on with which nothing is unusual."""
+    """Lease the command's jobs from index `start` up to the first that needs the Python handler, and return their new states."""
     return [] if COMPILED_RULES is None else COMPILED_RULES.claim(context, command, start)

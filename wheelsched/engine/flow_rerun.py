@@ -1,4 +1,4 @@
-"""Running a part of a flow again: `:clear`, and the redrive of a flow or of one of its tasks."""
+"""Runs part of a flow again, for `:clear` and for the redrive of a flow or of one of its tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from wheelsched.model.states import Status
 
 
 def clear(context: ApplyContext, command: Clear) -> Reply:
-    """The tasks are BLOCKED again, and start as they did the first time."""
+    """Reset the chosen tasks to BLOCKED, so that they start again by the same rules as the first time."""
     before = context.find(command.job_id, command.tenant)
     if before is None or not is_flow(before):
         return not_found(command.job_id)
@@ -49,7 +49,7 @@ def clear(context: ApplyContext, command: Clear) -> Reply:
 
 
 def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | None:
-    """A task's dead job is about to run again, and its flow goes on with it; or the refusal."""
+    """Resume the flow of a DEAD task that is being redriven. Return a rejection if the task may not run now, or None."""
     if (found := flow_of(context, job)) is None:
         return None
     flow, place = found
@@ -80,7 +80,7 @@ def _lacks_slot(context: ApplyContext, flow: JobState) -> bool:
 
 
 def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
-    """A redrive often takes all dead letters at once, so it must not break the order of a flow's tasks."""
+    """Return a rejection if redriving this task would break the flow's order, which a redrive of all dead letters could easily do."""
     task, flow_id = flow.graph.tasks[place], format_job_id(flow.state.job_id)
     for earlier in task.after:
         status = flow.tasks[earlier].status
@@ -105,7 +105,7 @@ def _chosen(flow: Flow, command: Clear) -> set[int]:
 
 
 def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
-    """Decide these tasks anew, and those whose status only follows from the others; return those that may start."""
+    """Reset the chosen tasks and those whose status was derived from other tasks. Return the indexes of the tasks that may start."""
     for place, task in enumerate(flow.tasks):
         if place in chosen or task.status in (UPSTREAM_FAILED, NOT_NEEDED):
             flow.tasks[place] = TaskState(BLOCKED, task.job_id)
@@ -116,7 +116,7 @@ def _go_on(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: 
     """Make the flow RUNNING, or park it. A flow that had ended counts again for its schedule's overlap."""
     before, after = flow.state, replace(flow.staged(stage), change=dedup_id)
     if is_final(before):
-        # It keeps its `fire_at`, unless it was cancelled ahead of that: nothing runs before its time (`never_early`).
+        # Keep `fire_at`, unless the flow was cancelled before that time: nothing may run before its `fire_at` (`never_early`).
         after = replace(after, status=SCHEDULED, held=True, finished_at_ms=0, fire_at_ms=min(before.fire_at_ms, context.stamp_ms))
         flow.state = context.revive(before, schedules.redriven(context, after), actor=actor)
     else:

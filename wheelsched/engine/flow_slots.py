@@ -28,7 +28,10 @@ _NO_LIMIT: Final = 1 << 62
 
 
 class SlotCounts(msgspec.Struct, array_like=True, gc=False):
-    """No parked flow has a place before `first_place`, so a scan does not have to pass the deleted rows of earlier ones."""
+    """The numbers of running and parked flows of one schedule.
+
+    `first_place` is a lower bound on the sort keys of the parked flows, which lets a scan skip the deleted rows before it.
+    """
 
     running: int = 0
     parked: int = 0
@@ -80,7 +83,7 @@ class FlowSlots:
         self._store(counts)
 
     def release(self, flow: JobState) -> None:
-        """Take a flow's slot away, or its place among the parked flows, if it has either."""
+        """Free a flow's slot, or remove it from the parked flows. Do nothing if it is neither running nor parked."""
         txn, counts = self._context.txn, self._counts()
         if counts.running and txn.get(keys.SCHEDULES, key := self._running_key(flow)) is not None:
             counts.running -= 1
@@ -107,7 +110,7 @@ class FlowSlots:
         return after
 
     def wake(self) -> None:
-        """Leave the first parked flows to their timers, if slots are free for them."""
+        """Unpark the first few parked flows if slots are free, so that their timers start them."""
         for _ in range(min(self.free_count(), _WAKE_MAX) if self._counts().parked else 0):
             self.unpark_first()
 

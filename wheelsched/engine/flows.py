@@ -1,8 +1,9 @@
-"""Flows: jobs that consist of tasks.
+"""The rules for flows, which are jobs that consist of a graph of tasks.
 
-All of a flow lies in one group, so a task's end, the start of what follows it and the flow's own end are one command: nothing can be lost
-between them. A task has no job before it starts. Whether it may start is computed from the statuses before it whenever one of them ends
-(Kahn 1962, without a stored in-degree that could drift). Running a part again is in `clearing.py`.
+A flow and its tasks live in one group. One command therefore ends a task, starts the tasks that follow it and, if it was the last, ends the
+flow, so nothing can be lost in between. A task has no job until it starts. Whenever a task ends, its successors are checked against the
+statuses of their predecessors (Kahn's algorithm, 1962, but without a stored in-degree that could drift). `flow_rerun.py` runs part of a
+flow again.
 """
 
 from __future__ import annotations
@@ -39,18 +40,18 @@ from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, 
 from wheelsched.model.states import Status
 
 _FREE: Final = int(Phase.FREE)
-# A task's last error is among its last transitions; so much of it stands in the flow's.
+# How many history rows are searched for a task's last error, and how many characters of it the flow's error quotes.
 _VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
 
 
 def held(state: JobState, spec: JobSpec) -> JobState:
-    """A new job as a flow, which the watermark passes over."""
+    """Return a new job's state marked as a flow. A flow is held, so the watermark never makes it QUEUED."""
     graph = decode_graph(spec.graph)
     return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=graph.width, flow_size=len(graph.tasks)))
 
 
 def begin_if_due(context: ApplyContext, state: JobState) -> JobState:
-    """Start the first tasks of a waiting job, if it is a flow that waits neither for its time nor for its schedule."""
+    """Start a flow's first tasks if it is due and its schedule lets it run. Return the job's state, unchanged if it is not a flow."""
     run = state.run
     if run is None or run.flow != FLOW_IDLE or run.phase < _FREE or state.fire_at_ms > context.stamp_ms:
         return state
@@ -76,7 +77,7 @@ def pass_slot_on(context: ApplyContext, state: JobState) -> None:
 
 
 def task_ended(context: ApplyContext, job: JobState) -> None:
-    """A task's job has finished: its flow goes on."""
+    """Record that a task's job has finished, and advance its flow."""
     if (found := flow_of(context, job)) is not None:
         flow, place = found
         flow.tasks[place] = _ended(job)
@@ -84,7 +85,10 @@ def task_ended(context: ApplyContext, job: JobState) -> None:
 
 
 def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
-    """The flow of a task's job and its place there; None where the flow is gone, also if its key has made another one since."""
+    """Return the flow that a task's job belongs to, and the task's index in it.
+
+    Return None if the flow is gone, even if its idempotency key has since created another flow with the same id.
+    """
     run = job.run
     assert run is not None
     state = context.txn.state(run.flow_run)
@@ -96,12 +100,15 @@ def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
 
 
 def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -> JobState:
-    """Of a flow that has begun: tasks that wait are CANCELLED, leased ones are asked, and it ends with the last of them."""
+    """Cancel a flow that has started.
+
+    Waiting tasks become CANCELLED and running tasks CANCEL_REQUESTED. The flow ends with the last of them.
+    """
     flow = Flow(context, state)
-    # Without its row the flow is not told of each end by itself, for which all of it would be read and written.
+    # Delete the flow's row for now. Otherwise each cancelled task would notify the flow, which reads and writes all of it.
     context.txn.delete(keys.SCHEDULES, flow_key(context.group, state.job_id))
     for place, task in enumerate(flow.tasks):
-        # A tenant that is being deleted may have lost a task's job before the flow's.
+        # While a tenant is being deleted, a task's job may be gone before the flow's job.
         job = context.txn.state(task.job_id) if task.status == STARTED else None
         if job is None:
             if task.status in UNENDED:
@@ -129,7 +136,7 @@ def next_status(task: FlowTask, before: set[int]) -> int:
 
 
 class Flow:
-    """One flow while a command works on it. `tasks` is changed in place, and written by `advance` or `store`."""
+    """A flow, decoded while a command works on it. `tasks` is changed in place, and `advance` or `store` writes it."""
 
     def __init__(self, context: ApplyContext, state: JobState) -> None:
         assert state.run is not None
@@ -152,7 +159,7 @@ class Flow:
         return self._context.seen(self.state) is Status.CANCEL_REQUESTED
 
     def advance(self, places: Iterable[int]) -> None:
-        """Start those of these tasks that may start; end the flow if nothing is left."""
+        """Start the tasks at these indexes that are ready, and end the flow if all its tasks have ended."""
         for place in self.decide(places):
             self.tasks[place] = TaskState(STARTED, self._start(place).job_id)
         self.store()
@@ -160,7 +167,10 @@ class Flow:
             self.end("ended", CANCELLED if self.is_being_cancelled else DEAD)
 
     def decide(self, places: Iterable[int]) -> list[int]:
-        """Mark those that cannot run, and what follows them; returns those that may start, in their order."""
+        """Return the sorted indexes of the given tasks that may start.
+
+        Mark the tasks that can never run, and check their successors too.
+        """
         ready = set()
         left = deque(places)
         while left:
@@ -179,22 +189,23 @@ class Flow:
     def store(self) -> None:
         self._context.txn.put(keys.SCHEDULES, self._key, encode_flow(self._row))
 
-    # The flow's own job.
+    # Methods that change the flow's own job.
 
     def staged(self, stage: int) -> JobState:
-        """Its next version, at one of the `FLOW_` stages."""
+        """Return the next version of the flow's state, at one of the `FLOW_` stages, without storing it."""
         state, now_ms = self.state, self._context.time_ms
         assert state.run is not None
         run, started_at_ms = replace(state.run, flow=stage), state.first_started_at_ms or now_ms
         return replace(state, version=state.version + 1, updated_at_ms=now_ms, first_started_at_ms=started_at_ms, run=run)
 
     def move(self, cause: str, after: JobState, *, actor: str = "scheduler", detail: str = "") -> None:
+        """Store a new state of the flow's own job, and record the transition in its history."""
         self._context.record_event(cause, self.state, after, actor=actor, detail=detail)
         self._context.change(cause, self.state, after)
         self.state = after
 
     def end(self, cause: str, otherwise: int, *, actor: str = "scheduler", detail: str = "") -> None:
-        """SUCCEEDED if no task has failed, else `otherwise`."""
+        """Finish the flow as SUCCEEDED if no task has failed, and with the status `otherwise` if one has."""
         context, error = self._context, self._error()
         after = replace(self.staged(FLOW_IDLE), status=otherwise if error else SUCCEEDED, held=False, finished_at_ms=context.time_ms)
         context.record_event(cause, self.state, after, actor=actor, error=error, detail=detail)
@@ -209,10 +220,10 @@ class Flow:
                 return msgspec.json.encode({"type": "task_failed", "message": message})
         return b""
 
-    # Its tasks' jobs.
+    # Methods that start the jobs of its tasks.
 
     def _start(self, place: int) -> JobState:
-        """A key stands for one success: a task that has had none goes on as the same job."""
+        """Start a task. An idempotency key stands for one success, so a task reuses its previous job unless that job succeeded."""
         context, task, last_id = self._context, self.graph.tasks[place], self.tasks[place].job_id
         context.wants_fire = True
         last = context.txn.state(last_id) if last_id else None
@@ -252,7 +263,7 @@ def _last_error(context: ApplyContext, job_id: bytes) -> bytes:
 
 
 class _Error(msgspec.Struct):
-    """As the SDK and the scheduler write one."""
+    """The shape of an error as the SDK and the scheduler write it."""
 
     message: str
     type: str = ""

@@ -1,6 +1,6 @@
-"""What a call for many jobs was answered, kept for its idempotency key: the call is one for its caller, and many commands here.
+"""Stores the response to a bulk request under its idempotency key, since such a request is applied as many separate commands.
 
-It lies where the tombstones of discarded jobs do, under an id that follows from the key, and is purged with them.
+The response is stored like the tombstone of a discarded job, under an id derived from the key, and is purged with the tombstones.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from wheelsched.model.rows import DoneRow, JobState, decode_done, done_key_of, e
 
 
 def keep_answer(context: ApplyContext, command: KeepAnswer) -> Reply:
-    """Note that the call began, or how it was answered. The reply's state tells when it began; `replayed`: it had before, and `detail`
-    is its answer, empty while there is none."""
+    """Record that a bulk request has started, or store its response.
+
+    The reply's `state` says when the request started. If it had started before, `replayed` is set and `detail` is the stored response, or
+    empty if there is none yet.
+    """
     before = context.txn.state(command.job_id)
     if before is not None and before.keep_until_ms <= context.stamp_ms:
-        # Its day is over, and the purge has not come by yet.
+        # The key has expired but has not been purged yet.
         context.txn.delete(keys.DONE, done_key_of(context.group, before))
         before = None
     if before is not None:

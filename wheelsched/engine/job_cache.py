@@ -1,11 +1,11 @@
-"""The book: a write-through cache of jobs that are about to run, or run. A page is one job: its state decoded, and its row.
+"""A write-through cache of the jobs that are running or about to run, so that claims and completions need not read the store.
 
-A job is claimed and ended from its page, so neither reads the store. The book decides nothing: replicas may hold different pages, and any
-page may be dropped at any time between entries.
+The cache never affects a result: replicas may cache different jobs, and any job may be evicted between log entries.
 
-`cache_agrees`: a page is what the store holds. `Transaction` keeps it so: a new state goes onto the page, and whoever writes a job's row
-drops it; `CompiledRules` in `native/rows.pyx` does the same. Where rows are replaced behind its back, as by a snapshot, the book is
-cleared. A leader also reads pages in between entries: `scheduler/loader.py` ahead of time, `scheduler/claim_lookup.py` for a claim.
+The invariant `cache_agrees` says that a cached job equals what the store holds. `Transaction` maintains it by updating the cached state on
+each state write and by evicting a job whose job row is written. `CompiledRules` in `native/rows.pyx` does likewise. Code that replaces rows
+in any other way, such as installing a snapshot, must clear the cache. A leader also adds jobs between entries: `scheduler/loader.py` ahead
+of their due time, and `scheduler/claim_lookup.py` for a claim.
 """
 
 from __future__ import annotations
@@ -20,29 +20,35 @@ from wheelsched.core.invariants import invariant
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_state, job_key_of
 
-# A new job gets a page where it is due so soon, and while the book has room: some 70,000 with payloads of 500 bytes.
+# A new job is cached if it is due within `NEAR_MS` and the cache is below `CAPACITY_BYTES`, which is about 70,000 jobs with payloads of 500
+# bytes.
 NEAR_MS: Final = 300_000
 CAPACITY_BYTES: Final = 96 * 1024 * 1024
-# What is read for a claim or an end gets one in any case, and others go for it.
+# Jobs that are read for a claim or a completion are always cached. Above this size, older jobs are evicted for them.
 BYTES_MAX: Final = 128 * 1024 * 1024
-OVERHEAD_BYTES: Final = 900  # beside its row: state, numbers, two entries of dictionaries
-# Where there is no room so many of the oldest go each second, or jobs that nobody claims would fill it for good.
+OVERHEAD_BYTES: Final = 900  # memory per job besides its row: the decoded state and two dictionary entries
+# A full cache evicts this many of its oldest jobs each second. Otherwise jobs that nobody claims would fill it forever.
 EVICTION_BATCH: Final = 1_000
 
 
 class RowReader(Protocol):
+    """The one store operation that the job cache needs."""
+
     def multiget(self, family: str, keys: Sequence[bytes], /) -> Sequence[bytes | None]: ...
 
 
 class CachedJob(msgspec.Struct, gc=False):
-    """An unfinished job."""
+    """The decoded state and the encoded job row of an unfinished job."""
 
     state: JobState
     row: bytes
 
 
 class JobCache:
-    """Of all groups of a node. `pages` by job id, oldest first; `by_serial`, as a timer names a job."""
+    """Write-through cache of running and soon-due jobs, shared by all groups on a node.
+
+    Jobs are indexed by id, oldest first, and by serial number, which is how timers refer to them.
+    """
 
     __slots__ = ("_aged_s", "by_id", "by_serial", "free_bytes")
 
@@ -58,8 +64,8 @@ class JobCache:
             self.free_bytes -= OVERHEAD_BYTES + len(row)
 
     def add_rows(self, reader: RowReader, rows: Sequence[tuple[bytes, bytes]]) -> None:
-        """Job rows that were just read, with their keys; their states are read here."""
-        states = reader.multiget(keys.STATE, [key[:2] + key[-16:] for key, _ in rows])  # group and id
+        """Cache the jobs of these `(key, job row)` pairs, which must have just been read. Their states are fetched from `reader`."""
+        states = reader.multiget(keys.STATE, [key[:2] + key[-16:] for key, _ in rows])  # a state key is the group and the job id
         for state, (_, row) in zip(states, rows, strict=True):
             if state is not None:
                 self.add(decode_state(state), row)
@@ -71,13 +77,16 @@ class JobCache:
             self.free_bytes += OVERHEAD_BYTES + len(cached.row)
 
     def age(self, now_ms: int) -> None:
-        """Where there is no room for new jobs, make some, once a second."""
+        """If the cache is full, evict its oldest jobs to make space for new ones, at most once a second."""
         if self.free_bytes <= 0 and self._aged_s != now_ms // 1_000:
             self._aged_s = now_ms // 1_000
             self._drop_oldest()
 
     def trim(self) -> None:
-        """Come back under `BYTES_MAX`. For whoever adds pages without asking for room, at a moment when none is counted on."""
+        """Evict the oldest jobs until the cache is within `BYTES_MAX`.
+
+        Code that adds jobs without checking `free_bytes` must call this at a point where it does not rely on any job being cached.
+        """
         while CAPACITY_BYTES - self.free_bytes > BYTES_MAX:
             self._drop_oldest()
 
@@ -91,7 +100,7 @@ class JobCache:
         self.free_bytes = CAPACITY_BYTES
 
     def check(self, reader: RowReader, group_of: Callable[[bytes], int]) -> None:
-        """Hold `cache_agrees` against the store. For tests: it reads every page."""
+        """Verify the `cache_agrees` invariant against the store. This reads every cached job, so it is meant for tests."""
         for job_id, cached in self.by_id.items():
             (state,) = reader.multiget(keys.STATE, [keys.state_key(group_of(job_id), job_id)])
             (row,) = reader.multiget(keys.JOBS, [job_key_of(group_of(job_id), cached.state)])

@@ -1,4 +1,4 @@
-"""What clients and time ask for: create, update, cancel, run, redrive, discard; and fire."""
+"""Handlers for the commands that clients send about a job (create, update, cancel, run now, redrive, discard), and for `Fire`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ _WAITING: Final = (SCHEDULED, RETRYING)
 
 
 def create(context: ApplyContext, command: Create) -> Reply:
-    """Insert a job. A key seen before: the job it made, or a refusal where the body is another."""
+    """Create a job. If its idempotency key was used before, return the existing job, or reject the command if the body differs."""
     existing = context.txn.state(command.job_id) if command.fingerprint else None
     if existing is not None and holds_idempotency_key(context, existing):
         return created_again(existing, command.fingerprint)
@@ -90,7 +90,7 @@ def insert(context: ApplyContext, command: Create, state: JobState, tombstone: J
 
 
 def create_flow(context: ApplyContext, command: CreateFlow) -> Reply:
-    """The same of a flow, which begins if it is due."""
+    """Create a flow, and start it if it is due."""
     reply = create(context, command)
     return reply if reply.state is None or reply.replayed else begin_new_flow(context, reply.state)
 
@@ -104,7 +104,7 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
 
 
 def update(context: ApplyContext, command: Update) -> Reply:
-    """PATCH, of a job that is seen SCHEDULED; the row moves where time or timing change."""
+    """Change a job whose visible status is SCHEDULED. Its rows move to new keys if its time or lane changes."""
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
@@ -127,12 +127,12 @@ def update(context: ApplyContext, command: Update) -> Reply:
     after = _changed_state(context, before, spec, new_spec, command)
     waits_for_schedule = before.run is not None and before.run.phase <= _BUFFERED
     if waits_for_schedule or is_flow(before):
-        # Also where its time is the one it had: unheld it would fire with neither a successor nor a look at what overlaps.
+        # Stay held even if the time is unchanged. Otherwise the run would fire without a successor or an overlap check.
         after = replace(after, held=True)
     new_payload = payload if command.payload is None else command.payload
     if after == before and new_spec == spec and new_payload == payload:
         return Reply(state=before, replayed=True)
-    # Occurrences of schedules are never refused.
+    # `max_due_per_minute` never rejects an occurrence of a schedule.
     is_manual = before.run is not None and before.run.cause == Cause.MANUAL and context.group_state.format >= 2
     is_counted = (
         command.minute_max and (is_manual or not waits_for_schedule) and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
@@ -162,7 +162,7 @@ def _other_version(job: JobState, wanted: int) -> Reply:
 
 
 def _was_made(job: JobState, command: Update | RunNow | Redrive) -> bool:
-    """Whether the command was applied before: whoever sent it again did not hear so. What became of the job since is no matter."""
+    """Return whether this command is a retry of the last one applied to the job, whatever has happened to the job since."""
     return command.dedup_id != 0 and command.dedup_id == job.change
 
 
@@ -180,7 +180,7 @@ def _changed_spec(spec: JobSpec, command: Update) -> JobSpec:
 
 
 def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_spec: JobSpec, command: Update) -> JobState:
-    """`before` with what the command changes, its version not yet counted up."""
+    """Return `before` with the command's changes applied. The version is not incremented yet."""
     after = replace(
         before,
         priority=before.priority if command.priority == -1 else command.priority,
@@ -202,7 +202,7 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
 
 
 def cancel(context: ApplyContext, command: Cancel) -> Reply:
-    """CANCELLED if it waits; CANCEL_REQUESTED if it runs, decided in the log so that the completion meets it there."""
+    """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED. The log thus decides any race with the job's completion."""
     before = context.find(command.job_id, command.tenant)
     if before is None or before.run is not None:  # a plain job never has a pending cancellation, so skip the read
         schedules.forget_pending_cancel(context, command.job_id)
@@ -220,9 +220,9 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
 
 
 def fire(context: ApplyContext, command: Fire) -> Reply:
-    """Move the watermark, never back and never above the stamp; fire held jobs by name."""
+    """Advance the watermark, but never past the entry's stamp, and fire the held jobs that the command lists."""
     group_state = context.group_state
-    # A leader that asks for more than its own stamp would fire early on every replica: the stamp is the bound (`never_early`).
+    # A watermark past the stamp would fire jobs early on every replica (`never_early`).
     up_to_ms = min(command.up_to_ms, context.stamp_ms)
     if up_to_ms > group_state.watermark_ms:
         group_state.watermark_ms = up_to_ms
@@ -253,7 +253,7 @@ def _fire_held(context: ApplyContext, before: JobState) -> None:
 
 
 def run_now(context: ApplyContext, command: RunNow) -> Reply:
-    """Make a waiting job due at the stamp; one that is due or runs already stays as it is."""
+    """Make a waiting job due immediately. A job that is already due or running is left unchanged."""
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
@@ -280,7 +280,7 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
 
 
 def redrive(context: ApplyContext, command: Redrive) -> Reply:
-    """A DEAD job waits again; of a flow, the tasks that did not succeed."""
+    """Schedule a DEAD job to run again. For a flow, run the tasks that did not succeed again."""
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)
@@ -302,7 +302,10 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
 
 
 def discard(context: ApplyContext, command: Discard) -> Reply:
-    """Delete a DEAD job, or with `finished` any final one. An idempotency key leaves a tombstone, which refuses it for up to 24 h."""
+    """Delete a DEAD job, or any finished job if `command.finished` is set.
+
+    A job with an idempotency key leaves a tombstone, which rejects that key for up to 24 hours.
+    """
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)

@@ -12,7 +12,7 @@ from wheelsched.model.job_keys import UNFINISHED, KeyRow, Links, entries_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED
 
-# A redriven job returns to its place in the order of creation, but passes at most this many newer jobs to get there.
+# A redriven job is reinserted in creation order, but the search for its position passes at most this many newer jobs.
 _PASSED_MAX: Final = 8
 
 
@@ -23,7 +23,8 @@ class KeyIndex:
         self._txn = txn
         self._rows: dict[bytes, KeyRow] = {}
         self._changed: dict[bytes, None] = {}
-        self._lost_first: dict[tuple[bytes, int], None] = {}  # (digest, section) whose `firsts` is only a lower bound now
+        # The (digest, section) pairs whose first entry was removed, so that `firsts` is only a lower bound.
+        self._lost_first: dict[tuple[bytes, int], None] = {}
 
     def row(self, digest: bytes) -> KeyRow:
         row = self._rows.get(digest)

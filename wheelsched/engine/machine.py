@@ -1,4 +1,4 @@
-"""The state machine of one group: entries in, replies and effects out, rows into a transaction."""
+"""The entry point of the state machine: applies a log entry by passing each command to its handler."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.RecordChange: queues.record_change,
     c.RaiseFormat: formats.raise_format,
 }
-# Commands with one job id whose state row they read.
+# The commands that read the state row of the one job that their `job_id` names.
 _OF_ONE_JOB: Final = (c.Complete, c.Cancel, c.Update, c.Extend, c.Expire, c.Release, c.Redrive, c.Discard, c.RunNow, c.KeepAnswer)
 
 
 class GroupMachine:
-    """Applies a group's entries. It keeps nothing between them: what it knows is in `GroupState` and the rows."""
+    """Applies the log entries of one Raft group. It keeps no state between entries: everything is in `GroupState` and the rows."""
 
     __slots__ = ("_group",)
 
@@ -91,10 +91,10 @@ class GroupMachine:
         self._group = group
 
     def apply(self, state: GroupState, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
-        """Apply all commands of an entry in order: one reply for each, and what the leader has to do because of them.
+        """Apply an entry's commands in order. Return one reply per command, and the effects that the leader must act on.
 
-        `state` (time, watermark, fencing) and `txn` are changed in place; the caller sets the applied index, calls `txn.finish()`
-        and writes both in one batch. A refusal is a reply; raises only for what no release ever proposed.
+        `state` and `txn` are changed in place. The caller then sets the applied index, calls `txn.finish()` and writes both in one batch. A
+        rejected command gets a reply like any other. An exception means that the entry is one that no release would propose.
         """
         invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
         context = ApplyContext(self._group, state, txn, entry.stamp_ms, _run_ended)
@@ -106,7 +106,7 @@ class GroupMachine:
         while (start := len(replies)) < len(commands):
             if made := fast_path.apply_batch(context, commands, start):
                 replies += made
-            elif not is_read:  # the book has all that most entries need
+            elif not is_read:  # read ahead only now, because most entries find all their jobs in the cache
                 is_read = True
                 txn.read_ahead(_unread(commands[start:], txn.job_cache.by_id))
             else:
@@ -129,7 +129,7 @@ def _run_ended(context: ApplyContext, state: JobState) -> None:
 
 
 def _unread(commands: Sequence[Any], cached_ids: Container[bytes]) -> list[bytes]:
-    """Ids of the jobs that the commands name and the book has not; of a create only where its key may have made the job before."""
+    """Return the ids of the uncached jobs that the commands will read. A create reads its job only if it has an idempotency key."""
     ids: list[bytes] = []
     for command in commands:
         kind = type(command)

@@ -1,4 +1,4 @@
-"""The end of history: finished jobs whose time is over, in slices."""
+"""Deletes finished jobs whose retention has expired, a bounded batch at a time."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import DoneRow, JobState, decode_done
 
-# Create, claim and success: a job that ended so has no row in `attempts`.
+# The version of a job after create, claim and success. Such a job has no rows in `attempts`.
 _VERSION_PLAIN: Final = 3
-# A range deletion costs about three point deletions and slows later reads; one wide one for an emptied head pays.
+# A range deletion costs about three point deletions and slows later reads, so it is used only for at least this many rows.
 _RANGE_ROWS_MIN: Final = 8
 
 
 def purge(context: ApplyContext, command: Purge) -> Reply:
-    """Remove those of the next `limit` finished jobs that ended before `before_ms` and need not be kept longer."""
+    """Examine the next `limit` finished jobs, and delete those that ended before `before_ms` and need not be kept any longer."""
     assert command.limit > 0
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, command.status)
     start = prefix + command.after + b"\0" if command.after else prefix
     rows = context.txn.scan(keys.DONE, start, keys.prefix_end(prefix), command.limit)
     removed: list[bytes] = []
     only = None if command.only is None else dict(command.only)
-    head = 0  # how many rows from the start on were removed without a gap
+    head = 0  # the number of consecutive rows removed from the start of the scan
     for looked_at, (key, row) in enumerate(rows):
         done = decode_done(row)
         state = done.state
@@ -43,7 +43,7 @@ def purge(context: ApplyContext, command: Purge) -> Reply:
 
 
 def drop_attempts(context: ApplyContext, state: JobState) -> None:
-    """Delete a finished job's attempt rows, reading none: there is at most one for each version after the first."""
+    """Delete a job's history rows without reading them. There is at most one for each version after the first."""
     if state.status == SUCCEEDED and state.version <= _VERSION_PLAIN and not is_flow(state):
         return
     group, job_id = context.group, state.job_id
@@ -55,10 +55,10 @@ def drop_attempts(context: ApplyContext, state: JobState) -> None:
 
 
 def forget_finished(context: ApplyContext, done: DoneRow) -> None:
-    """All rows of a finished job go but the one in `done`."""
+    """Delete all rows of a finished job except its row in `done`, which the caller deletes."""
     state = done.state
     if state.status == DISCARDED:
-        # Its attempts, its count and the news of its end went when it was discarded.
+        # This is a tombstone. The discard has already removed the history, updated the counts and emitted the event.
         context.txn.put_state(state.job_id, None)
         return
     drop_attempts(context, state)

@@ -1,4 +1,4 @@
-"""The meta group: which queues are known, and their settings; whether the cluster is on hold."""
+"""The meta group's handlers for queue settings, for releasing the hold after a restore, and for standalone audit rows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
 
 
 def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
-    """Replace a queue's settings, or make it known. Whether it is paused is not a setting: that stays."""
+    """Replace a queue's settings, or just register the queue if the command has none. The paused state is preserved."""
     existing = _read(context, command.tenant, command.queue)
     if not command.settings:
         wanted = existing or QueueSettings()
@@ -23,7 +23,7 @@ def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
 
 
 def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
-    """Stop or go on with claims. A queue may be paused before its first job: pausing makes it known."""
+    """Pause or resume claims from a queue. Pausing also registers the queue, so it can be paused before its first job."""
     existing = _read(context, command.tenant, command.queue)
     settings = existing or QueueSettings()
     pause = (settings.pause or Pause(context.time_ms, command.author.name, command.note)) if command.paused else None
@@ -31,7 +31,7 @@ def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
 
 
 def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
-    """Let a cluster that was restored on hold dispatch; `replayed` where it is not on hold."""
+    """Let a cluster that was restored on hold start dispatching. The reply is marked `replayed` if there was no hold."""
     if context.txn.get(keys.META, keys.HOLD_KEY) is None:
         return Reply(replayed=True)
     context.txn.delete(keys.META, keys.HOLD_KEY)

@@ -1,9 +1,9 @@
-"""A tenant's `max_due_per_minute`: how many jobs this group has accepted for each UTC minute of `fire_at`.
+"""Enforces a tenant's `max_due_per_minute` by counting the jobs that this group has accepted for each UTC minute of `fire_at`.
 
-meta   group d tenant NUL minute    the count, 8 bytes
+Each count is an 8-byte row in the `meta` family, under the key `group d tenant NUL minute`. Only tenants with the limit have rows.
 
-A group does not see the meta group's rows at the same point of its log on every replica, so its part of the limit comes with each command.
-Only tenants that have the limit have rows.
+Each command carries the group's share of the limit. The rule cannot read it from the meta group, because replicas would see a change to it
+at different points in this group's log.
 """
 
 from __future__ import annotations
@@ -24,13 +24,16 @@ def minute_of(at_ms: int) -> int:
 
 
 def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
-    """Count a job that is made, or moved here; where its minute has `most` already, a refusal whose detail is that minute."""
+    """Count a job that is created in, or moved to, the minute of `fire_at_ms`.
+
+    If that minute already has `most` jobs, return a rejection whose detail is the minute.
+    """
     prefix, minute = _prefix(context, tenant), minute_of(fire_at_ms)
     key = prefix + keys.time_prefix(minute)
     count = int.from_bytes(context.txn.get(keys.META, key) or b"")
     if count >= most:
         return Reply("quota-exceeded", format_instant(minute * _MINUTE_MS))
-    if not count:  # minutes that are over go with new ones
+    if not count:  # each new minute's row deletes a few rows of past minutes
         _forget(context, prefix, prefix + keys.time_prefix(minute_of(context.stamp_ms)), _FORGOTTEN_AT_ONCE)
     context.txn.put(keys.META, key, (count + 1).to_bytes(8))
     return None

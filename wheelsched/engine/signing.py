@@ -1,4 +1,4 @@
-"""The meta group: what callbacks of each tenant are signed with."""
+"""The meta group's handler for the keys that sign each tenant's callbacks."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, enc
 
 
 def put_signing_key(context: ApplyContext, command: PutSigningKey) -> Reply:
-    """A new key signs from now on, the one before it too for the overlap. `counts`: when the newest was made; `replayed`: it was there."""
+    """Install a new signing key. The previous key keeps signing as well for `overlap_ms`.
+
+    The reply's `counts` holds the creation time of the newest key, and `replayed` is set if nothing changed.
+    """
     if not has_tenant(context, command.tenant):
-        return Reply("not-found", f"tenant {command.tenant} not found")  # a later one of that name would inherit the key
+        return Reply("not-found", f"tenant {command.tenant} not found")  # a tenant created later under this name would inherit the key
     row_key, now_ms = signing_row_key(command.tenant), context.stamp_ms
     row = context.txn.get(keys.META, row_key)
     live = () if row is None else live_keys(decode_signing(row), now_ms)
-    # Nobody draws the same 256 bits twice: the command came again, for its answer was lost.
+    # Keys are 256 random bits, so a known key means that the command was retried after a lost response.
     if live and (command.overlap_ms < 0 or any(key.key == command.key for key in live)):
         return Reply(replayed=True, counts=(live[0].created_at_ms,))
     kept = [SigningKey(command.key, now_ms)]

@@ -1,6 +1,6 @@
-"""The meta group: tenants, and the tokens that stand for them.
+"""Handlers for tenants and their API tokens, which live in the meta group, and for wiping a deleted tenant's data from any group.
 
-A token that has expired is treated as one that is gone; its row goes when its tenant gets another token, for only then does it count.
+An expired token is treated as deleted. Its row is removed when the tenant next gets a token, since only the token limit depends on it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from wheelsched.model.tenants import TenantRow, TokenRow, has_expired, token_key
 
 
 def put_tenant(context: ApplyContext, command: PutTenant) -> Reply:
-    """Make a tenant, or change it. `count` of the reply is 1 where it was made, `replayed` where nothing changed."""
+    """Create or change a tenant. The reply's `count` is 1 if the tenant is new, and `replayed` is set if nothing changed."""
     tenant = command.tenant
     existing = _tenant(context, tenant)
     if existing is not None and existing.deleted_at_ms:
@@ -39,7 +39,7 @@ def put_tenant(context: ApplyContext, command: PutTenant) -> Reply:
 
 
 def drop_tenant(context: ApplyContext, command: DropTenant) -> Reply:
-    """Once more: the same answer, for as long as something is left of it."""
+    """Mark a tenant as deleted. Repeating the command succeeds until the tenant has been wiped completely."""
     assert command.tenant != tenants.DEFAULT
     existing = _tenant(context, command.tenant)
     if existing is None:
@@ -57,7 +57,7 @@ def _put_tenant(context: ApplyContext, tenant: str, row: TenantRow) -> None:
 
 
 def create_token(context: ApplyContext, command: CreateToken) -> Reply:
-    """Repeated because its answer was lost, it changes nothing: nobody draws the same 256 bits twice."""
+    """Store a new token. Tokens are 256 random bits, so a known digest means that the command is a retry, which changes nothing."""
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)
@@ -73,7 +73,7 @@ def create_token(context: ApplyContext, command: CreateToken) -> Reply:
 
 
 def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
-    """A token of the same name, scopes and queues; the old one ends after the overlap, or earlier if it was to."""
+    """Create a token with the old token's name, scopes and queues. The old token expires after the overlap, unless it expires sooner."""
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)
@@ -107,7 +107,7 @@ def revoke_token(context: ApplyContext, command: RevokeToken) -> Reply:
 
 
 def note_tokens_used(context: ApplyContext, command: NoteTokensUsed) -> Reply:
-    """Several nodes may tell of the same hour, and one of an earlier one late."""
+    """Record the hour in which tokens were last used. Reports from several nodes may be repeated or arrive out of order."""
     for tenant, digest in command.tokens:
         row = _token(context, tenant, digest)
         if row is not None and row.used_at_ms < command.hour_ms:
@@ -116,7 +116,7 @@ def note_tokens_used(context: ApplyContext, command: NoteTokensUsed) -> Reply:
 
 
 def has_tenant(context: ApplyContext, tenant: str) -> bool:
-    """Whether it is there, and not being deleted."""
+    """Return whether the tenant exists and is not being deleted."""
     row = _tenant(context, tenant)
     return tenant == tenants.DEFAULT if row is None else not row.deleted_at_ms
 
@@ -127,7 +127,7 @@ def _tenant(context: ApplyContext, tenant: str) -> TenantRow | None:
 
 
 def _token(context: ApplyContext, tenant: str, digest: bytes) -> TokenRow | None:
-    """The token, unless it has expired."""
+    """Return the token's row, or None if it does not exist or has expired."""
     data = context.txn.get(keys.META, token_key(tenant, digest))
     row = None if data is None else tenants.decode_token(data)
     return None if row is None or has_expired(row, context.stamp_ms) else row
@@ -138,7 +138,7 @@ def _no_token(digest: bytes) -> Reply:
 
 
 def _make_room(context: ApplyContext, tenant: str) -> Reply | None:
-    """Forget the tenant's expired tokens; the refusal of one more, where it has as many as it may."""
+    """Delete the tenant's expired tokens. Return a rejection if it still has the maximum number, or None."""
     prefix = tenants.tokens_prefix(tenant)
     rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 2 * TOKENS_MAX)
     expired = [key for key, row in rows if has_expired(tenants.decode_token(row), context.stamp_ms)]
@@ -161,8 +161,11 @@ def _drop(context: ApplyContext, tenant: str, digest: bytes) -> None:
 
 
 def wipe_tenant(context: ApplyContext, command: WipeTenant) -> Reply:
-    """Remove the next `limit` schedules, jobs and finished jobs, or, of the meta group, queues, tokens and then the tenant itself. `count`
-    says how many; fewer than asked for: nothing is left."""
+    """Delete up to `limit` items of a deleted tenant from this group, whatever state they are in.
+
+    A data group deletes schedules, jobs and finished jobs. The meta group deletes queues, tokens and finally the tenant itself. The reply's
+    `count` is the number deleted, and a count below `limit` means that nothing is left.
+    """
     count = 0
     for wipe in (
         (_wipe_settings,)
@@ -183,7 +186,7 @@ def _wipe_schedules(context: ApplyContext, tenant: str, limit: int) -> int:
 
 
 def _wipe_jobs(context: ApplyContext, tenant: str, limit: int) -> int:
-    """A worker that has one of them hears of it as of a lease that is over."""
+    """Delete unfinished jobs. A worker that is running one of them is told that its lease is stale."""
     prefix = keys.counts_prefix(context.group, tenant)
     rows = context.txn.scan(keys.INDEX, prefix, keys.prefix_end(prefix), limit)
     for key, _ in rows:
@@ -224,7 +227,7 @@ def _wipe_settings(context: ApplyContext, tenant: str, limit: int) -> int:
         context.effects.append(TokenChanged(*tenants.parse_token_key(key)))
     count = len(queues) + len(tokens)
     if count < limit:
-        drop_sinks_of(context, tenant)  # one that was on its way
+        drop_sinks_of(context, tenant)  # a sink's creation may have been in flight when the tenant was deleted
         txn.delete(keys.META, signing_row_key(tenant))
         txn.delete(keys.META, tenants.tenant_key(tenant))
         context.effects.append(TenantChanged(tenant))

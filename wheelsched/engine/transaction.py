@@ -1,4 +1,4 @@
-"""The writes of one entry, over the state it started from: each command sees those of the commands before it."""
+"""Buffers the writes of one log entry on top of the store, so that each command sees the writes of the commands before it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _UNFINISHED_MAX: Final = int(Status.CANCEL_REQUESTED)
 
 
 class StateReader(RowReader, Protocol):
-    """What the state machine needs of a store."""
+    """The read operations that the state machine needs from a store."""
 
     def get(self, family: str, key: bytes, /) -> bytes | None: ...
 
@@ -27,10 +27,11 @@ class StateReader(RowReader, Protocol):
 
 
 class Transaction:
-    """Reads see the transaction's own writes; `writes` and `ranges` are what to hand to `Store.write`, ranges first.
+    """The buffered writes of one log entry. Reads see these writes.
 
-    Counts and courses are kept decoded until `finish`, since several commands of an entry often touch the same ones, and states are in the
-    book: go through `counts`, `course` and `state` for those, never through `get`.
+    The caller passes `ranges` (range deletions) and then `writes` to `Store.write`. Queue counts and schedule courses stay decoded until
+    `finish`, because several commands of an entry often touch the same ones, and job states are in the job cache. Read those three through
+    `counts`, `course` and `state`, never through `get`.
     """
 
     __slots__ = (
@@ -54,7 +55,7 @@ class Transaction:
         kept_counts: dict[tuple[str, str], QueueCounts] | None = None,
         job_cache: JobCache | None = None,
     ) -> None:
-        """`kept_counts` and `book` are kept by the caller from entry to entry, and brought up to date here."""
+        """Start an empty transaction. `kept_counts` and `job_cache` are caches that outlive it, and it keeps them up to date."""
         self.group = group
         self.job_cache = job_cache or JobCache()
         self._reader = reader
@@ -62,13 +63,16 @@ class Transaction:
         self._courses: dict[tuple[str, str], Course | None] = {}
         self._changed_courses: dict[tuple[str, str], None] = {}
         self._kept_counts = {} if kept_counts is None else kept_counts
-        self.absent: set[bytes] = set()  # ids that are known to have no job
+        self.absent: set[bytes] = set()  # job ids that are known not to exist
         self.writes: defaultdict[str, dict[bytes, bytes | None]] = defaultdict(dict)
-        self.fresh: list[tuple[str, list[bytes]]] = []  # as of `Store.write_behind`
+        self.fresh: list[tuple[str, list[bytes]]] = []  # keys that were never written before; see `Store.write_behind`
         self.ranges: list[tuple[str, bytes, bytes]] = []
 
     def read_ahead(self, job_ids: Sequence[bytes]) -> None:
-        """Bring these jobs into the book by two reads instead of two each; before anything but a streak has written."""
+        """Load these jobs into the job cache with two batched reads instead of two reads per job.
+
+        Call this before anything other than the fast path has written to the transaction.
+        """
         if not job_ids:
             return
         prefix, own = keys.group_prefix(self.group), self.writes[keys.STATE]
@@ -104,20 +108,20 @@ class Transaction:
         self.put(family, key, None)
 
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
-        """Remove all rows of [start, end), stored and written so far; what is put there later stays."""
+        """Delete all rows in [start, end), whether stored or written by this transaction. Rows that are written afterwards stay."""
         assert start < end
         assert family not in (keys.JOBS, keys.STATE), "this would bypass the job cache"
         rows = self.writes[family]
-        # The store clears ranges before it puts rows, so a row put earlier in the transaction has to go here.
+        # The store applies range deletions before puts, so earlier puts in this range must be removed here.
         for key in [key for key in rows if start <= key < end]:
             del rows[key]
         self.ranges.append((family, start, end))
 
     def scan(self, family: str, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-        """At most `limit` rows of [start, end), the transaction's own writes included."""
+        """Return at most `limit` rows in [start, end), taking this transaction's writes into account."""
         own = {key: value for key, value in self.writes[family].items() if start <= key and (not end or key < end)}
         rows = {key: value for key, value in own.items() if value is not None}
-        # Own deletions and cleared ranges hide stored rows, so read on until enough are seen.
+        # This transaction's deletions hide stored rows, so keep reading until enough visible rows are found.
         wanted, position = limit + len(own), start
         while wanted > 0:
             chunk = self._reader.scan(family, position, end, wanted)
@@ -138,7 +142,10 @@ class Transaction:
         return None if row is None else decode_state(row)
 
     def put_state(self, job_id: bytes, state: JobState | None) -> None:
-        """Write the state row; None: delete it. A job whose row was just written gets a page, where it is near."""
+        """Write a job's state row, or delete it if `state` is None.
+
+        Also cache the job if its job row was just written and it is due soon.
+        """
         self.writes[keys.STATE][keys.state_key(self.group, job_id)] = None if state is None else encode_row(state)
         self.absent.discard(job_id)
         job_cache = self.job_cache
@@ -153,7 +160,7 @@ class Transaction:
                 job_cache.add(state, row)
 
     def counts(self, tenant: str, queue: str) -> QueueCounts:
-        """The queue's counts, to be changed in place and written when the transaction ends."""
+        """Return a queue's counts. The caller changes them in place, and `finish` writes them."""
         name = (tenant, queue)
         counts = self._counts.get(name)
         if counts is None:
@@ -165,7 +172,7 @@ class Transaction:
         return counts
 
     def course(self, tenant: str, name: str) -> Course | None:
-        """The course of a schedule, to be changed in place and handed to `put_course`."""
+        """Return a schedule's `Course`, or None if it does not exist. After changing it in place, pass it to `put_course`."""
         place = (tenant, name)
         if place in self._courses:
             return self._courses[place]
@@ -174,23 +181,25 @@ class Transaction:
         return course
 
     def put_course(self, tenant: str, name: str, course: Course | None) -> None:
-        """Write the course (None: delete it) when the transaction ends."""
+        """Mark a schedule's `Course` to be written by `finish`, or to be deleted if `course` is None."""
         self._courses[tenant, name] = course
         self._changed_courses[tenant, name] = None
 
     def newest(self, family: str, prefix: bytes, limit: int, *, end: bytes = b"") -> list[bytes]:
-        """Keys of at most `limit` stored rows with this prefix (or from it up to `end`), the last first. The transaction's own new rows
-        are not among them."""
+        """Return the keys of the last `limit` stored rows with this prefix, in descending order.
+
+        If `end` is given, the range is [prefix, end) instead. Rows that this transaction has added or deleted are left out.
+        """
         rows = self._reader.scan_back(family, prefix, end or keys.prefix_end(prefix), limit)
         own = self.writes[family]
         return [key for key, _ in rows if own.get(key, b"") is not None and not self._is_cleared(family, key)]
 
     def finish(self) -> None:
-        """Encode what was kept decoded. Call once, before `writes` is handed on."""
+        """Encode the counts and courses into `writes`. Call this once, before passing `writes` to the store."""
         group = self.group
         counts_rows = self.writes[keys.COUNTS]
         for (tenant, queue), counts in self._counts.items():
-            # A queue with nothing in it leaves no row behind.
+            # An empty queue has no counts row.
             counts_rows[keys.counts_key(group, tenant, queue)] = encode_row(counts) if any(counts.cells) else None
         for tenant, name in self._changed_courses:
             course = self._courses[tenant, name]

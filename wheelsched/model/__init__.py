@@ -1,5 +1,6 @@
-"""The nouns: states and their legal moves, commands, effects, keys and rows.
+"""The data that the state machine works on: job statuses, commands, effects, and the keys and rows that are written to disk.
 
-Frozen data and pure functions; nothing here reads, waits or draws chance. Read `states.py` first (what a job may become), then
-`rows.py` (what is stored of it) and `commands.py` (what changes it).
+The package has only data types and pure functions, with no I/O, clock or randomness. Field order, tags and key layouts are part of the
+stored format (`formats.py`). Read `states.py` first (a job's statuses and transitions), then `rows.py` (how a job is stored) and
+`commands.py` (what changes it).
 """

@@ -1,6 +1,7 @@
-"""Who changed what: a row for each call that did, in the log entry of the change and in the group that it concerns.
+"""The rows of the audit log, which record who changed what.
 
-meta   a time number   AuditRow; newest first
+Each request that changes something gets one row, written by the same log entry as the change and in the same group. The rows are in the
+`meta` family, under the key `group a time number`, and sort newest first.
 """
 
 from __future__ import annotations
@@ -20,8 +21,12 @@ _LAST: Final = (1 << 64) - 1
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Who makes a change, and by which call. `action` empty: it is not for the record, be it the cluster's own or one of many that one
-    record stands for. `token_id` empty: of a token in a file, or of none. `number` tells calls of one instant apart."""
+    """Identifies who makes a change, and with which request.
+
+    `token_id`: empty if the token comes from a file or there is no token.
+    `action`: empty if no audit row is wanted, because the cluster made the change itself or one row covers many commands.
+    `number`: distinguishes requests in the same millisecond.
+    """
 
     name: str = ""
     token_id: str = ""
@@ -35,7 +40,7 @@ NOBODY: Final = Author()
 
 
 class Pause(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Who stopped a queue or a schedule, and why; each empty where it was not said."""
+    """When a queue or a schedule was paused, by whom and why. `by` and `note` are empty if they were not given."""
 
     at_ms: int
     by: str = ""
@@ -43,7 +48,7 @@ class Pause(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AuditRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`tenant` empty: it concerned the cluster. `thing`: the name or id of what was changed."""
+    """One record of the audit log. `thing` is the name or id of what was changed, and `tenant` is empty for a change to the cluster."""
 
     author: Author
     tenant: str
@@ -55,7 +60,7 @@ def audit_prefix(group: int) -> bytes:
 
 
 def place(at_ms: int, number: int = _LAST) -> bytes:
-    """The tail of a key: later ones come first. Without a number, the first place of all at an instant or before."""
+    """Return the suffix of an audit key, which sorts newest first. Without `number`, return the first position at or before `at_ms`."""
     return _PLACE.pack(_LAST - at_ms, _LAST - number)
 
 

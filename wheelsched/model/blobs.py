@@ -1,7 +1,7 @@
-"""A blob's reference, and the rows that say who names it.
+"""Blob references, and the rows that record which jobs and schedules use a blob.
 
-A blob may be named anew for 24 hours and is not deleted before it is 48 hours old. So when the sweep finds no row for an old blob, none
-can come any more: no create loses its blob, and nothing has to be locked.
+A blob accepts new references for 24 hours, and is not deleted until it is 48 hours old. So if the sweep finds no row for an old blob, none
+can appear later. A new job therefore never loses its blob, and no locking is needed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from wheelsched.model.rows import decode_spec
 NAMED_WITHIN_MS: Final = 24 * 3_600_000
 KEPT_MS: Final = 2 * NAMED_WITHIN_MS
 
-# As a job's id: 48 bits of Unix milliseconds, and 80 that tell it from others.
+# Like a job id, a reference has 48 bits of Unix milliseconds followed by 80 bits that make it unique.
 REF: Final = re.compile(r"blob_([0-9a-f]{12})[0-9a-f]{20}")
 
 
@@ -25,13 +25,13 @@ def make_ref(now_ms: int, tail: bytes) -> str:
 
 
 def uploaded_at_ms(ref: str) -> int | None:
-    """None where the text is no reference."""
+    """Return the upload time that is encoded in a blob reference, or None if `ref` is not a valid reference."""
     found = REF.fullmatch(ref)
     return None if found is None else int(found[1], 16)
 
 
 def named_by(spec: bytes) -> dict[str, str]:
-    """The references in a `JobSpec` and its tasks, each with a place where it stands in the job's JSON."""
+    """Return the blob references in an encoded `JobSpec` and its tasks, each mapped to its JSON pointer in the request body."""
     if b"blob_" not in spec:
         return {}
     job = decode_spec(spec)
@@ -41,10 +41,10 @@ def named_by(spec: bytes) -> dict[str, str]:
 
 
 def naming_key(group: int, ref: str, owner: bytes = b"") -> bytes:
-    """META family, an empty row: the job or schedule with the id `owner` names the blob."""
+    """Return the key of the empty `meta` row which records that the job or schedule with the id `owner` references the blob."""
     return keys.group_prefix(group) + b"b" + ref.encode() + owner
 
 
 def cannot_be_named(ref: str) -> str:
-    """The same words for one that is too old, another tenant's, and one that never was."""
+    """Return the error message for an unusable reference. It is the same for an expired, unknown or other tenant's blob."""
     return f"payload_ref {ref} is unknown or more than 24 hours old; upload the payload with POST /v1/blobs"

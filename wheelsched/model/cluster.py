@@ -1,11 +1,11 @@
-"""The members of a cluster and who holds which group, as rows of the meta group.
+"""The meta group's rows that list the cluster's members and the replicas of each group.
 
-One version stands for all of it: whoever changes something names the version it looked at, so every change was decided on what it meets.
-Rows are small and few; a change of them is rare.
+One version number covers all of these rows. A change names the version that it was based on, so it never applies to state that its proposer
+has not seen. The rows are small and few, and rarely change. Their keys in the `meta` family, after the group, are:
 
-    meta   v                   ClusterRow
-    meta   m raft id           MemberRow, one for every raft id there ever was: they are never used again
-    meta   g group             GroupRow
+- `v`: the `ClusterRow`.
+- `m raft_id`: a `MemberRow` for every Raft id that ever existed, because ids are never reused.
+- `g group`: a `GroupRow`.
 """
 
 from __future__ import annotations
@@ -31,13 +31,15 @@ _GROUP = struct.Struct(">H")
 
 
 class MemberState(IntEnum):
-    JOINING = 0  # added; it has not come yet, or not caught up with the meta group
+    """The stages of a node's membership in the cluster."""
+
+    JOINING = 0  # added, but not yet connected or not yet caught up with the meta group
     ACTIVE = 1
-    DRAINING = 2  # gives up what it leads and holds
-    REMOVED = 3  # for ever
+    DRAINING = 2  # handing over its leaderships and replicas
+    REMOVED = 3  # permanent
 
 
-# Legal moves; a member may also stay what it is.
+# The allowed transitions. A member may also keep its state.
 MOVES: Final = {
     MemberState.JOINING: (MemberState.ACTIVE, MemberState.REMOVED, MemberState.DRAINING),
     MemberState.ACTIVE: (MemberState.DRAINING,),
@@ -47,8 +49,13 @@ MOVES: Final = {
 
 
 class MemberRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`incarnation`: the data directory it is bound to; empty until it came. `generation`: how often the name was given before, and once.
-    `leaves`: once it holds nothing it is removed. `is_gone`: an operator's word that it never comes back, so nobody waits for it."""
+    """One member of the cluster.
+
+    `incarnation`: identifies the data directory that the member is bound to; empty until it first connects.
+    `generation`: 1 for the first member with this name, 2 for the second, and so on.
+    `leaves`: the member is removed once it holds no replicas.
+    `is_gone`: an operator has declared that the node will never return, so nothing waits for it.
+    """
 
     raft_id: int
     name: str
@@ -62,9 +69,12 @@ class MemberRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a group is on its way to: `enter` becomes a voter (with `as_learner` a learner), `leave` no member; 0: nobody.
+    """A pending change to a group's replicas.
 
-    `force`: below the replication factor, by an operator's order."""
+    `enter`: the Raft id that becomes a voter, or a learner if `as_learner` is set; 0 for none.
+    `leave`: the Raft id that leaves the group; 0 for none.
+    `force`: an operator has allowed the group to fall below the replication factor.
+    """
 
     enter: int = 0
     leave: int = 0
@@ -73,7 +83,10 @@ class GroupChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Members of a group as of the last change that was completed; the group's own configuration decides. `preferred`: who should lead."""
+    """A group's replicas as of its last completed change, and its `preferred` leader.
+
+    The group's own Raft configuration is authoritative.
+    """
 
     group: int
     voters: tuple[int, ...]
@@ -83,7 +96,7 @@ class GroupRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ClusterRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`version` counts the changes of members and groups."""
+    """The cluster's identity and replication factor. `version` increases with every change to members or groups."""
 
     version: int
     cluster_id: bytes

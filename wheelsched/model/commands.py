@@ -1,7 +1,8 @@
-"""What changes state: commands, as they stand in the log, and the reply apply gives to each.
+"""The commands that are stored in the Raft log, and the reply that the state machine returns for each.
 
-A command carries every choice made by the leader (time is the entry's stamp; jitter is drawn and sent along), so that apply is a
-function of (state, entry). Tags and field order belong to the format: a new command or field needs a new one (`formats.py`).
+A command carries every choice that the leader made, such as random jitter, and the current time is the entry's stamp. Applying an entry is
+therefore a pure function of the state and the entry. Tags and field order are part of the log format, so a new command or field needs a new
+format (`formats.py`).
 """
 
 from __future__ import annotations
@@ -17,11 +18,15 @@ from wheelsched.model.tenants import TenantRow
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Base of all; each has a tag of its own in the log."""
+    """The base class of all commands. Each subclass has its own tag in the log."""
 
 
 class Create(Command, frozen=True, tag="c"):
-    """Insert a job. `run_at_ms` -1: `delay_ms` after the stamp. `fingerprint` not empty: the id came from an Idempotency-Key."""
+    """Create a job.
+
+    If `run_at_ms` is -1, the job is due `delay_ms` after the entry's stamp. `fingerprint` is a hash of the request body, and is set only if
+    the job's id was derived from an Idempotency-Key.
+    """
 
     job_id: bytes
     tenant: str
@@ -29,19 +34,19 @@ class Create(Command, frozen=True, tag="c"):
     priority: int
     run_at_ms: int
     delay_ms: int
-    window_ms: int  # 0: precise
-    spread_ms: int  # a batch spread over a window; 0: not
-    spec: bytes  # JobSpec, with the same window_ms
-    payload: bytes  # empty: the spec names a blob
+    window_ms: int  # the width of a flexible job's start window; 0 for a precise job
+    spread_ms: int  # the period over which the jobs of a batch are spread; 0 for none
+    spec: bytes  # an encoded `JobSpec` with the same `window_ms`
+    payload: bytes  # empty if the spec references a blob
     fingerprint: bytes = b""
-    order: int = 0  # among all that the node which took the request has made jobs of; 0: the entry's time says enough
-    minute_max: int = 0  # the group's part of its tenant's `max_due_per_minute`; 0: no limit
+    order: int = 0  # creation order on the node that received the request; 0 to use the entry's time
+    minute_max: int = 0  # this group's share of the tenant's `max_due_per_minute`; 0 for no limit
 
 
 class CreateFlow(Create, frozen=True, tag="flow"):
-    """A create whose spec has a graph; a kind of its own, so that compiled streaks leave it alone."""
+    """Create a job whose spec has a task graph. It is a separate command so that the compiled fast path ignores it."""
 
-    width: int = 1  # how many tasks start with it
+    width: int = 1  # the number of tasks that start immediately
 
 
 class CreateWithKey(CreateFlow, frozen=True, tag="key"):
@@ -53,70 +58,73 @@ class CreateWithKey(CreateFlow, frozen=True, tag="key"):
 
 
 class Clear(Command, frozen=True, tag="clear"):
-    """Run tasks of a flow again. `tasks` None: all that ended otherwise than SUCCEEDED."""
+    """Run tasks of a flow again. If `tasks` is None, run all that ended without succeeding."""
 
     job_id: bytes
     tenant: str
     tasks: list[str] | None = None
     following: bool = True
     author: Author = NOBODY
-    dedup_id: int = 0  # as of `Update`
+    dedup_id: int = 0  # see `Update.dedup_id`
 
 
 class Update(Command, frozen=True, tag="u"):
-    """PATCH: `run_at_ms` -1 and `delay_ms` -1 leave the time; `priority` -1 leaves it; spec and payload None leave them."""
+    """Change a SCHEDULED job. A field that is -1 or None leaves the job's value unchanged."""
 
     job_id: bytes
     tenant: str
     run_at_ms: int = -1
     delay_ms: int = -1
     priority: int = -1
-    window_ms: int = -1  # -1: timing as it is
-    # Replacements of single fields of the spec, by name: max_attempts, initial_backoff_ms, max_backoff_ms, timeout_ms, labels.
+    window_ms: int = -1  # 0 makes the job precise
+    # New values for fields of the spec, by name: max_attempts, initial_backoff_ms, max_backoff_ms, timeout_ms, labels.
     spec_changes: dict[str, int | dict[str, str]] = {}
     payload: bytes | None = None
-    if_version: int = 0  # 0: any
+    if_version: int = 0  # the job's expected version; 0 for any
     actor: str = ""
-    successor: Successor | None = None  # of a schedule's next occurrence whose time this changes
-    dedup_id: int = 0  # drawn for it, and kept by the job: sent once more, for its answer was lost, it is answered and not refused
-    payload_ref: str = ""  # with an empty `payload`
-    minute_max: int = 0  # as of `Create`
+    successor: Successor | None = None  # required when moving a schedule's next occurrence
+    dedup_id: int = 0  # a random id that the job stores, so that a retry after a lost response succeeds instead of being rejected
+    payload_ref: str = ""  # a blob reference, used if `payload` is empty
+    minute_max: int = 0  # see `Create.minute_max`
 
 
 class Cancel(Command, frozen=True, tag="x"):
+    """Cancel a waiting job, or request the cancellation of a running job."""
+
     job_id: bytes
     tenant: str
     actor: str = ""
-    successor: Successor | None = None  # of a schedule's next occurrence
-    if_version: int = 0  # 0: any
+    successor: Successor | None = None  # required when cancelling a schedule's next occurrence
+    if_version: int = 0  # the job's expected version; 0 for any
 
 
 class Fire(Command, frozen=True, tag="f"):
-    """Move the watermark to `up_to_ms` (never above the stamp), and fire the named held jobs (at most 100)."""
+    """Advance the watermark to `up_to_ms`, but not past the entry's stamp, and fire the listed held jobs (at most 100)."""
 
     up_to_ms: int
     held: list[tuple[bytes, int]] = []  # (job id, version)
 
 
 class Claim(Command, frozen=True, tag="l"):
-    """Lease jobs to a worker; each names the version it was seen with, so that a job is claimed once."""
+    """Lease jobs to a worker. Each job is listed with its expected version, so that it is claimed only once."""
 
-    jobs: list[tuple[bytes, int]]  # (job id, version); version 0: whatever it is
+    jobs: list[tuple[bytes, int]]  # (job id, version); version 0 matches any
     lease_ms: int
     worker: str = ""
     is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rates.py`)
 
 
 class Complete(Command, frozen=True, tag="d"):
-    """An attempt's end. `jitter` is 32 random bits: the backoff is jitter / 2^32 of its bound.
+    """Report the outcome of an attempt.
 
-    `tenant`, here and in `Extend` and `Release`: whose caller has the token, which counts for jobs of that one alone; empty: the cluster.
+    `jitter`: 32 random bits. The retry delay is jitter / 2^32 of its upper bound.
+    `tenant`: the caller's tenant, which must own the job, or empty for the cluster itself. `Extend` and `Release` use it likewise.
     """
 
     job_id: bytes
     attempt: int
     fencing: int
-    outcome: int  # SUCCEEDED, RETRYABLE_FAILURE, FATAL_FAILURE, CANCELLED; of a callback TIMED_OUT too
+    outcome: int  # SUCCEEDED, RETRYABLE_FAILURE, FATAL_FAILURE or CANCELLED; for a callback also TIMED_OUT
     jitter: int
     error: bytes = b""  # JSON
     result: bytes = b""  # JSON
@@ -125,7 +133,7 @@ class Complete(Command, frozen=True, tag="d"):
 
 
 class Extend(Command, frozen=True, tag="e"):
-    """A heartbeat that asks for another lease length than the one on record."""
+    """Change the length of a lease. A heartbeat is logged only if it asks for a length other than the stored one."""
 
     job_id: bytes
     attempt: int
@@ -135,8 +143,7 @@ class Extend(Command, frozen=True, tag="e"):
 
 
 class Expire(Command, frozen=True, tag="o"):
-    """An attempt whose lease or timeout ran out (`outcome` LEASE_EXPIRED or TIMED_OUT), or, with attempt 0, a job whose start
-    deadline passed."""
+    """End an attempt with the `outcome` LEASE_EXPIRED or TIMED_OUT. If `attempt` is 0, skip a job that missed its start deadline."""
 
     job_id: bytes
     attempt: int
@@ -146,40 +153,42 @@ class Expire(Command, frozen=True, tag="o"):
 
 
 class Release(Command, frozen=True, tag="r"):
-    """Back to the queue, the attempt not counted."""
+    """Return a leased job to its queue without counting the attempt."""
 
     job_id: bytes
     attempt: int
     fencing: int
-    undelivered: bool = False  # the claim reached no worker, and a node gives it back: the job was not started
-    error: bytes = b""  # JSON: why, where it was tried and is not to count
+    undelivered: bool = False  # the claim never reached a worker, so the job has not started
+    error: bytes = b""  # JSON that explains why an attempt was made but should not count
     tenant: str = ""
     delay_ms: int = 0  # a snooze: the job is RETRYING for this long (format 2)
 
 
 class Redrive(Command, frozen=True, tag="v"):
-    """A DEAD job runs again, `delay_ms` from the stamp. `queue`: only where it is of that one; empty: of any."""
+    """Run a DEAD job again, `delay_ms` after the entry's stamp. If `queue` is set, the job must be in that queue."""
 
     job_id: bytes
     tenant: str
     delay_ms: int = 0
     author: Author = NOBODY
     queue: str = ""
-    dedup_id: int = 0  # as of `Update`
+    dedup_id: int = 0  # see `Update.dedup_id`
 
 
 class Discard(Command, frozen=True, tag="w"):
+    """Delete a DEAD job and its history."""
+
     job_id: bytes
     tenant: str
     author: Author = NOBODY
-    queue: str = ""  # as of `Redrive`
+    queue: str = ""  # if set, the job must be in this queue
     finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
 
 class KeepAnswer(Command, frozen=True, tag="k"):
-    """A call for many jobs with an idempotency key begins (`answer` empty), or was answered."""
+    """Record the start of a bulk request that has an idempotency key (if `answer` is empty), or store its response."""
 
-    job_id: bytes  # of the key, see `ids.keyed_call_id`
+    job_id: bytes  # derived from the idempotency key; see `ids.keyed_call_id`
     tenant: str
     queue: str
     fingerprint: bytes
@@ -187,15 +196,20 @@ class KeepAnswer(Command, frozen=True, tag="k"):
 
 
 class RunNow(Command, frozen=True, tag="n"):
+    """Make a waiting job due immediately."""
+
     job_id: bytes
     tenant: str
     actor: str = ""
-    successor: Successor | None = None  # of a schedule's next occurrence
-    dedup_id: int = 0  # as of `Update`
+    successor: Successor | None = None  # required when running a schedule's next occurrence
+    dedup_id: int = 0  # see `Update.dedup_id`
 
 
 class Purge(Command, frozen=True, tag="p"):
-    """Remove finished jobs of one status of a queue that ended before `before_ms`: at most `limit`, from `after` (a key's tail) on."""
+    """Delete a queue's finished jobs of one status that ended before `before_ms`.
+
+    At most `limit` jobs are examined, starting after the key suffix `after`.
+    """
 
     tenant: str
     queue: str
@@ -203,11 +217,11 @@ class Purge(Command, frozen=True, tag="p"):
     before_ms: int
     limit: int = 200
     after: bytes = b""
-    only: tuple[tuple[bytes, int], ...] | None = None  # (job id, version): no others, for these are what the archive holds
+    only: tuple[tuple[bytes, int], ...] | None = None  # if set, delete only these (job id, version) pairs, which have been archived
 
 
 class PutQueue(Command, frozen=True, tag="q"):
-    """Meta group: settings of a queue. `settings` is a QueueSettings row; empty: make the queue known, change nothing."""
+    """Set a queue's settings (meta group). `settings` is an encoded `QueueSettings`, or empty to only register the queue."""
 
     tenant: str
     queue: str
@@ -216,6 +230,8 @@ class PutQueue(Command, frozen=True, tag="q"):
 
 
 class PauseQueue(Command, frozen=True, tag="z"):
+    """Pause or resume a queue (meta group)."""
+
     tenant: str
     queue: str
     paused: bool
@@ -223,24 +239,24 @@ class PauseQueue(Command, frozen=True, tag="z"):
     note: str = ""
 
 
-# Schedules. Instants need time zones, so the leader computes them and they travel in the command; what a command was computed from
-# (version of the definition, occurrence that waits) is named, and where that is no longer so the command changes nothing.
+# Schedule commands. Computing occurrences needs time zone data, so the leader does it and puts the times in the command. The command also
+# names what they were computed from (the definition's version and the next occurrence), and changes nothing if that is outdated.
 
 
 class PutSchedule(Command, frozen=True, tag="S"):
-    """Create or replace a schedule; its waiting occurrence is withdrawn and `next` put in its place."""
+    """Create or replace a schedule, and replace its next occurrence with `next`."""
 
-    definition: bytes  # Definition row; id, version, times and `paused` are set by apply where the schedule exists
+    definition: bytes  # an encoded `Definition`; an existing schedule keeps its id, and apply sets version, times and `paused`
     next: NextRun
-    create: bool = False  # refuse where the name is taken
-    if_version: int = 0  # 0: any
-    paused: int = -1  # -1: as it is, a new one is not
+    create: bool = False  # reject the command if the name is taken
+    if_version: int = 0  # the schedule's expected version; 0 for any
+    paused: int = -1  # 1 to pause, 0 to resume, -1 for no change (a new schedule is then active)
     author: Author = NOBODY
-    left_out: tuple[int, int, int] | None = None  # (first, last, count) since it stands still: for the record, where that ends
+    left_out: tuple[int, int, int] | None = None  # (first, last, count) of the occurrences skipped while paused
 
 
 class DropSchedule(Command, frozen=True, tag="D"):
-    """Delete a schedule and withdraw what waits; its history stays."""
+    """Delete a schedule and withdraw its next occurrence. Its past runs stay."""
 
     tenant: str
     name: str
@@ -248,12 +264,12 @@ class DropSchedule(Command, frozen=True, tag="D"):
 
 
 class PauseSchedule(Command, frozen=True, tag="P"):
-    """Stop or go on. To go on, `next` is the first occurrence from now on, and what the pause left out is recorded."""
+    """Pause or resume a schedule. To resume, `next` is the first future occurrence and `left_out` describes those skipped meanwhile."""
 
     tenant: str
     name: str
     paused: bool
-    version: int = 0  # the definition's, where going on: `next` was computed for it
+    version: int = 0  # when resuming, the version of the definition that `next` was computed from
     next: NextRun = NextRun()
     left_out: tuple[int, int, int] | None = None  # (first, last, count)
     author: Author = NOBODY
@@ -261,9 +277,9 @@ class PauseSchedule(Command, frozen=True, tag="P"):
 
 
 class Occur(Command, frozen=True, tag="O"):
-    """A schedule's waiting occurrence has come: offer `runs` (instants, oldest first), record what is left out, insert `next`.
+    """Process a schedule's due occurrence `at_ms`: start `runs` subject to overlap, record `left_out`, and insert `next`.
 
-    Where `at_ms` is none of `runs` it is skipped for `reason`. `missed`: it was due while nothing could fire.
+    If `at_ms` is not among `runs`, it is skipped for `reason`. `missed` means that it came due while the cluster could not fire it.
     """
 
     tenant: str
@@ -271,15 +287,15 @@ class Occur(Command, frozen=True, tag="O"):
     version: int
     at_ms: int
     next: NextRun
-    runs: list[tuple[int, str]]  # (instant, nominal reading or empty)
+    runs: list[tuple[int, str]]  # (time, `Run.nominal`), oldest first
     missed: bool = False
     reason: int = 0
-    left_out: list[tuple[int, int, int, int]] = []  # (first, last, count, reason), without rows
-    decided_ms: int = 0  # the last instant this decides
+    left_out: list[tuple[int, int, int, int]] = []  # (first, last, count, reason) of skipped occurrences without jobs
+    decided_ms: int = 0  # all occurrences up to this time are decided by this command
 
 
 class Rezone(Command, frozen=True, tag="Z"):
-    """New time-zone data: the waiting occurrence `at_ms` moves to `next`, where that differs; the version is noted."""
+    """Record a new version of the time zone data, and move the next occurrence from `at_ms` to `next` if the two differ."""
 
     tenant: str
     name: str
@@ -289,7 +305,7 @@ class Rezone(Command, frozen=True, tag="Z"):
 
 
 class StartRun(Command, frozen=True, tag="M"):
-    """A run by hand, at `run_at_ms` or `delay_ms` from the stamp. `fingerprint` not empty: the id came from an Idempotency-Key."""
+    """Start a manual run of a schedule, at `run_at_ms` or `delay_ms` after the entry's stamp. `fingerprint` is as in `Create`."""
 
     job_id: bytes
     tenant: str
@@ -299,14 +315,14 @@ class StartRun(Command, frozen=True, tag="M"):
     payload: bytes | None = None
     fingerprint: bytes = b""
     actor: str = ""
-    interval: tuple[int, int] = (-1, -1)  # what it covers: (from, to)
-    payload_ref: str = ""  # with an empty `payload`
+    interval: tuple[int, int] = (-1, -1)  # the (from, to) interval that the run covers
+    payload_ref: str = ""  # a blob reference, used if `payload` is empty
     traceparent: str = ""
-    minute_max: int = 0  # as of `Create`; ignored before format 2
+    minute_max: int = 0  # see `Create.minute_max`; ignored before format 2
 
 
 class Backfill(Command, frozen=True, tag="B"):
-    """A run for each instant that has no job yet, at most 100: (instant, start of its interval, nominal reading or empty)."""
+    """Create a run for each of up to 100 occurrences that has no job yet. Each is given as (time, interval start, `Run.nominal`)."""
 
     tenant: str
     name: str
@@ -316,12 +332,12 @@ class Backfill(Command, frozen=True, tag="B"):
 
 
 class ChangeMembers(Command, frozen=True, tag="A"):
-    """Meta group: write rows of members and groups, all or none, decided on `if_version` of them. 0: the first ones, of a new cluster."""
+    """Write member and group rows atomically (meta group) if the membership is at `if_version`. Version 0 initialises a new cluster."""
 
     if_version: int
     members: list[MemberRow] = []
     groups: list[GroupRow] = []
-    cluster_id: bytes = b""  # the last two: with the first rows
+    cluster_id: bytes = b""  # this and `replication_factor` are used only with version 0
     replication_factor: int = 0
     author: Author = NOBODY
 
@@ -334,14 +350,16 @@ class RaiseFormat(Command, frozen=True, tag="format"):
 
 
 class ReleaseHold(Command, frozen=True, tag="H"):
-    """Meta group: a cluster that was restored on hold dispatches from now on."""
+    """Let a cluster that was restored on hold start dispatching (meta group)."""
 
     author: Author = NOBODY
 
 
 class PutSigningKey(Command, frozen=True, tag="signing"):
-    """Meta group: a tenant's callbacks are signed with a new key. `overlap_ms`: how long the old one signs as well; -1: only where the
-    tenant has none."""
+    """Install a new key for signing a tenant's callbacks (meta group).
+
+    The old key keeps signing as well for `overlap_ms`. If that is -1, the new key is installed only if the tenant has none.
+    """
 
     tenant: str
     key: bytes
@@ -350,20 +368,23 @@ class PutSigningKey(Command, frozen=True, tag="signing"):
 
 
 class TrimFeed(Command, frozen=True, tag="trim"):
-    """Remove the events of these tenants that happened before an instant."""
+    """Delete these tenants' events from before `before_ms`."""
 
     tenants: list[str]
     before_ms: int
 
 
 class NameFeed(Command, frozen=True, tag="feed"):
-    """Meta group: what the feed's cursors carry, unless there is something already."""
+    """Set the feed's identity, which cursors carry, unless it already has one (meta group)."""
 
     identity: bytes
 
 
 class TellTrouble(Command, frozen=True, tag="trouble"):
-    """The group of a queue's name: trouble begins or, with `until_ms`, is over. `is_event` False: nobody listens any more."""
+    """Record that a queue's trouble has started or, if `trouble.until_ms` is set, has ended.
+
+    It goes to the group that the queue's name maps to. `is_event` is False if nobody is listening any more, so that no event is written.
+    """
 
     tenant: str
     trouble: TroubleRow
@@ -371,7 +392,7 @@ class TellTrouble(Command, frozen=True, tag="trouble"):
 
 
 class PutSink(Command, frozen=True, tag="sink"):
-    """Meta group."""
+    """Create or replace an event sink (meta group)."""
 
     tenant: str
     name: str
@@ -380,13 +401,15 @@ class PutSink(Command, frozen=True, tag="sink"):
 
 
 class DropSink(Command, frozen=True, tag="-sink"):
+    """Delete an event sink (meta group)."""
+
     tenant: str
     name: str
     author: Author = NOBODY
 
 
 class NoteSinkProgress(Command, frozen=True, tag="sent"):
-    """Where the group's next leader goes on; None: the sink is gone."""
+    """Store a sink's position in this group, from which the next leader resumes. `progress` is None if the sink was deleted."""
 
     tenant: str
     name: str
@@ -394,7 +417,7 @@ class NoteSinkProgress(Command, frozen=True, tag="sent"):
 
 
 class PutTenant(Command, frozen=True, tag="tenant"):
-    """Meta group: make a tenant, or change its settings."""
+    """Create a tenant or change its settings (meta group)."""
 
     tenant: str
     author: Author = NOBODY
@@ -402,24 +425,24 @@ class PutTenant(Command, frozen=True, tag="tenant"):
 
 
 class DropTenant(Command, frozen=True, tag="-tenant"):
-    """Meta group: from now on nobody knows it. What it has goes by `WipeTenant`."""
+    """Mark a tenant as deleted (meta group). `WipeTenant` then removes its data."""
 
     tenant: str
     author: Author = NOBODY
 
 
 class WipeTenant(Command, frozen=True, tag="wipe"):
-    """Any group: remove the next `limit` things that a tenant has there; with the last one in the meta group, the tenant itself."""
+    """Delete up to `limit` items of a deleted tenant from one group. In the meta group, the last step deletes the tenant itself."""
 
     tenant: str
     limit: int = 200
 
 
 class CreateToken(Command, frozen=True, tag="token"):
-    """Meta group. `tenant` empty: a cluster token. `expires_at_ms` 0: never."""
+    """Create an API token (meta group). An empty `tenant` makes it a cluster token, and `expires_at_ms` 0 means no expiry."""
 
     tenant: str
-    digest: bytes  # SHA-256; nothing else of a token gets here
+    digest: bytes  # the token's SHA-256; the token itself never enters the log
     name: str
     scopes: int
     queues: tuple[str, ...] | None = None
@@ -428,8 +451,10 @@ class CreateToken(Command, frozen=True, tag="token"):
 
 
 class RotateToken(Command, frozen=True, tag="rotate"):
-    """Meta group: `digest` takes the place of `old`, which goes on for `overlap_ms`. `expires_at_ms` -1: it lives as long as the old one
-    was meant to."""
+    """Replace the token `old` with the token `digest` (meta group). The old token stays valid for `overlap_ms`.
+
+    If `expires_at_ms` is -1, the new token gets the lifetime that the old one was created with.
+    """
 
     tenant: str
     old: bytes
@@ -440,13 +465,15 @@ class RotateToken(Command, frozen=True, tag="rotate"):
 
 
 class RevokeToken(Command, frozen=True, tag="revoke"):
+    """Delete an API token (meta group)."""
+
     tenant: str
     digest: bytes
     author: Author = NOBODY
 
 
 class RecordChange(Command, frozen=True, tag="note"):
-    """Meta group: a call changes something by many commands, or by none."""
+    """Write the audit row for a request that makes its change through many commands, or through none (meta group)."""
 
     author: Author
     tenant: str
@@ -454,7 +481,7 @@ class RecordChange(Command, frozen=True, tag="note"):
 
 
 class NoteTokensUsed(Command, frozen=True, tag="used"):
-    """Meta group: when tokens were used last, to the hour."""
+    """Record the hour in which these tokens were last used (meta group)."""
 
     tokens: list[tuple[str, bytes]]  # (tenant, digest)
     hour_ms: int
@@ -509,7 +536,10 @@ AnyCommand = (
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """What apply answers. `refusal` is the code of an error in core/errors.py, empty where the command took effect (or had before)."""
+    """The result of applying one command.
+
+    `refusal` is an error code from `core/errors.py`, or empty if the command took effect now or earlier.
+    """
 
     refusal: str = ""
     detail: str = ""
@@ -517,19 +547,19 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     replayed: bool = False
     states: tuple[JobState | None, ...] = ()  # Claim: one per job, None where it could not be claimed; CreateFlow: one per task
     count: int = 0  # Purge: jobs removed
-    cursor: bytes = b""  # Purge: where to go on; empty: the end was reached
-    counts: tuple[int, ...] = ()  # Backfill: runs made, occurrences left out, occurrences that had a job
-    pointer: str = ""  # of a refusal: the field at fault
+    cursor: bytes = b""  # Purge: the key suffix to continue after, or empty at the end
+    counts: tuple[int, ...] = ()  # Backfill: (runs created, occurrences skipped, occurrences that already had a job)
+    pointer: str = ""  # for a rejection, the JSON pointer of the offending field
     others: tuple[bytes, ...] = ()  # CreateWithKey: the ids of the jobs that it replaced or, without `state`, of the one it kept
 
 
 class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The payload of one log entry: all commands of one group and turn."""
+    """The payload of one log entry: the commands that the leader batched for one group, and its clock at that moment."""
 
     version: int  # the format that a release must know to read and apply the entry
     stamp_ms: int
     commands: list[AnyCommand]
-    may_fire: bool = False  # whoever cut it may move the watermark to the stamp, should a command turn out to start a flow's task
+    may_fire: bool = False  # allows the watermark to advance to the stamp if a command turns out to start a flow's task
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -546,5 +576,5 @@ def entry_format(payload: bytes) -> int:
 
 
 def decode_entry(payload: bytes) -> EntryPayload:
-    """Raises `msgspec.ValidationError` for a command this release does not know: the node must stop, never skip it."""
+    """Decode an entry. An unknown command raises `msgspec.ValidationError`, and the node must then stop instead of skipping it."""
     return _decode(payload)

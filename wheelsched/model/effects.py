@@ -1,7 +1,7 @@
-"""What the leader does because of an applied command: a job changed, the watermark moved, settings or a schedule changed.
+"""Effects: the notifications by which the state machine tells the leader what an applied command changed.
 
-Everything the leader keeps in memory (timers, ready queues, leases, counters, metrics) follows from these, so that it can be thrown
-away and rebuilt from the rows.
+Everything that the leader keeps in memory (timers, ready queues, leases, counters and metrics) is updated from effects. None of it is
+authoritative, so it can be discarded and rebuilt from the rows.
 """
 
 from __future__ import annotations
@@ -16,44 +16,44 @@ from wheelsched.model.rows import JobState
 
 
 class JobsChanged(msgspec.Struct, frozen=True, gc=False):
-    """Jobs changed for one cause, one behind the other. No `befores`: they were created; no `afters`: they are gone (purged, discarded).
+    """One or more jobs changed for the same cause. `befores` is empty if they were created, and `afters` if they were deleted.
 
-    Specs and payloads are not carried: read the rows. `tallies` of many that moved with nothing unusual about any (compiled streaks alone
-    tell them): how many moved alike, as (tenant, queue, status before, after, priority, lane, count, bytes that they grew by).
+    Specs and payloads are not included; read them from the rows. Only the compiled fast path fills `tallies`, which summarises jobs that
+    made the same transition as (tenant, queue, status before, status after, priority, lane, count, bytes added).
     """
 
-    cause: str  # as in states.MOVES, or "create", "purge"
+    cause: str  # a cause from `states.MOVES`, or "create" or "purge"
     befores: list[JobState]
     afters: list[JobState]
     tallies: Sequence[tuple[str, str, int, int, int, int, int, int]] = ()
 
     def pairs(self) -> Iterator[tuple[JobState | None, JobState | None]]:
-        """(before, after) of each job."""
+        """Return the `(before, after)` states of each job."""
         return zip_longest(self.befores, self.afters)
 
 
 class Fired(msgspec.Struct, frozen=True, gc=False):
-    """The group's watermark now stands at `watermark_ms`."""
+    """The group's watermark advanced to `watermark_ms`."""
 
     watermark_ms: int
 
 
 class QueueChanged(msgspec.Struct, frozen=True, gc=False):
-    """A queue's settings, of the meta group."""
+    """A queue's settings changed in the meta group."""
 
     tenant: str
     queue: str
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True, gc=False):
-    """A schedule's definition: made, replaced, paused, gone on with, deleted."""
+    """A schedule was created, replaced, paused, resumed or deleted."""
 
     tenant: str
     name: str
 
 
 class OccurrencesSkipped(msgspec.Struct, frozen=True, gc=False):
-    """Occurrences that do not run, with the reason (schedules.Reason)."""
+    """Occurrences of a schedule were skipped. `reason` is a `schedules.Reason`."""
 
     tenant: str
     name: str
@@ -64,17 +64,17 @@ class OccurrencesSkipped(msgspec.Struct, frozen=True, gc=False):
 
 
 class CaughtUp(msgspec.Struct, frozen=True, gc=False):
-    """An occurrence that was missed has got its run."""
+    """A run was created for a missed occurrence."""
 
 
 class CancelLeft(msgspec.Struct, frozen=True, gc=False):
-    """A flow was replaced, and the command had cancelled enough: the leader is to propose this one."""
+    """The leader must propose this `Cancel`. `overlap: replace` deferred it to limit the work of one command."""
 
     command: Cancel
 
 
 class HoldReleased(msgspec.Struct, frozen=True, gc=False):
-    """The cluster was on hold after a restore and dispatches from now on; of the meta group."""
+    """The hold on a restored cluster was released in the meta group, so dispatching can start."""
 
 
 class FormatRaised(msgspec.Struct, frozen=True, gc=False):
@@ -82,26 +82,26 @@ class FormatRaised(msgspec.Struct, frozen=True, gc=False):
 
 
 class TenantChanged(msgspec.Struct, frozen=True, gc=False):
-    """A tenant's row, of the meta group."""
+    """A tenant was created, changed or deleted in the meta group."""
 
     tenant: str
 
 
 class TokenChanged(msgspec.Struct, frozen=True, gc=False):
-    """A token's row, of the meta group: made, rotated, used, gone."""
+    """A token was created, rotated, used or deleted in the meta group."""
 
     tenant: str
     digest: bytes
 
 
 class TroubleTold(msgspec.Struct, frozen=True, gc=False):
-    """The feed has an event that is of no job."""
+    """An event about a queue's trouble was added to the tenant's feed. No `JobsChanged` announces such an event."""
 
     tenant: str
 
 
 class SinkChanged(msgspec.Struct, frozen=True, gc=False):
-    """A sink's row, of the meta group."""
+    """A sink was created, changed or deleted in the meta group."""
 
     tenant: str
     name: str

@@ -1,11 +1,16 @@
-"""The event feed and its sinks as they are stored. All in the family `meta`, behind the group:
+"""The stored form of the event feed and its sinks.
 
-any group    e tenant position      FeedRow: the tenant's events of one log entry, or a part of them, at the position of the last
-             E tenant               the position of the last event that was trimmed away
-             K tenant sink          SinkProgress
-             u tenant queue code    TroubleRow: its beginning was told, its end not yet
-meta group   k tenant sink          SinkRow
-             i                      random bytes that cursors carry; a restore leaves them behind
+All rows are in the `meta` family. After the group prefix, any group may have these keys:
+
+- `e tenant position`: a `FeedRow` with all or some of the tenant's events of one log entry. The position is that of its last event.
+- `E tenant`: the position of the last event that was trimmed.
+- `K tenant sink`: a `SinkProgress`.
+- `u tenant queue code`: a `TroubleRow` for trouble whose start has been reported and whose end has not.
+
+The meta group also has:
+
+- `k tenant sink`: a `SinkRow`.
+- `i`: the feed's random identity, which cursors carry. A restore does not copy it.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ import msgspec
 from wheelsched.model.keys import META_GROUP, group_prefix
 from wheelsched.model.rows import AttemptRow, JobState
 
-# Of an event in its group: (time ms, number). Both only grow, so a position is also found by time alone.
+# An event's position in its group: (time in ms, sequence number). Neither ever decreases, so a position can also be found by time.
 Position = tuple[int, int]
 POSITION: Final = struct.Struct(">QQ")
 
@@ -30,7 +35,7 @@ FEED_ID_KEY: Final = group_prefix(META_GROUP) + b"i"
 
 
 class TroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What is wrong with a queue. `until_ms` 0: it goes on."""
+    """A problem that was detected in a queue. `until_ms` is 0 while the problem lasts."""
 
     queue: str
     code: str
@@ -42,8 +47,11 @@ class TroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class FeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An event for each state: the job as a change left it. `records` say more, by index; a create, a claim and a plain success have
-    none, for their state says it all. Or one event of `trouble`."""
+    """A batch of job events, or a single event about `trouble`.
+
+    Each element of `states` is one event: the job as a change left it. `records` adds details by index. Creates, claims and plain successes
+    have no record, because the state says everything.
+    """
 
     states: list[JobState]
     records: dict[int, AttemptRow]
@@ -51,14 +59,17 @@ class FeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class EventFilter(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Empty: all."""
+    """Selects events by type and queue. An empty tuple matches everything."""
 
     types: tuple[str, ...] = ()
     queues: tuple[str, ...] = ()
 
 
 class SinkRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`target`: JSON of a `StoredTarget`. `starts`: by group, where the feed stood when the sink was made."""
+    """The definition of an event sink.
+
+    `target` is a `StoredTarget` as JSON, and `starts` is each group's feed position when it was created.
+    """
 
     target: bytes
     wanted: EventFilter
@@ -67,7 +78,7 @@ class SinkRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SinkProgress(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How far a sink has come in one group, and up to when events were trimmed before it had them (0: never)."""
+    """A sink's position in one group's feed. `missed_until_ms` is the time up to which events were trimmed undelivered, or 0."""
 
     position: Position
     missed_until_ms: int = 0
@@ -82,12 +93,12 @@ decode_trouble: Final = msgspec.msgpack.Decoder(TroubleRow).decode
 
 @lru_cache(maxsize=8_192)
 def key_of(group: int, letter: bytes, *names: str) -> bytes:
-    """With fewer names than such a key has: what all of theirs begin with."""
+    """Return the key of a feed or sink row. With fewer names than the full key has, return the prefix of all matching keys."""
     return group_prefix(group) + letter + b"".join(name.encode() + b"\0" for name in names)
 
 
 def name_in(key: bytes, index: int) -> str:
-    """0: the tenant."""
+    """Return the name at `index` in a key from `key_of`. Index 0 is the tenant."""
     return key[3:].split(b"\0")[index].decode()
 
 

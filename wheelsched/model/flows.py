@@ -1,7 +1,7 @@
-"""A flow as it is stored: its graph, which is part of its job's spec, and one row that says how far each task is.
+"""The stored form of a flow: its task graph, which is part of its job's spec, and one row with the progress of each task.
 
-What ties the jobs together is in `Run` (`schedules.py`). The flow's own job is held for life and stored as SCHEDULED until it ends: it has
-no lease and no place in a ready queue, and `status_of` shows it as RUNNING.
+`Run` (in `schedules.py`) links the jobs of a flow. The flow's own job is held and stored as SCHEDULED until it ends. It never has a lease
+or an entry in a ready queue, and `status_of` reports it as RUNNING while its tasks run.
 """
 
 from __future__ import annotations
@@ -18,51 +18,52 @@ from wheelsched.model.rows import FORMAT, JobState, decode_spec, encode_body, ro
 from wheelsched.model.schedules import FLOW_IDLE, FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
 
-# What a task may be beside a final `Status`. STARTED: it has an unfinished job, which tells the rest. NOT_NEEDED: it handles a
-# failure that did not happen, or depends on such a task. It is shown as SKIPPED, but unlike a skipped job it is not a failure.
+# The statuses that a task can have besides a final `Status`. STARTED means that it has an unfinished job, whose state has the details.
+# NOT_NEEDED means that it handles a failure that did not happen, or depends on such a task. Users see that as SKIPPED, but unlike a skipped
+# job it is not a failure.
 BLOCKED, UPSTREAM_FAILED, STARTED, NOT_NEEDED = range(len(Status), len(Status) + 4)
 UNENDED: Final = (BLOCKED, STARTED)
 NOT_FAILED: Final = frozenset({int(Status.SUCCEEDED), NOT_NEEDED, *UNENDED})
 
 
 class FlowTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A node of the graph. Without a payload or a `payload_ref` of its own it has the flow's."""
+    """One task in a flow's graph. A task without its own payload or `payload_ref` gets the flow's."""
 
     name: str
     queue: str
-    spec: bytes  # JobSpec
-    after: tuple[int, ...] = ()  # places in the graph
-    when_ended: bool = False  # it starts however those have ended
-    priority: int = -1  # -1: the flow's
+    spec: bytes  # an encoded `JobSpec`
+    after: tuple[int, ...] = ()  # the indexes of the tasks that it depends on
+    when_ended: bool = False  # start once those tasks have ended, even if they failed
+    priority: int = -1  # -1 to use the flow's priority
     payload: bytes = b""
     when_failed: bool = False  # with `when_ended`: it starts only if one of them has failed
 
 
 class TaskState(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How far a task is. It outlives the task's job, which is purged by the retention of another queue."""
+    """The progress of one task. It outlives the task's job, which is purged according to its own queue's retention."""
 
     status: int = BLOCKED
-    job_id: bytes = b""  # its last job
+    job_id: bytes = b""  # the task's most recent job
     started_at_ms: int = 0
     finished_at_ms: int = 0
 
 
 class FlowRow(msgspec.Struct, array_like=True, gc=False):
-    """There from the flow's start until its job is purged."""
+    """The progress of all tasks of a flow. The row exists from the flow's start until its job is purged."""
 
     tasks: list[TaskState]
-    job_count: int = 0  # jobs made so far: the next one's id follows from it
+    job_count: int = 0  # the number of jobs created so far, from which the next job's id is derived
 
 
 class Graph:
-    """Tasks in the order in which they were given; never changed."""
+    """A flow's immutable task graph, with the tasks in the order in which the client listed them."""
 
     __slots__ = ("following", "places", "tasks", "width")
 
     def __init__(self, tasks: Sequence[FlowTask]) -> None:
         self.tasks = tasks
         self.places = {task.name: place for place, task in enumerate(tasks)}
-        self.width = sum(not task.after for task in tasks)  # how many start with the flow
+        self.width = sum(not task.after for task in tasks)  # the number of tasks that start immediately
         self.following: list[list[int]] = [[] for _ in tasks]
         for place, task in enumerate(tasks):
             for earlier in task.after:
@@ -79,18 +80,18 @@ def encode_graph(tasks: Sequence[FlowTask]) -> bytes:
 
 @lru_cache(maxsize=64)
 def decode_graph(graph: bytes) -> Graph:
-    """Of `JobSpec.graph`. Few are kept, for one may have 256 KiB."""
+    """Decode `JobSpec.graph`. The cache is small because one graph can be 256 KiB."""
     return Graph(_decode_tasks(graph))
 
 
 def task_queues(spec: bytes) -> list[str]:
-    """The queues that the tasks of a job with this spec go to."""
+    """Return the queues of the tasks in an encoded `JobSpec`, or an empty list if it is not a flow."""
     graph = spec and decode_spec(spec).graph
     return [task.queue for task in decode_graph(graph).tasks] if graph else []
 
 
 def flow_key(group: int, job_id: bytes) -> bytes:
-    """Of a `FlowRow`, in the family SCHEDULES."""
+    """Return the key of a flow's `FlowRow` in the `schedules` family."""
     return keys.group_prefix(group) + b"f" + job_id
 
 
@@ -103,7 +104,7 @@ def decode_flow(row: bytes) -> FlowRow:
 
 
 def flow_row(flow: JobState, graph: Graph, stored: bytes | None) -> FlowRow:
-    """Also of a flow that has none: it has not begun, or was cancelled or skipped before."""
+    """Decode a flow's row, or build one if none is stored because the flow has not started or was cancelled or skipped first."""
     if stored is not None:
         return decode_flow(stored)
     return FlowRow([TaskState(BLOCKED if flow.status == Status.SCHEDULED else int(Status.CANCELLED))] * len(graph.tasks))
@@ -126,5 +127,5 @@ def is_parked_flow(state: JobState) -> bool:
 
 
 def is_running_flow(state: JobState) -> bool:
-    """Whether it is a flow whose tasks are under way."""
+    """Return whether a job is a flow that has started and has not ended."""
     return state.run is not None and state.run.flow >= FLOW_RUNS

@@ -1,8 +1,9 @@
-"""Keys of every column family. All begin with the group, big-endian: a group is one range for snapshots, one scan for the loader.
+"""The key layouts of all column families.
 
-Times are unsigned 64-bit big-endian, so that bytes sort as instants do. Where a key holds a job's time, its serial comes next: jobs of
-one instant lie in the order in which they were made, and (group, lane, fire_at, serial), which a timer carries, leads to the row by one
-seek. For a job's state `model/rows.py` has these keys whole.
+Every key starts with the big-endian group number, so a group is one contiguous range for snapshots and for the loader. Times are unsigned
+64-bit big-endian integers, so byte order equals time order. In a key, a job's time is followed by its serial number. Jobs with the same
+time thus sort in creation order, and the (group, lane, fire_at, serial) of a timer finds the row with one seek. `model/rows.py` builds
+these keys from a `JobState`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ DONE: Final = "done"
 INDEX: Final = "index"
 COUNTS: Final = "counts"
 SCHEDULES: Final = "schedules"
-META: Final = "meta"  # by a letter behind the group: the meta group's settings; of any group its audit and feed
+META: Final = "meta"  # the meta group's settings, and every group's audit log and feed; a letter after the group gives the kind
 RAFT_LOG: Final = "raft_log"
 RAFT_META: Final = "raft_meta"
 
@@ -49,17 +50,17 @@ def job_key(group: int, lane: int, fire_at_ms: int, serial: int, job_id: bytes) 
 
 
 def job_seek(group: int, lane: int, fire_at_ms: int, serial: int) -> bytes:
-    """What the key of a timer's row begins with."""
+    """Return the key prefix that finds the job row of a timer, which does not know the job's id."""
     return _JOBS_SEEK.pack(group, lane, fire_at_ms, serial)
 
 
 def job_range(group: int, lane: int, from_ms: int) -> bytes:
-    """The first key of a lane at or after an instant."""
+    """Return the lowest possible job key in a lane at or after `from_ms`."""
     return _JOBS_RANGE.pack(group, lane, from_ms)
 
 
 def parse_job_key(key: bytes) -> tuple[int, int, int, int, bytes]:
-    """(group, lane, fire_at ms, serial, job id)."""
+    """Return the `(group, lane, fire_at_ms, serial, job_id)` of a job row's key."""
     return _JOBS.unpack(key)
 
 
@@ -77,7 +78,7 @@ def attempt_version(key: bytes) -> int:
 
 @lru_cache(maxsize=8_192)
 def queue_prefix(group: int, tenant: str, queue: str) -> bytes:
-    """Names hold no NUL, so the terminators keep `a` and `ab` apart."""
+    """Return the prefix of a queue's keys. Names cannot contain NUL, so the terminators keep the queues `a` and `ab` apart."""
     return b"%b%b\0%b\0" % (_GROUP.pack(group), tenant.encode(), queue.encode())
 
 
@@ -89,7 +90,7 @@ def counts_prefix(group: int, tenant: str) -> bytes:
 
 
 def parse_counts_key(key: bytes) -> tuple[str, str]:
-    """(tenant, queue)."""
+    """Return the `(tenant, queue)` of a counts row's key."""
     tenant, queue, _ = key[2:].split(b"\0")
     return tenant.decode(), queue.decode()
 
@@ -98,12 +99,12 @@ PLACE_BYTES: Final = _PLACE.size
 
 
 def place(at_ms: int, serial: int, job_id: bytes) -> bytes:
-    """The tail of index and done keys, `PLACE_BYTES` long: a job's place among all, by (instant, order of creation)."""
+    """Return a job's sort key, which orders jobs by time and then by creation. It is the suffix of keys in `index` and `done`."""
     return _PLACE.pack(at_ms, serial, job_id)
 
 
 def parse_place(tail: bytes) -> tuple[int, int, bytes]:
-    """(instant ms, serial, job id)."""
+    """Return the `(at_ms, serial, job_id)` of a sort key from `place`."""
     return _PLACE.unpack(tail)
 
 
@@ -116,23 +117,24 @@ def done_prefix(group: int, tenant: str, queue: str, status: int) -> bytes:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after every key that begins with `prefix`; empty where there is none."""
+    """Return the first key after all keys that start with `prefix`, or empty bytes if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else b""
 
 
-# META family: there as long as a restored cluster is on hold (nothing is dispatched); a format byte, and the backup's id.
+# This `meta` row exists while a restored cluster is on hold and dispatches nothing. It holds a format byte and the backup's id.
 HOLD_KEY: Final = _GROUP.pack(META_GROUP) + b"h"
 
 
 def queue_row_key(tenant: str, queue: str) -> bytes:
-    """META family: one row per known queue."""
+    """Return the key of a queue's settings in the meta group. Every known queue has such a row."""
     return b"%bq%b\0%b" % (_GROUP.pack(META_GROUP), tenant.encode(), queue.encode())
 
 
-# SCHEDULES: after the group a letter tells the kind of row: `d` definition, `c` course, `r` run (empty), `k` left out, `f` flow,
-# `x` a `Cancel` that `overlap: replace` has left to a later entry,
-# `g` the slots of `engine/flow_slots.py` (both from format 2 on). `i`, `j` and `l` are the index of job keys (job_keys.py).
+# In the `schedules` family, a letter after the group gives the kind of row:
+# - `d`: a definition; `c`: a course; `r`: a run (an empty row); `k`: skipped occurrences; `f`: a flow's progress.
+# - `x`: a `Cancel` that `overlap: replace` has deferred; `g`: the slots of `engine/flow_slots.py` (both from format 2 on).
+# - `i`, `j` and `l`: the index of job keys (`job_keys.py`).
 
 
 def definition_key(group: int, tenant: str, name: str) -> bytes:
@@ -140,7 +142,7 @@ def definition_key(group: int, tenant: str, name: str) -> bytes:
 
 
 def definitions_prefix(group: int, tenant: str | None = None) -> bytes:
-    """`tenant` None: those of all."""
+    """Return the prefix of a tenant's schedule definitions, or of all tenants' if `tenant` is None."""
     return _GROUP.pack(group) + b"d" + (b"" if tenant is None else tenant.encode() + b"\0")
 
 
@@ -149,18 +151,21 @@ def course_key(group: int, tenant: str, name: str) -> bytes:
 
 
 def courses_prefix(group: int, tenant: str | None = None) -> bytes:
-    """`tenant` None: those of all."""
+    """Return the prefix of a tenant's `Course` rows, or of all tenants' if `tenant` is None."""
     return _GROUP.pack(group) + b"c" + (b"" if tenant is None else tenant.encode() + b"\0")
 
 
 def parse_schedule_key(key: bytes) -> tuple[str, str]:
-    """(tenant, name) of a definition's or a course's key."""
+    """Return the `(tenant, name)` of a definition's or a course's key."""
     tenant, name = key[3:].split(b"\0")
     return tenant.decode(), name.decode()
 
 
 def run_key(group: int, schedule_id: bytes, fire_at_ms: int, instant_ms: int, job_id: bytes) -> bytes:
-    """Runs stand in the order of their fire_at; those of one moment, as at a recovery, in that of their instants."""
+    """Return the key that lists a run under its schedule.
+
+    Runs sort by `fire_at`, then by occurrence time (a catch-up fires many at once).
+    """
     return _RUN.pack(group, b"r", schedule_id, fire_at_ms, instant_ms, job_id)
 
 
@@ -169,13 +174,16 @@ def runs_prefix(group: int, schedule_id: bytes) -> bytes:
 
 
 def parse_run_key(key: bytes) -> tuple[int, bytes]:
-    """(fire_at ms, job id)."""
+    """Return the `(fire_at_ms, job_id)` of a key from `run_key`."""
     _, _, _, fire_at_ms, _, job_id = _RUN.unpack(key)
     return fire_at_ms, job_id
 
 
 def skip_key(group: int, schedule_id: bytes, from_ms: int, version: int = 0) -> bytes:
-    """`version`: the definition's. Where the clock was set back, two of them may leave out the same instants."""
+    """Return the key of a `SkipRow`.
+
+    It includes the definition's version, because two versions can skip the same time if the clock goes back.
+    """
     return _SKIP.pack(group, b"k", schedule_id, from_ms, version)
 
 
@@ -184,7 +192,7 @@ def skips_prefix(group: int, schedule_id: bytes) -> bytes:
 
 
 def pending_cancel_key(group: int, job_id: bytes = b"") -> bytes:
-    """Without `job_id`, the prefix of all such rows of the group."""
+    """Return the key of a job's deferred cancellation or, without `job_id`, the prefix of all such keys in the group."""
     return _GROUP.pack(group) + b"x" + job_id
 
 

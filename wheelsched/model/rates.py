@@ -1,7 +1,8 @@
-"""Where a queue with a strict rate records its last start.
+"""The rows in which a queue with a strict rate records when it last started a job.
 
-A token bucket lives in memory. So that a restart or failover cannot refill it, each claim of such a queue also writes its time, in the
-same log entry (from format 2 on). A new bucket is taken to have been empty at the latest of these times, which is never too generous.
+The token bucket lives in memory. So that a restart or failover cannot refill it, each claim from such a queue also writes its time in the
+same log entry (from format 2 on). A new bucket is assumed to have been empty at the latest of these times, which never allows too many
+jobs.
 """
 
 from __future__ import annotations

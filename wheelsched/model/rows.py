@@ -1,7 +1,8 @@
-"""What is stored of a job, byte by byte. Every row begins with a format byte, readable by the next release and the one before.
+"""The stored form of jobs, queues and groups, and the functions that encode and decode it.
 
-State, attempt and done rows are msgpack arrays of a struct. The job row is a fixed header, three variable parts and then the client's
-payload bytes, which are never parsed or rewritten. Any change to a row, even an appended field, needs a new format (`formats.py`).
+Every row starts with a format byte, and adjacent releases can read each other's rows. State, attempt and done rows are structs encoded as
+msgpack arrays. The job row is a fixed header, then tenant, queue and spec, and then the client's payload bytes, which are never parsed or
+rewritten. Any change to a row, even an appended field, needs a new format (`formats.py`).
 """
 
 from __future__ import annotations
@@ -20,44 +21,45 @@ from wheelsched.model.schedules import FLOW_RUNS, Course, Definition, Run, SkipR
 from wheelsched.model.states import Outcome, Status
 
 FORMAT: Final = b"\x01"
-# Who acts where nobody called.
+# The actor that is reported for changes that no client requested.
 SCHEDULER: Final = "scheduler"
 
-# Timer record: at_ms, the job's serial, version, word. `native/record.pxd` is the same for compiled code.
+# A packed timer record: (at_ms, the job's serial, version, flags). `native/record.pxd` declares the same layout for compiled code.
 TIMER: Final = struct.Struct("<qQII")
 TIMER_BYTES: Final = TIMER.size
-TIMER_KEY: Final = struct.Struct(TIMER.format[:-1])  # all but the word
-# Kinds of timer, in the low three bits of the word: fired by the watermark; fired by name; a retry.
+TIMER_KEY: Final = struct.Struct(TIMER.format[:-1])  # a timer record without its flags
+# The kinds of timer, in the low three bits of the flags: a job that the watermark fires, a held job that `Fire` must list, a retry, and a
+# schedule's next occurrence.
 KIND_JOB, KIND_HELD, KIND_RETRY, KIND_NEXT = 0, 1, 2, 3
 
 
-# The word's highest bit: a callback, whose target is called by the cluster; else a task, for a worker.
+# The highest bit of the flags. It is set for a callback, which the cluster delivers, and clear for a job that a worker claims.
 CALLBACK: Final = 1 << 31
 QUEUE_NUMBER_MAX: Final = (1 << 26) - 1
-# On which shelf of its lane a ready job lies: a task's is its priority, a callback's that and this.
+# Within a lane, a job's ready queue index is its priority, plus this offset if it is a callback.
 CALLBACK_INDEX_BASE: Final = 6
 
 
 def timer_flags(queue_number: int, priority: int, kind: int, callback: bool = False) -> int:
-    """`queue_number` (26 bits, this process's number of a queue) << 5 | `priority` << 3 | `kind`, with `CALLBACK` where it is one."""
+    """Pack the flags of a timer record. `queue_number` is the 26-bit number that this process has given to the job's queue."""
     return queue_number << 5 | priority << 3 | kind | (CALLBACK if callback else 0)
 
 
 def ready_index_of_flags(word: int) -> int:
-    """Of a ready record."""
+    """Return the index of the ready queue for a timer record with these flags."""
     return (word >> 3 & 3) + (CALLBACK_INDEX_BASE if word >= CALLBACK else 0)
 
 
 def ready_index_of(state: JobState) -> int:
-    """Of a QUEUED job."""
+    """Return the index of the ready queue for a QUEUED job."""
     return state.priority + (CALLBACK_INDEX_BASE if state.callback else 0)
 
 
 class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state row: everything that changes while the job lives. Instants are UTC Unix ms, 0 where they do not apply."""
+    """A job's state row: everything that changes during its life. Times are Unix milliseconds, or 0 if they do not apply."""
 
     job_id: bytes
-    status: int  # a stored Status, never QUEUED
+    status: int  # the stored `Status`, which is never QUEUED; see `status_of`
     version: int
     tenant: str
     queue: str
@@ -69,30 +71,30 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     held: bool = False
     attempt: int = 0  # the current or last counted attempt
     attempt_base: int = 0  # attempts before the last redrive: max_attempts counts from here
-    fencing: int = 0  # token of the current or last attempt
+    fencing: int = 0  # the fencing token of the current or last attempt
     lease_ms: int = 0
     lease_expires_at_ms: int = 0  # as granted at the claim; heartbeats move it in the leader's memory only
     next_attempt_at_ms: int = 0
     first_started_at_ms: int = 0
-    started_at_ms: int = 0  # of the current or last attempt
+    started_at_ms: int = 0  # when the current or last attempt started
     finished_at_ms: int = 0
-    key_at_ms: int = 0  # instant in the idempotency key after a redrive; 0: fire_at_ms
+    key_at_ms: int = 0  # after a redrive, the original time in the idempotency key; 0 to use `fire_at_ms`
     outcome: int = Outcome.NONE  # of the current or last attempt
     worker: str = ""
-    fingerprint: bytes = b""  # of the request body, where it had an Idempotency-Key
-    keep_until_ms: int = 0  # not purged before, whatever the queue's retention says
+    fingerprint: bytes = b""  # a hash of the request body, if the request had an Idempotency-Key
+    keep_until_ms: int = 0  # the job is not purged before this time, whatever the queue's retention
     # Copies from the spec, so that a claim, a retry and an expiry need not read the job row.
     max_attempts: int = 6
     initial_backoff_ms: int = 10_000
     max_backoff_ms: int = 600_000
     timeout_ms: int = 3_600_000
-    start_deadline_ms: int = -1  # after fire_at; -1: none
-    run_at_ms: int = 0  # as asked for; fire_at is where it was placed
-    serial: int = 0  # its place in the order of creation, and its partition: core/ids.py
-    run: Run | None = None  # of a schedule's run, a flow, a flow's task or a job with a key
-    change: int = 0  # number of the last change that somebody asked for by `Update`, `RunNow` or `Redrive`
-    callback: bool = False  # its spec has a target that the cluster calls
-    stored_bytes: int = 0  # of spec and payload, and once it has finished of result and error
+    start_deadline_ms: int = -1  # relative to `fire_at_ms`; -1 for none
+    run_at_ms: int = 0  # the requested time; `fire_at_ms` is the time chosen within the window
+    serial: int = 0  # encodes the job's creation order and partition; see `core/ids.py`
+    run: Run | None = None  # set for a schedule's run, a flow, a flow's task or a job with a key
+    change: int = 0  # the `dedup_id` of the last `Update`, `RunNow`, `Redrive` or `Clear`
+    callback: bool = False  # the spec has an HTTP target, which the cluster calls
+    stored_bytes: int = 0  # the size of spec and payload, plus result and error once finished
 
     @property
     def job_key(self) -> str:
@@ -102,9 +104,9 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What the client asked for, apart from queue, priority, time and payload: the same for most jobs of a queue."""
+    """A job's settings other than queue, priority, time and payload. Most jobs of a queue have the same spec."""
 
-    window_ms: int = 0  # 0: precise
+    window_ms: int = 0  # the width of a flexible job's start window; 0 for a precise job
     max_attempts: int = 6
     initial_backoff_ms: int = 10_000
     max_backoff_ms: int = 600_000
@@ -113,8 +115,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     labels: dict[str, str] = {}
     payload_ref: str = ""
     traceparent: str = ""
-    target: bytes = b""  # JSON of an HTTP target (core/schemas/callbacks.py); empty: a task
-    graph: bytes = b""  # of a flow: its tasks (model/flows.py)
+    target: bytes = b""  # an HTTP target as JSON (`core/schemas/callbacks.py`); empty if a worker runs the job
+    graph: bytes = b""  # a flow's encoded tasks (`model/flows.py`)
 
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -126,11 +128,11 @@ class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One transition that `state` and `done` do not tell: an attempt that failed or was released, an update, a cancel …"""
+    """A row of a job's history, for a transition that the state and done rows do not show, such as a failed attempt or an update."""
 
     at_ms: int
-    cause: str  # as in states.MOVES
-    before: int  # Status, as seen
+    cause: str  # a cause from `states.MOVES`
+    before: int  # the visible `Status`
     after: int
     attempt: int
     outcome: int = Outcome.NONE
@@ -141,12 +143,12 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     error: bytes = b""  # JSON
     actor: str = ""
     detail: str = ""
-    next_attempt_at_ms: int = 0  # of a retry
-    event_count: int = 0  # the group's, before the entry: where in the log it happened
+    next_attempt_at_ms: int = 0  # set if a retry follows
+    event_count: int = 0  # the group's event count before this entry, which locates the row in the feed
 
     @property
     def actor_shown(self) -> str:
-        """Who did it, as events tell."""
+        """Return the actor that events report for this transition."""
         by_time = self.outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT) or self.cause in ("skip", "start_deadline")
         return SCHEDULER if by_time else self.actor or self.worker
 
@@ -156,7 +158,7 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DoneRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A finished job, whole. `job` is its job row as it was."""
+    """Everything about a finished job, in one row. `job` is its former job row."""
 
     state: JobState
     job: bytes
@@ -165,28 +167,29 @@ class DoneRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class QueueCounts(msgspec.Struct, array_like=True, gc=False):
-    """Jobs by stored status and priority of one queue in one group: `cells[status * 3 + priority]`."""
+    """The number of jobs of one queue in one group, by stored status and priority: `cells[status * 3 + priority]`."""
 
     cells: list[int] = msgspec.field(default_factory=lambda: [0] * 30)
-    stored_bytes: int = 0  # of all of them
+    stored_bytes: int = 0  # the total of their `JobState.stored_bytes`
 
 
 class GroupState(msgspec.Struct, array_like=True, gc=False):
-    """The row `A` of a group, written in the same batch as the rows it describes."""
+    """A group's own state (the row `A`), which is written in the same batch as the rows of each applied entry."""
 
     applied_index: int = 0
     applied_term: int = 0
-    time_ms: int = 0  # max of all stamps: dates rows and events, decides nothing
-    watermark_ms: int = 0  # up to here the group has fired
-    fencing: int = 0  # the last token minted
-    # Checksum of what the entries behind `digest_from` wrote (-1: of some of them, for a release that kept none applied the others). At
-    # every window's end it is put aside, for the leader to tell and the others to compare (cluster/replication/checksums.py).
+    time_ms: int = 0  # the highest stamp so far; used for timestamps, never to decide what is due
+    watermark_ms: int = 0  # jobs that are due at or before this time have fired, unless they are held
+    fencing: int = 0  # the last fencing token issued
+    # A checksum of what the entries after index `digest_from` wrote. If that is -1 the checksum is incomplete, because a release without
+    # checksums applied some of them. At the end of each window it is saved in `checked_digest`, which the leader publishes and the
+    # followers compare (`cluster/replication/checksums.py`).
     digest: int = 0
     digest_from: int = -1
-    checked_index: int = 0  # 0: the last window was not whole
+    checked_index: int = 0  # 0 if the last window's checksum was incomplete
     checked_digest: int = 0
-    order: int = 0  # of the job made last: see `serial_of` in core/ids.py
-    event_count: int = 0  # of the feed, ever
+    order: int = 0  # the creation order of the newest job; see `serial_of` in `core/ids.py`
+    event_count: int = 0  # the number of events ever written to the group's feed
     format: int = 1  # the format of the group's rows and rules (model/formats.py)
 
 
@@ -195,7 +198,7 @@ RetryDefault = tuple[int, int, int]
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Row of the meta group. -1: none."""
+    """A queue's settings, stored in the meta group. A limit of -1 means no limit."""
 
     max_concurrency: int = -1
     rate_per_s: float = -1.0
@@ -221,7 +224,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.pause is not None
 
 
-_ARRAY_OF_11: Final = 0x9B  # msgpack's first byte of such an array
+_ARRAY_OF_11: Final = 0x9B  # the first byte of a msgpack array with 11 elements
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(JobState).decode
 _decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
@@ -246,7 +249,7 @@ def encode_row(row: AnyRow) -> bytes:
     return FORMAT + _encode(row if last_released is None else used_fields(row, last_released))
 
 
-encode_body = _encode  # a row without its format byte, for those that put it there themselves
+encode_body = _encode  # encodes a row without its format byte, for callers that add it themselves
 
 
 def row_body(row: bytes) -> memoryview:
@@ -258,7 +261,7 @@ def row_body(row: bytes) -> memoryview:
 def decode_state(row: bytes) -> JobState:
     if row[:1] != FORMAT:
         broken("row_format_known", first_byte=row[:1])
-    return _decode_state(row[1:])  # to copy its 200 bytes takes a third of the time of a view
+    return _decode_state(row[1:])  # copying these 200 bytes takes a third of the time of creating a memoryview
 
 
 def decode_attempt(row: bytes) -> AttemptRow:
@@ -305,12 +308,12 @@ _INDEX = struct.Struct(">BBBI")  # format, lane, priority, version
 
 
 class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What the loader needs of a job row to make its timer."""
+    """The fields of a job row that the loader needs to create the job's timer."""
 
     version: int
     priority: int
     held: bool
-    start_deadline: bool  # the spec has one
+    start_deadline: bool  # whether the spec has a start deadline
     callback: bool
     tenant: str
     queue: str
@@ -321,7 +324,7 @@ def encode_spec(spec: JobSpec) -> bytes:
 
 
 def encode_job(state: JobState, spec: bytes, payload: bytes) -> bytes:
-    """A job row: header, tenant, queue, spec (msgpack), payload (the client's JSON bytes; empty: a payload_ref)."""
+    """Encode a job row: header, tenant, queue, spec (msgpack) and payload (the client's JSON, or empty if the spec references a blob)."""
     tenant, queue = state.tenant.encode(), state.queue.encode()
     flags = _HELD * state.held | _START_DEADLINE * (state.start_deadline_ms >= 0) | _CALLBACK * state.callback
     header = _JOB_HEADER.pack(1, state.version, state.priority, flags, len(tenant), len(queue), len(spec))
@@ -338,18 +341,18 @@ def decode_header(row: bytes) -> JobHeader:
 
 
 def is_job_of(row: bytes, tenant: bytes, queue: bytes) -> bool:
-    """Whether a job row is of this tenant, and of this queue unless that is empty."""
+    """Return whether a job row belongs to this tenant and queue. An empty `queue` matches any queue."""
     sizes_agree = row[_NAME_SIZES_AT] == len(tenant) and len(queue) in (0, row[_NAME_SIZES_AT + 1])
     return sizes_agree and row.startswith(tenant + queue, _JOB_HEADER_SIZE)
 
 
 def label_bytes(name: str, value: str) -> bytes:
-    """What the job row and the done row of each job with this label hold."""
+    """Return bytes that occur in the job row and done row of every job with this label, for filtering without decoding."""
     return _encode(name) + _encode(value)
 
 
 def split_job(row: bytes) -> tuple[bytes, bytes]:
-    """(spec bytes, payload bytes) of a job row."""
+    """Return the encoded `(spec, payload)` of a job row."""
     format_byte, _, _, _, tenant_size, queue_size, spec_size = _JOB_HEADER.unpack_from(row)
     invariant(format_byte == 1, "row_format_known", first_byte=format_byte)
     start = _JOB_HEADER_SIZE + tenant_size + queue_size
@@ -357,7 +360,7 @@ def split_job(row: bytes) -> tuple[bytes, bytes]:
 
 
 class _Specs(dict[bytes, JobSpec]):
-    """Kept by their bytes, for jobs that differ in their payload alone share them. Large ones, such as flows, are not kept."""
+    """A cache of decoded specs by their bytes, since many jobs share one spec. Large specs, such as those of flows, are not cached."""
 
     def __missing__(self, row: bytes) -> JobSpec:
         spec = _decode_spec(row)
@@ -373,22 +376,22 @@ decode_spec: Final = _Specs().__getitem__
 
 
 def job_key_of(group: int, state: JobState) -> bytes:
-    """Of the job row, while the job is unfinished."""
+    """Return the key of an unfinished job's row. Finished jobs are stored under `done_key_of`."""
     return keys.job_key(group, state.lane, state.fire_at_ms, state.serial, state.job_id)
 
 
 def place_of(state: JobState) -> bytes:
-    """Where a job stands among all: see `keys.place`."""
+    """Return the job's sort key, which orders jobs by `fire_at` and then by creation."""
     return keys.place(state.fire_at_ms, state.serial, state.job_id)
 
 
 def index_key_of(group: int, state: JobState) -> bytes:
-    """Of the index row, while the job is unfinished."""
+    """Return the key of an unfinished job's row in its queue's index."""
     return keys.queue_prefix(group, state.tenant, state.queue) + place_of(state)
 
 
 def done_key_of(group: int, state: JobState) -> bytes:
-    """Of the done row, once the job has finished."""
+    """Return the key of a finished job's `DoneRow`."""
     return keys.done_prefix(group, state.tenant, state.queue, state.status) + place_of(state)
 
 
@@ -397,19 +400,19 @@ def encode_index(lane: int, priority: int, version: int) -> bytes:
 
 
 def decode_index(row: bytes) -> tuple[int, int, int]:
-    """(lane, priority, version)."""
+    """Return the `(lane, priority, version)` of an index row."""
     format_byte, lane, priority, version = _INDEX.unpack(row)
     invariant(format_byte == 1, "row_format_known", first_byte=format_byte)
     return lane, priority, version
 
 
 def idempotency_instant_ms(state: JobState) -> int:
-    """The instant in a run's idempotency key: of its first run, kept across retries and redrives."""
+    """Return the time in the idempotency key that workers get. It is the job's first `fire_at`, even after retries and redrives."""
     return state.key_at_ms or state.fire_at_ms
 
 
 def run_instant_ms(state: JobState) -> int:
-    """Where a run stands among those of its schedule: its occurrence, or when it was asked for by hand."""
+    """Return the time that orders a run within its schedule: its occurrence, or its creation time for a manual run."""
     assert state.run is not None
     return state.run.scheduled_for_ms if state.run.scheduled_for_ms >= 0 else state.created_at_ms
 
@@ -418,21 +421,21 @@ def is_final(state: JobState) -> bool:
     return Status.SUCCEEDED <= state.status <= Status.SKIPPED
 
 
-# Looked up once: an enum member costs 0.1 us a time.
+# These are looked up once, because each lookup of an enum member costs 0.1 us.
 _STATUSES: Final = tuple(Status)
 _QUEUED: Final = Status.QUEUED
 _RETRYING: Final = int(Status.RETRYING)
 
 
 def due_at_ms(job: JobState) -> int:
-    """The instant a waiting job is due: `next_attempt_at` of a retry, else `fire_at`."""
+    """Return when a waiting job is due: `next_attempt_at_ms` for a retry, and `fire_at_ms` otherwise."""
     return job.next_attempt_at_ms if job.status == _RETRYING else job.fire_at_ms
 
 
 def status_of(job: JobState, watermark_ms: int) -> Status:
-    """The status everybody sees. O(1)."""
+    """Return the job's visible status. A waiting job is QUEUED once the watermark reaches its due time, unless it is held."""
     status = job.status
-    # Hot: every claim asks. Plain integers (SCHEDULED 0, RETRYING 3) cost a tenth of enum members.
+    # Every claim runs this, so it compares plain integers (SCHEDULED is 0, RETRYING is 3), which cost a tenth of enum members.
     if (status == 0 or status == 3) and not job.held and due_at_ms(job) <= watermark_ms:
         return _QUEUED
     if job.held and job.run is not None and job.run.flow >= FLOW_RUNS:

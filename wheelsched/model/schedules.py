@@ -1,7 +1,8 @@
-"""A recurring schedule as it is stored, and what ties a job to it.
+"""The stored form of a recurring schedule, and the `Run` that links a job to it.
 
-Two rows each, so that a firing rewrites little: the *definition* (large, for it holds the payload; rarely changed) and the *course*
-(small; changed by every occurrence). Both are msgpack arrays of a struct: fields are only ever appended, with a default.
+A schedule has two rows, so that each firing rewrites little. The *definition* holds the payload, so it is large, but it rarely changes. The
+*course* is the schedule's progress, which is small and changes with every occurrence. Both are structs encoded as msgpack arrays, so fields
+may only be appended, with a default.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from wheelsched.model.audit import Pause
 
 
 class Overlap(IntEnum):
+    """What happens to a run that comes due while an earlier run of its schedule is unfinished."""
+
     ALLOW = 0
     FORBID = 1
     REPLACE = 2
@@ -22,7 +25,7 @@ class Overlap(IntEnum):
 
 
 class Missed(IntEnum):
-    """What happens to occurrences that were due while nothing could fire."""
+    """What happens to occurrences that came due while the cluster could not fire them."""
 
     RUN_LATEST = 0
     RUN_ALL = 1
@@ -30,17 +33,17 @@ class Missed(IntEnum):
 
 
 class Phase(IntEnum):
-    """Where a run stands in the course of its schedule. The first three are held: the watermark passes over them."""
+    """The stage of a run within its schedule. Runs in the first three phases are held, so the watermark does not fire them."""
 
-    NEXT = 1  # the schedule's one next occurrence; whatever takes it away carries its successor
-    SET = 2  # waits for a time of its own: moved, or asked for by hand; overlap is decided then
-    BUFFERED = 3  # due, and waits for an earlier run's end
-    FREE = 4  # fired under `allow`: its end concerns nobody
-    COUNTED = 5  # fired under another policy: in `Course.runs` until its end
+    NEXT = 1  # the schedule's one next occurrence; a command that removes it must carry its successor
+    SET = 2  # moved or manually scheduled to a specific time, at which overlap is checked
+    BUFFERED = 3  # due, but waiting for an earlier run to end
+    FREE = 4  # fired under `allow`, so the schedule does not track it
+    COUNTED = 5  # fired under another policy, and listed in `Course.runs` until it ends
 
 
 class Cause(IntEnum):
-    """Why there is a run."""
+    """Why a run was created."""
 
     ON_TIME = 0
     CATCH_UP = 1
@@ -63,42 +66,42 @@ class Reason(IntEnum):
 
 
 REASONS: Final = tuple(reason.name.lower() for reason in Reason)
-# Catch-up runs of `run_all` at one recovery: the newest so many.
+# After an outage, `run_all` runs at most this many of the newest missed occurrences.
 CATCH_UP_MAX: Final = 100
-# An occurrence decided this late is still on time; above it the starting deadline counts.
+# An occurrence that is processed within this delay is still on time. Beyond it, the starting deadline applies.
 LATE_ALLOWED_MS: Final = 1_000
-# Records of what was left out, for each schedule; the oldest go first.
+# The most `SkipRow`s that a schedule keeps. The oldest are deleted first.
 SKIP_ROWS_MAX: Final = 1_000
-# `Run.flow` of a flow's own job: it has not begun or has ended; its tasks are under way; the same after a cancel request.
+# The stages of a flow's own job (`Run.flow`): not started or already ended; tasks running; tasks running after a cancel request.
 FLOW_IDLE, FLOW_RUNS, FLOW_CANCELLING = 1, 2, 3
 # A flow that is due, but waits for its schedule's `max_concurrency`. Like `FLOW_IDLE`, this stage is below `FLOW_RUNS`.
 FLOW_PARKED: Final = -1
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What ties a job to its schedule, its flow or its key; part of its state row."""
+    """The part of a job's state that links it to its schedule, its flow or its key."""
 
-    schedule_id: bytes  # empty: it is no run itself, but a flow without a schedule or a task, which only tells of its flow's
-    schedule: str  # empty: none
-    scheduled_for_ms: int  # the occurrence's nominal instant; -1: a run by hand
+    schedule_id: bytes  # empty unless the job itself is a schedule's run; a task copies the other fields from its flow
+    schedule: str  # the schedule's name, or empty
+    scheduled_for_ms: int  # the time of the occurrence; -1 for a manual run
     phase: int
     cause: int = Cause.ON_TIME
     from_ms: int = -1  # the interval the run covers is [from, to); -1: none
-    nominal: str = ""  # what the zone's clock was to show, where it jumped over that: `2026-03-08T02:30`
-    to_ms: int = -1  # -1: `scheduled_for_ms`
-    flow: int = 0  # 0: the job is no flow
-    flow_width: int = 0  # of a flow: how many tasks start with it
-    flow_run: bytes = b""  # of a task: its flow's job, and its name there
-    flow_task: str = ""  # without `flow_run` it holds `JobState.job_key`, so that jobs without a key store no field for it
-    flow_size: int = 0  # of a flow and of its tasks: how many tasks it has
-    payload_queue: str = ""  # of a task that has its flow's payload: the flow's queue, which may be private
+    nominal: str = ""  # the intended local time, such as `2026-03-08T02:30`, if a clock change skipped it
+    to_ms: int = -1  # -1 to use `scheduled_for_ms`
+    flow: int = 0  # a `FLOW_` stage, or 0 if the job is not a flow
+    flow_width: int = 0  # for a flow, the number of tasks that start immediately
+    flow_run: bytes = b""  # for a task, the id of its flow's job
+    flow_task: str = ""  # a task's name; without `flow_run`, `JobState.job_key`, so that jobs without a key need no extra field
+    flow_size: int = 0  # for a flow and its tasks, the number of tasks in the flow
+    payload_queue: str = ""  # for a task that inherits its flow's payload, the flow's queue, which may be private
 
 
 NO_RUN: Final = Run(b"", "", -1, int(Phase.FREE))
 
 
 class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What the client asked for. Neither cron nor interval: run by hand only. Instants are UTC Unix ms, -1 where there is none."""
+    """A schedule as the client defined it. With neither `cron` nor `every_ms` it only runs manually. Times are Unix ms, or -1 for none."""
 
     schedule_id: bytes
     tenant: str
@@ -123,19 +126,22 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     shadow: bool = False  # record what would have fired, run nothing
     priority: int = 1
     window_ms: int = 0
-    spec: bytes = b""  # JobSpec
+    spec: bytes = b""  # an encoded `JobSpec`
     payload: bytes = b"null"
-    key_digest: bytes = b""  # of the Idempotency-Key it was made with
-    fingerprint: bytes = b""  # of that request's body
-    pause: Pause | None = None  # while it is paused
+    key_digest: bytes = b""  # a hash of the Idempotency-Key that created the schedule
+    fingerprint: bytes = b""  # a hash of that request's body
+    pause: Pause | None = None  # set while the schedule is paused
     skip_days: tuple[int, ...] = ()  # sorted days since 1970 without runs, in its zone
 
 
 class Course(msgspec.Struct, array_like=True, gc=False):
-    """How far a schedule has come. `decided_ms`: every occurrence up to here has run, was left out, or waits in a row of its own."""
+    """A schedule's progress: its next occurrence, its unfinished runs and what it has skipped.
+
+    Every occurrence up to `decided_ms` has run, was skipped, or is waiting as a job of its own.
+    """
 
     schedule_id: bytes
-    version: int  # of the definition
+    version: int  # the definition's version
     decided_ms: int
     zone: str = "UTC"
     zone_version: str = ""
@@ -145,12 +151,12 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     next_job: bytes = b""
     runs: list[bytes] = []
     buffered: bytes = b""
-    last_at_ms: int = -1  # scheduled_for of the last run, or when it was asked for by hand
+    last_at_ms: int = -1  # the last run's `run_instant_ms`
     last_job: bytes = b""
-    covered_ms: int = -1  # the interval given to the last run ended here
-    skipped: list[int] = []  # by Reason
+    covered_ms: int = -1  # the end of the interval that was assigned to the last run
+    skipped: list[int] = []  # the number of skipped occurrences, indexed by `Reason`
     skip_row_count: int = 0
-    # The last record of what was left out, extended while nothing ran in between.
+    # The latest `SkipRow`, which further skips extend until a run comes in between.
     skip_from_ms: int = -1
     skip_count: int = 0
     skip_reason: int = 0
@@ -158,7 +164,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
 
 
 class SkipRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Occurrences left out without a job: the first and the last of them."""
+    """A range of skipped occurrences that have no jobs. `from_ms` and `to_ms` are the first and the last of them."""
 
     from_ms: int
     to_ms: int
@@ -167,17 +173,17 @@ class SkipRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class NextRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An occurrence as the leader computed it, with the zone data it used. `at_ms` -1: there is none any more."""
+    """The next occurrence as the leader computed it, and the time zone data that it used. `at_ms` is -1 if there is none left."""
 
     at_ms: int = -1
     nominal: str = ""
     zone_version: str = ""
     zone_digest: str = ""
-    before_ms: int = -1  # of one that a definition begins with: the instant that its pattern had before
+    before_ms: int = -1  # for a definition's first occurrence, the previous time that its pattern matches
 
 
 class Successor(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What follows the occurrence `at_ms` of a definition's version, for a command that takes that one away."""
+    """The occurrence that follows `at_ms` in one version of a definition. A command that removes the occurrence `at_ms` carries it."""
 
     version: int
     at_ms: int
@@ -185,13 +191,15 @@ class Successor(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def same_definition(one: Definition, other: Definition) -> bool:
-    """Whether a client asked for the same thing twice; what the server keeps beside it does not count."""
+    """Return whether two definitions are equal in every field that the client sets."""
     return _asked(one) == _asked(other)
 
 
 def same_timing(one: Definition, other: Definition) -> bool:
-    """Whether both have the same pattern. Neither the start times of their runs nor their skipped days count, so editing those does not
-    lose an occurrence that is waiting for its jitter."""
+    """Return whether two definitions have the same pattern of occurrences.
+
+    Jitter, windows and skipped days are ignored, so that editing them does not lose an occurrence that is waiting for its jitter.
+    """
     return all(getattr(one, name) == getattr(other, name) for name in _TIMING)
 
 

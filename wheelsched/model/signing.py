@@ -1,7 +1,7 @@
-"""What callbacks are signed with. Each tenant has a key that nobody is shown; each host gets a secret that follows from the two, so that
-whoever receives for one host cannot sign for another.
+"""The keys that sign callbacks.
 
-meta   w tenant   SigningRow
+Each tenant has a key that is never revealed. Each host's secret is derived from that key and the host name, so that the receiver for one
+host cannot sign for another. A tenant's `SigningRow` is in the meta group, under the key `w tenant`.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from wheelsched.model.keys import META_GROUP, group_prefix
 KEY_BYTES: Final = 32
 _FORMAT: Final = b"\x01"
 _PREFIX: Final = group_prefix(META_GROUP) + b"w"
-_SECRET_PREFIX: Final = "whsec_"  # of Standard Webhooks
+_SECRET_PREFIX: Final = "whsec_"  # the prefix that the Standard Webhooks specification uses
 
 
 class SigningKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`expires_at_ms` 0: never."""
+    """One signing key of a tenant. `expires_at_ms` is 0 if it does not expire."""
 
     key: bytes
     created_at_ms: int
@@ -32,7 +32,7 @@ class SigningKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SigningRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A tenant's keys, newest first: two at most, the second during a rotation."""
+    """A tenant's signing keys, newest first. There is a second key only during a rotation."""
 
     keys: tuple[SigningKey, ...]
 
@@ -55,11 +55,11 @@ def decode_signing(row: bytes) -> SigningRow:
 
 
 def live_keys(row: SigningRow, now_ms: int) -> tuple[SigningKey, ...]:
-    """Those that sign at this instant, newest first."""
+    """Return the keys that have not expired at `now_ms`, newest first."""
     return tuple(key for key in row.keys if not key.expires_at_ms or key.expires_at_ms > now_ms)
 
 
 @lru_cache(maxsize=4_096)
 def host_secret(key: bytes, host: str) -> str:
-    """What a host checks signatures with. `host`: as of `contract.targets.Origin`."""
+    """Derive the secret with which `host` verifies signatures. `host` must be normalised as in the `Origin` of a callback target."""
     return _SECRET_PREFIX + b64encode(hmac.digest(key, host.encode(), hashlib.sha256)).decode()

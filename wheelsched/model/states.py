@@ -1,8 +1,8 @@
-"""What a job may be and become. Each legal move is one row of `MOVES`; the diagram in `docs/architecture.md` is drawn from it.
+"""A job's statuses and the transitions between them. Each is a row of `MOVES`, from which the diagram in the docs is drawn.
 
-A status is *stored* or *seen*. QUEUED is never stored: a stored SCHEDULED or RETRYING job whose time is at or under its group's
-watermark is seen as QUEUED, unless it is held. `status_of` is the one function that says so, for apply, rebuild, listings and GET.
-A flow is held, and stored as SCHEDULED, also while it runs.
+A job has a *stored* and a *visible* status. QUEUED is never stored: a SCHEDULED or RETRYING job is visible as QUEUED once its due time is
+at or below its group's *watermark*, the time up to which the group has fired. A job that is *held* is exempt from this rule and must be
+fired individually. All code gets the visible status from `rows.status_of`. A flow is held, and stored as SCHEDULED, even while it runs.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from typing import Final
 
 
 class Status(IntEnum):
+    """The status of a job. The numbers are stored in rows."""
+
     SCHEDULED = 0
     QUEUED = 1
     RUNNING = 2
@@ -21,25 +23,27 @@ class Status(IntEnum):
     DEAD = 6
     CANCELLED = 7
     SKIPPED = 8
-    # Internal: what is left of a discarded job that had an idempotency key, so that the key is refused for 24 h. Seen as not found.
+    # Internal: the tombstone of a discarded job, which rejects its idempotency key for 24 hours. Clients get "not found".
     DISCARDED = 9
 
 
 class Lane(IntEnum):
-    """Which due jobs are readied and claimed first."""
+    """A job's timing class. Due jobs in the precise lane are queued and claimed before those in the flexible lane."""
 
     PRECISE = 0
     FLEXIBLE = 1
 
 
 class Priority(IntEnum):
+    """A job's priority within its queue."""
+
     CRITICAL = 0
     DEFAULT = 1
     BULK = 2
 
 
 class Outcome(IntEnum):
-    """How an attempt ended; `NONE` where there was none yet, `RUNNING` while it goes on."""
+    """How a job's latest attempt ended. It is `NONE` before the first attempt and `RUNNING` during one."""
 
     NONE = 0
     RUNNING = 1
@@ -56,7 +60,7 @@ LANES = (int(Lane.PRECISE), int(Lane.FLEXIBLE))  # in the order in which they ar
 LEASED: Final = frozenset({Status.RUNNING, Status.CANCEL_REQUESTED})
 FINAL: Final = frozenset({Status.SUCCEEDED, Status.DEAD, Status.CANCELLED, Status.SKIPPED})
 
-# (from, cause, to), of seen statuses.
+# The allowed transitions between visible statuses, as (from, cause, to).
 MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.SCHEDULED, "fire", Status.QUEUED),
     (Status.SCHEDULED, "run", Status.QUEUED),
@@ -85,7 +89,7 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     *((before, "discard", Status.DISCARDED) for before in sorted(FINAL)),
 )
 
-# Beside those: of a flow, and of a task that is cleared.
+# Additional transitions, for flows and for tasks that are cleared.
 FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.SCHEDULED, "run", Status.SCHEDULED),
     (Status.SCHEDULED, "started", Status.RUNNING),

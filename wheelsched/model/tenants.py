@@ -1,7 +1,9 @@
-"""Tenants and tokens, as rows of the meta group. Of a token only its SHA-256 is ever kept, and no text leads back from that.
+"""The meta group's rows for tenants and API tokens. Only a token's SHA-256 is stored, from which the token cannot be recovered.
 
-meta   n tenant               TenantRow; `default` is there without one
-meta   t tenant NUL sha256    TokenRow; the tenant of a cluster token is empty
+The keys in the `meta` family, after the group, are:
+
+- `n tenant`: a `TenantRow`. The tenant `default` exists even without one.
+- `t tenant NUL sha256`: a `TokenRow`. The tenant is empty for a cluster token.
 """
 
 from __future__ import annotations
@@ -21,17 +23,17 @@ TENANTS_PREFIX: Final = _PREFIX + b"n"
 TOKENS_PREFIX: Final = _PREFIX + b"t"
 
 DIGEST_BYTES: Final = 32
-TOKEN_ID_BYTES: Final = 10  # of the digest: enough to tell tokens apart, and no way to one
+TOKEN_ID_BYTES: Final = 10  # a token's id is this prefix of its digest, which identifies the token without revealing it
 _TOKEN_ID: Final = "tok_"
 
-DEFAULT: Final = "default"  # exists always
-SYSTEM: Final = "system"  # the cluster's own
+DEFAULT: Final = "default"  # this tenant always exists
+SYSTEM: Final = "system"  # the tenant of the cluster's own jobs
 
 
 class Scope(IntFlag):
-    """What a token may do. ADMIN includes the others, nothing else includes anything."""
+    """The permissions of a token. ADMIN implies all others, and no other scope implies anything."""
 
-    ANY = 0  # of a call that every token may make
+    ANY = 0  # for a route that every token may call
     PRODUCE = 1
     WORK = 2
     READ = 4
@@ -40,14 +42,17 @@ class Scope(IntFlag):
 
 
 def scope_name(scope: Scope) -> str:
-    """Of one alone, as in requests and answers."""
+    """Return the name of a single scope, as it appears in requests and responses."""
     assert scope.name is not None
     return scope.name.lower()
 
 
 class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`deleted_at_ms` not 0: nobody knows it any more, and what it has goes. `weight`: its part of what tenants share while it is short.
-    The others are limits, -1 for none: see `services/tenants/quotas.py`."""
+    """A tenant's settings. A limit of -1 means no limit (see `services/tenants/quotas.py`).
+
+    `deleted_at_ms`: if not 0, the tenant is treated as unknown and its data is being wiped.
+    `weight`: the tenant's share of capacity when tenants compete for it.
+    """
 
     deleted_at_ms: int = 0
     weight: int = 1
@@ -56,13 +61,17 @@ class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     max_concurrency: int = -1
     max_stored_bytes: int = -1
     max_due_per_minute: int = -1
-    created_at_ms: int = 0  # what is on record from before is another's, which had this name
+    created_at_ms: int = 0  # older audit rows belong to an earlier tenant with the same name
     reject_credentials: bool = False  # see `api/codec/credentials.py`
 
 
 class TokenRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """`queues`: names, each of which may end in `*`; None: all. `lifetime_ms`: how long it was meant to live, 0: for ever, whatever a
-    rotation made of it since. `used_at_ms`: the hour in which it was used last, 0: never."""
+    """An API token's permissions and lifetime.
+
+    `queues`: the queue names that it may access, each of which may end in `*`; None for all queues.
+    `lifetime_ms`: the lifetime that it was created with, even if a rotation has cut it short; 0 for unlimited.
+    `used_at_ms`: the hour in which it was last used; 0 for never.
+    """
 
     name: str
     scopes: int
@@ -91,17 +100,17 @@ def parse_tenant_key(key: bytes) -> str:
 
 
 def parse_token_key(key: bytes) -> tuple[str, bytes]:
-    """(tenant, digest)."""
+    """Return the `(tenant, digest)` of a token row's key."""
     return key[len(TOKENS_PREFIX) : -DIGEST_BYTES - 1].decode(), key[-DIGEST_BYTES:]
 
 
 def format_token_id(digest: bytes) -> str:
-    """`tok_` and 20 letters; `digest` may be its beginning alone."""
+    """Return a token's id, which is `tok_` and 20 hex digits. `digest` may be the whole digest or just its start."""
     return _TOKEN_ID + digest[:TOKEN_ID_BYTES].hex()
 
 
 def parse_token_id(text: str) -> bytes | None:
-    """The beginning of a token's digest, or None where the text is no id."""
+    """Return the digest prefix that a token id encodes, or None if `text` is not a token id."""
     digits = text.removeprefix(_TOKEN_ID)
     if len(text) != len(_TOKEN_ID) + 2 * TOKEN_ID_BYTES or digits == text or any(digit not in "0123456789abcdef" for digit in digits):
         return None
@@ -109,7 +118,7 @@ def parse_token_id(text: str) -> bytes | None:
 
 
 def covers(queues: tuple[str, ...] | None, queue: str) -> bool:
-    """Whether a token of these queues is good for this one."""
+    """Return whether a token that is limited to `queues` may access `queue`."""
     return queues is None or any(queue == name or (name[-1] == "*" and queue.startswith(name[:-1])) for name in queues)
 
 

@@ -1,12 +1,17 @@
-"""Recurring schedules: one next occurrence each, and what becomes of it when its time has come.
+"""The state machine's rules for recurring schedules.
 
-Kept by every command here: a schedule that is not paused and has an occurrence left has exactly one job of phase NEXT
-(`one_next_occurrence`), and an occurrence's job id follows from schedule and instant, so that it is made once however often it is
-computed (`one_job_per_occurrence`). What takes the NEXT one away inserts its successor in the same command, so no chain breaks.
+Every command here maintains two invariants:
 
-The leader computed the instants. Where a command was computed from what is no longer so, it changes nothing and is answered
-`outdated`, and the leader computes again; `occurrence-due` says that the waiting occurrence has to be decided first. Neither reaches
-a client.
+- `one_next_occurrence`: a schedule that is not paused and has an occurrence left has exactly one job in the phase NEXT. A command that
+  removes that job also inserts its successor, so the chain never breaks.
+- `one_job_per_occurrence`: an occurrence's job id is derived from the schedule and the time, so the job is created only once.
+
+The leader computes all times and puts them in the command. If it computed them from state that has since changed, the command changes
+nothing and is rejected with `OUTDATED`, and the leader computes again. `OCCURRENCE_DUE` means that the next occurrence is due and must be
+processed first. Clients see neither code.
+
+Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual.py` handle users' commands. `next_occurrence.py`, `runs.py`,
+`skips.py` and `common.py` hold the operations that these four share.
 """
 
 from wheelsched.engine.schedules.common import OCCURRENCE_DUE, OUTDATED

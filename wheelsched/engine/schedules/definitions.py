@@ -31,7 +31,7 @@ from wheelsched.model.schedules import Course, Definition, NextRun, Reason, same
 
 
 def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
-    """Create or replace. `count` of the reply is 1 where it was created."""
+    """Create or replace a schedule. The reply's `count` is 1 if the schedule is new."""
     wanted = decode_definition(command.definition)
     existing = load_definition(context, wanted.tenant, wanted.name)
     if existing is not None and command.create:
@@ -61,14 +61,14 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     if command.left_out is not None and existing.paused and (is_new_timing or not paused):
         record_skipped(context, existing, course, *command.left_out, int(Reason.PAUSED))
     if is_new_timing:
-        # Instants of a pattern before its own version began are not missed ones.
+        # Occurrences of the new pattern that lie before this change do not count as missed.
         course.decided_ms = 0
         _pass_until_now(context, course, command.next.at_ms)
     elif paused != existing.paused:
-        # Nor are those while it stood still.
+        # Occurrences during a pause do not count as missed.
         _pass_until_now(context, course, waiting_ms)
     if is_new_timing or existing.shadow:
-        course.first_from_ms = -1  # a first run covers neither what another pattern had nor what was only watched
+        course.first_from_ms = -1  # the first run's interval must not reach back into the old pattern or into shadow mode
     if existing.overlap == ALLOW and wanted.overlap != ALLOW:
         adopt_runs(context, course)
     free_blobs(context.txn, existing.schedule_id, existing.spec)
@@ -116,19 +116,19 @@ def _create_again(existing: Definition, wanted: Definition) -> Reply:
 
 
 def _store(context: ApplyContext, definition: Definition, course: Course, following: NextRun) -> None:
-    """Write the definition, and the waiting occurrence where it is to have one."""
+    """Write the definition and, unless the schedule is paused, insert its next occurrence."""
     course.version = definition.version
     course.zone = definition.zone
-    course.skip_count = 0  # what is left out from now on may be of another pattern
+    course.skip_count = 0  # start a new `SkipRow`, because later skips may belong to another pattern
     context.txn.put(keys.SCHEDULES, keys.definition_key(context.group, definition.tenant, definition.name), encode_row(definition))
     keep_blobs(context.txn, definition.schedule_id, definition.spec)
-    # By a new jitter or window it might have been to start before now: it is not late for that.
+    # A new jitter or window may put the start in the past, which must not count as lateness.
     insert_next(context, definition, course, NextRun() if definition.paused else following, earliest_ms=context.stamp_ms)
     context.effects.append(ScheduleChanged(definition.tenant, definition.name))
 
 
 def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
-    """Delete; runs that were fired go on, and those set by hand fire at their time."""
+    """Delete a schedule. Runs that have fired continue, and runs that a user set to a specific time still fire then."""
     definition = load_definition(context, command.tenant, command.name)
     if definition is None:
         return schedule_not_found(command.name)
@@ -136,7 +136,7 @@ def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
     if is_next_due(context, definition, course):
         return Reply(OCCURRENCE_DUE)
     if course.buffered:
-        # No occurrence to come, but a run that somebody may have asked for and was told of.
+        # Cancel the buffered run instead of withdrawing it, because a user may have requested it and been given its id.
         cancel_job(context, load_run(context, course.buffered), actor=command.author.name, detail="its schedule was deleted")
     forget_schedule(context, definition)
     _wake_parked_flows(context, definition)
@@ -145,7 +145,7 @@ def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
 
 
 def forget_schedule(context: ApplyContext, definition: Definition) -> None:
-    """All its rows go, and the occurrence that waits, whether it has come or not. Its other runs go on."""
+    """Delete a schedule's rows and withdraw its next occurrence, even if that is already due. Its other runs continue."""
     txn, group, tenant, name = context.txn, context.group, definition.tenant, definition.name
     withdraw_next(context, load_course(context, definition))
     txn.delete(keys.SCHEDULES, keys.definition_key(group, tenant, name))
@@ -157,6 +157,7 @@ def forget_schedule(context: ApplyContext, definition: Definition) -> None:
 
 
 def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
+    """Pause a schedule and withdraw its next occurrence, or resume it and record the occurrences that the pause skipped."""
     definition = load_definition(context, command.tenant, command.name)
     if definition is None:
         return schedule_not_found(command.name)
@@ -183,14 +184,16 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
 
 
 def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> None:
-    """What has come by now is decided, but for an occurrence that waits for its start. What was run or cancelled ahead of its time stays
-    so."""
+    """Mark all occurrences up to now as decided, except the one at `waiting_ms` (-1: none), which is still waiting for its start.
+
+    The mark never moves back, so occurrences that were run or cancelled ahead of time stay decided.
+    """
     until_ms = context.stamp_ms if waiting_ms == -1 else min(context.stamp_ms, waiting_ms - 1)
     course.decided_ms = max(course.decided_ms, until_ms)
 
 
 def rezone(context: ApplyContext, command: Rezone) -> Reply:
-    """The waiting occurrence at its instant by other time-zone data; only a newer version is proposed, so nodes take no turns."""
+    """Move the next occurrence to its time under new time zone data. Only newer data is proposed, so nodes cannot undo each other."""
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None or course.next_at_ms != command.at_ms or definition.paused:
         return Reply(OUTDATED)

@@ -30,7 +30,7 @@ from wheelsched.model.schedules import Run, Successor
 
 
 def start_run(context: ApplyContext, command: StartRun) -> Reply:
-    """A run now, or at a time of its own."""
+    """Start a manual run of a schedule, either now or at the requested time."""
     if (existing := context.txn.state(command.job_id)) is not None:
         return created_again(existing, command.fingerprint)
     definition = load_definition(context, command.tenant, command.name)
@@ -62,7 +62,7 @@ def start_run(context: ApplyContext, command: StartRun) -> Reply:
 
 
 def run_held(context: ApplyContext, command: RunNow, before: JobState) -> Reply:
-    """`:run` of a run that is held: it starts now, and where it was the next one its successor stands."""
+    """Handle `:run` for a held run by starting it now. If it was the schedule's next occurrence, insert its successor."""
     run = before.run
     assert run is not None
     if before.attempt:
@@ -109,21 +109,27 @@ def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: 
 
 
 def move(context: ApplyContext, before: JobState, successor: Successor | None) -> Run | None:
-    """A run gets a time of its own, at which overlap is decided; None: the command is outdated."""
+    """Prepare a run for a move to another time, at which its overlap will be checked.
+
+    Return its new `Run`, or None if the command is outdated.
+    """
     run = before.run
     assert run is not None
     definition, course = schedule_of_run(context, before)
     if course is not None and is_valid_successor(context, definition, course, before, successor):
-        run = assign_interval(course, run)  # now, for its successor may come first
+        run = assign_interval(course, run)  # assign it now, because the successor may run first
     if not take_away(context, before, successor):
         return None
-    # It may have started, and not fired yet: it counts no more.
+    # The run may have been admitted without having fired yet, so stop counting it for overlap.
     run_ended(context, before)
     return replace(run, phase=SET)
 
 
 def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
-    """Before a held run is cancelled or moved: its place in the schedule's course is given up. False: the command is outdated."""
+    """Detach a held run from its schedule before it is cancelled or moved. Return False if the command is outdated.
+
+    If the run was the schedule's next occurrence, `successor` takes its place.
+    """
     run = before.run
     if run is None or run.phase not in (NEXT, BUFFERED):
         return True

@@ -12,7 +12,7 @@ from wheelsched.model.schedules import Course, Definition, NextRun, Run, Success
 
 
 def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextRun, *, earliest_ms: int = 0) -> None:
-    """Write the one next occurrence; there is none before."""
+    """Create the job for the schedule's next occurrence, if there is one. The schedule must not have such a job already."""
     assert course.next_at_ms == -1
     context.txn.put_course(definition.tenant, definition.name, course)
     if following.zone_version:
@@ -24,17 +24,18 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
     fire_at_ms = max(fire_at_ms, earliest_ms)
     if course.first_from_ms == -1:
         course.first_from_ms = following.before_ms
-    from_ms = uncovered_from_ms(course, following.at_ms)  # as far as is known now: it is settled when the occurrence is decided
+    from_ms = uncovered_from_ms(course, following.at_ms)  # provisional; `assign_interval` sets the final value
     run = Run(definition.schedule_id, definition.name, following.at_ms, NEXT, ON_TIME, from_ms, following.nominal)
     create_run(context, definition, run, job_id, fire_at_ms, None)
     course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
 
 
 def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
-    """Write the occurrence that follows `before`.
+    """Create the job for the occurrence that follows `before`.
 
-    If windows overlap, its own place in the window may have passed while `before` was waiting. That must not count as lateness, so
-    it is due when `before` was, at the earliest. If `before` itself was decided late, that delay still counts."""
+    If windows overlap, the successor's time in its window may have passed while `before` was waiting. That must not count as lateness, so
+    the successor is due no earlier than `before` was. If `before` itself was processed late, that delay still counts.
+    """
     earliest_ms = min(before.fire_at_ms, context.stamp_ms) if context.group_state.format >= 2 else 0
     insert_next(context, definition, course, following, earliest_ms=earliest_ms)
 
@@ -42,7 +43,7 @@ def insert_successor(context: ApplyContext, definition: Definition, course: Cour
 def is_valid_successor(
     context: ApplyContext, definition: Definition | None, course: Course | None, before: JobState, successor: Successor | None
 ) -> bool:
-    """Whether the successor that came with a command was computed from what is so now."""
+    """Return whether the successor that a command carries was computed from the schedule's current state."""
     return (
         successor is not None
         and definition is not None
@@ -55,7 +56,7 @@ def is_valid_successor(
 
 
 def take_next(context: ApplyContext, course: Course) -> JobState:
-    """The waiting occurrence, no longer the next one."""
+    """Remove the next occurrence from the course, and return the state of its job."""
     before = load_run(context, course.next_job)
     invariant(before.run is not None and before.run.phase == NEXT, "one_next_occurrence", at_ms=course.next_at_ms)
     course.next_at_ms, course.next_fire_at_ms, course.next_job = -1, -1, b""
@@ -68,5 +69,5 @@ def withdraw_next(context: ApplyContext, course: Course) -> None:
 
 
 def is_next_due(context: ApplyContext, definition: Definition, course: Course) -> bool:
-    """The waiting occurrence has come and was not decided yet: a change now would lose it."""
+    """Return whether the next occurrence is due but not yet processed, in which case changing the schedule would lose it."""
     return not definition.paused and course.next_at_ms != -1 and course.next_fire_at_ms <= context.stamp_ms

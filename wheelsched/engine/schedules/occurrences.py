@@ -25,7 +25,7 @@ from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, Reas
 
 
 def occur(context: ApplyContext, command: Occur) -> Reply:
-    """Decide the waiting occurrence, and with it what was missed since; insert its successor."""
+    """Run or skip the due occurrence and any that were missed since, then insert the next occurrence."""
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None or definition.paused or course.next_at_ms != command.at_ms:
         return Reply(OUTDATED)
@@ -44,7 +44,7 @@ def occur(context: ApplyContext, command: Occur) -> Reply:
     for place, (at_ms, nominal) in enumerate(runs):
         state = before if at_ms == command.at_ms else None
         if state is None and has_job(context, definition.schedule_id, at_ms):
-            continue  # a client was there first: what was missed can be backfilled before it is decided
+            continue  # a client has already backfilled this missed occurrence
         if definition.overlap == REPLACE and place < len(runs) - 1:
             skip_occurrence(context, definition, course, state, at_ms, int(Reason.REPLACED))
         else:
@@ -54,7 +54,10 @@ def occur(context: ApplyContext, command: Occur) -> Reply:
 
 
 def backfill(context: ApplyContext, command: Backfill) -> Reply:
-    """A run for each instant without a job, subject to overlap; `counts` says what became of them."""
+    """Create a run for each given time that has no job yet, subject to the overlap policy.
+
+    The reply's `counts` is (runs created, occurrences skipped, occurrences that already had a job).
+    """
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None:
         return schedule_not_found(command.name) if load_definition(context, command.tenant, command.name) is None else Reply(OUTDATED)
@@ -73,7 +76,7 @@ def backfill(context: ApplyContext, command: Backfill) -> Reply:
 
 
 def backfill_room(definition: Definition, course: Course, wanted: int) -> int:
-    """How many of `wanted` runs a backfill would make now; `offer_run` leaves out the others."""
+    """Return how many of `wanted` runs a backfill would create now. `offer_run` would skip the rest."""
     if definition.shadow:
         return 0
     if definition.overlap == FORBID:

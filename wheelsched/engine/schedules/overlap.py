@@ -35,17 +35,18 @@ from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import Course, Definition, Reason, Run
 
-# Unfinished runs looked for when a schedule leaves `allow`, which keeps no account of them. From format 2 on it is also the most that
-# `Course.runs` holds: the row is rewritten at each run's end, and `replace` cancels all of them in one command.
+# How many recent runs are examined when a schedule switches away from `allow`, which does not track its runs. From format 2 on this also
+# caps `Course.runs`, because that row is rewritten whenever a run ends and `replace` cancels all of them in one command.
 _ADOPTED_MAX: Final = 1_000
-# Tasks that one `replace` cancels itself: as much work as those runs, were they plain. As flows they may have 200,000.
+# The most flow tasks that `replace` cancels within one command. This equals the work for 1,000 plain runs, whereas 1,000 flows could have
+# 200,000 tasks.
 _REPLACED_TASKS_MAX: Final = 1_000
-# Occurrences are decided fifty at a time. A flow that begins with more tasks than this is left to its timer, which takes its turn.
+# Occurrences are processed fifty at a time. To bound that work, a flow that starts with more tasks than this is left to its timer.
 _WIDTH_AMONG_MANY: Final = 8
 
 
 def offer_set(context: ApplyContext, before: JobState) -> None:
-    """A run that was set to a time of its own is due: overlap is decided now. One that was redriven starts whatever else goes on."""
+    """Apply the overlap policy to a run in the phase SET that has come due. A redriven run starts regardless of the policy."""
     run = before.run
     assert run is not None
     definition, course = schedule_of_run(context, before)
@@ -68,7 +69,10 @@ def offer_run(
     from_ms: int = -1,
     payload: bytes | None = None,
 ) -> JobState | None:
-    """Start it, let it wait, or leave it out, as the overlap policy says (tests/vectors/README.md, "Offering"). None: left out."""
+    """Start, buffer or skip a due run according to the overlap policy. Return its state, or None if it was skipped.
+
+    `before` is the run's job, if it has one already. The rules are specified in tests/vectors/README.md, under "Offering".
+    """
     if definition.shadow and cause != MANUAL:
         skip_occurrence(context, definition, course, before, at_ms, int(Reason.SHADOW), record=cause != BACKFILL)
         return None
@@ -96,7 +100,7 @@ def offer_run(
     if before is None:
         job_id, fire_at_ms = occurrence_id(definition.schedule_id, at_ms), context.stamp_ms
         if cause == CATCH_UP and phase == BUFFERED:
-            # How late it is counts from its own time, as with one that had a job when it was missed.
+            # Measure lateness from the occurrence's own time, as for a missed occurrence that already had a job.
             fire_at_ms = placed(job_id, at_ms + definition.offset_ms, definition.window_ms)[1]
         state = create_run(context, definition, run, job_id, fire_at_ms, payload)
     else:
@@ -109,6 +113,7 @@ def offer_run(
 
 
 def reject_manual_run(context: ApplyContext, definition: Definition, course: Course) -> Reply | None:
+    """Return a rejection if the overlap policy does not allow a manual run now, or None."""
     if definition.overlap == FORBID and course.runs:
         return Reply(
             "concurrency-limit", f"a run of {definition.name} is in progress and overlap is forbid; wait for it to finish, or cancel it"
@@ -125,7 +130,7 @@ def reject_manual_run(context: ApplyContext, definition: Definition, course: Cou
 
 
 def admit_manual_run(context: ApplyContext, definition: Definition, course: Course) -> int:
-    """The phase of a run that starts now and that nothing forbids."""
+    """Return the phase of a manual run that `reject_manual_run` has allowed. Under `replace`, first end the earlier runs."""
     if definition.overlap == ALLOW:
         return FREE
     if definition.overlap == REPLACE:
@@ -134,7 +139,7 @@ def admit_manual_run(context: ApplyContext, definition: Definition, course: Cour
 
 
 def run_ended(context: ApplyContext, state: JobState) -> None:
-    """A run is finished, or postponed before it fired: it counts no more, and one that waited for it starts."""
+    """Stop counting a run that has finished or was postponed before firing, and start the buffered run if nothing else is running."""
     run = state.run
     assert run is not None
     if run.flow:
@@ -146,7 +151,7 @@ def run_ended(context: ApplyContext, state: JobState) -> None:
         return
     context.txn.put_course(state.tenant, run.schedule, course)
     if state.status == SKIPPED and course.covered_ms == run.scheduled_for_ms >= 0:
-        course.covered_ms = run.from_ms  # it was no run after all: the next one covers it
+        course.covered_ms = run.from_ms  # the run was skipped, so the next run covers its interval
     if state.job_id not in course.runs:
         return
     course.runs.remove(state.job_id)
@@ -157,7 +162,7 @@ def run_ended(context: ApplyContext, state: JobState) -> None:
 
 
 def redriven(context: ApplyContext, state: JobState) -> JobState:
-    """A dead run that is to run again, as it waits. It counts from its firing on, so one that is due later is held until then."""
+    """Return the state of a redriven run. It counts for overlap only once it fires, so a run that is due later is held until then."""
     assert state.run is not None
     if state.fire_at_ms > context.stamp_ms:
         return replace(state, held=True, run=replace(state.run, phase=SET))
@@ -165,7 +170,7 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
 
 
 def count_again(context: ApplyContext, state: JobState) -> int:
-    """The phase of a run that starts whatever else goes on: it counts where the policy keeps an account."""
+    """Return the phase of a run that starts regardless of overlap, and add it to `Course.runs` if the policy tracks runs."""
     definition, course = schedule_of_run(context, state)
     if definition is None or course is None or definition.overlap == ALLOW or _counts_too_many(context, course):
         return FREE
@@ -179,7 +184,7 @@ def _counts_too_many(context: ApplyContext, course: Course) -> bool:
 
 
 def adopt_runs(context: ApplyContext, course: Course) -> None:
-    """Runs that were fired under `allow` and go on are counted from now on."""
+    """Start tracking the unfinished runs that fired while the policy was `allow`."""
     for key in context.txn.newest(keys.SCHEDULES, keys.runs_prefix(context.group, course.schedule_id), _ADOPTED_MAX):
         _, job_id = keys.parse_run_key(key)
         state = context.txn.state(job_id)
@@ -198,7 +203,7 @@ def _start_buffered(context: ApplyContext, definition: Definition, course: Cours
     before = load_run(context, course.buffered)
     assert before.run is not None
     course.buffered = b""
-    # It is due at the stamp: the next sweep's Fire passes it.
+    # The run becomes due at the stamp, so the next sweep's `Fire` makes it QUEUED.
     course.runs.append(before.job_id)
     flows.begin_if_due(context, start_held(context, before, before.run, COUNTED))
 
@@ -209,7 +214,7 @@ def _drop_late_buffered(context: ApplyContext, definition: Definition, course: C
     before = load_run(context, course.buffered)
     assert before.run is not None
     if before.run.cause in (MANUAL, BACKFILL):
-        return  # somebody asked for it, whatever its time, and was told that there is one
+        return  # a user requested this run regardless of its time, and was told that it exists
     if is_too_late(context, definition, before.fire_at_ms, 0):
         course.buffered = b""
         skip_occurrence(context, definition, course, before, before.fire_at_ms, int(Reason.MISSED_DEADLINE))
@@ -221,8 +226,11 @@ def is_too_late(context: ApplyContext, definition: Definition, due_ms: int, allo
 
 
 def _replace_runs(context: ApplyContext, definition: Definition, course: Course) -> None:
-    """Every run that is going ends now; one that was fired at this very instant does not count as started, nor does one that waits
-    for their end since the policy was `buffer_one`."""
+    """Cancel all unfinished runs, for the policy `replace`.
+
+    Runs that have not really started are skipped instead: one that fired at this very instant, and one that is still buffered from when the
+    policy was `buffer_one`.
+    """
     going, course.runs = course.runs, []
     if course.buffered:
         going.append(course.buffered)
@@ -243,7 +251,7 @@ def _replace_runs(context: ApplyContext, definition: Definition, course: Course)
 
 
 def _cancel_later(context: ApplyContext, command: Cancel) -> None:
-    """Leave a cancellation to a later entry. The row lets the next leader propose it if this one does not get to."""
+    """Defer a cancellation to a later entry. It is stored in a row, so that the next leader can propose it after a failover."""
     if context.group_state.format >= 2:
         context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
     context.effects.append(CancelLeft(command))

@@ -18,13 +18,15 @@ from wheelsched.model.schedules import Course, Definition, Run
 
 
 def uncovered_from_ms(course: Course, at_ms: int) -> int:
-    """Where the interval of an occurrence begins that is decided now. It is empty where a later one was run ahead of its time."""
+    """Return the start of the interval for an occurrence at `at_ms`. The interval is empty if a later occurrence was run early."""
     return min(course.covered_ms if course.covered_ms >= 0 else course.first_from_ms, at_ms)
 
 
 def assign_interval(course: Course, run: Run) -> Run:
-    """An occurrence is going to run, and takes what no run has covered. A backfilled one brings its interval along, which counts only
-    where it leaves no gap."""
+    """Give a run the interval that no earlier run has covered, and advance `course.covered_ms`.
+
+    A backfilled run keeps its own interval, and advances `covered_ms` only if that leaves no gap.
+    """
     from_ms = uncovered_from_ms(course, run.scheduled_for_ms)
     if run.cause != BACKFILL:
         run = replace(run, from_ms=from_ms)
@@ -34,6 +36,7 @@ def assign_interval(course: Course, run: Run) -> Run:
 
 
 def note_started(course: Course, state: JobState) -> None:
+    """Record in the course that a run has started or has been buffered."""
     run = state.run
     assert run is not None
     if run.phase == BUFFERED:
@@ -53,7 +56,7 @@ def create_run(
     *,
     fingerprint: bytes = b"",
 ) -> JobState:
-    """A job for a run, from the template. Held, unless it starts now."""
+    """Create a run's job from the schedule's template. The job is held unless it starts now."""
     invariant(context.txn.state(job_id) is None, "one_job_per_occurrence", schedule=definition.name, at_ms=run.scheduled_for_ms)
     spec = decode_spec(definition.spec)
     payload = definition.payload if payload is None else payload
@@ -79,7 +82,7 @@ def create_run(
 
 
 def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) -> JobState:
-    """A held run starts, or begins to wait in the buffer. One on time keeps its instant; one that comes later starts now."""
+    """Start or buffer a held run. An on-time run keeps its `fire_at`, whereas a caught-up or previously buffered run is due now."""
     run = replace(run, phase=phase)
     if phase == BUFFERED:
         after = replace(before, run=run)
@@ -95,6 +98,7 @@ def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) ->
 
 
 def rewrite_rows(context: ApplyContext, before: JobState, after: JobState) -> JobState:
+    """Move a job's rows to the keys for its new `fire_at`, and return `after`."""
     spec, payload = split_job(context.job_row(before))
     context.drop_job(before)
     context.put_job(after, spec, payload)
@@ -102,7 +106,7 @@ def rewrite_rows(context: ApplyContext, before: JobState, after: JobState) -> Jo
 
 
 def cancel_job(context: ApplyContext, before: JobState, *, actor: str, detail: str = "") -> JobState:
-    """Any job that has not finished, and is not being cancelled."""
+    """Cancel a job or a flow. It must be unfinished, and its cancellation must not have been requested already."""
     if has_begun_as_flow(before):
         return flows.cancel(context, before, actor=actor, detail=detail)
     return context.cancel(before, actor=actor, detail=detail)
@@ -114,7 +118,7 @@ def has_begun_as_flow(state: JobState) -> bool:
 
 
 def withdraw(context: ApplyContext, before: JobState) -> None:
-    """Its rows go, as though never made, so that the same instant can be inserted again."""
+    """Delete an unfinished job as if it had never been created, so that the same occurrence can be inserted again."""
     job_row = context.job_row(before)
     context.drop_job(before)
     drop_attempts(context, before)

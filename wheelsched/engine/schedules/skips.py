@@ -29,11 +29,14 @@ _WHY: Final = {
 def skip_occurrence(
     context: ApplyContext, definition: Definition, course: Course, before: JobState | None, at_ms: int, reason: int, *, record: bool = True
 ) -> None:
-    """An occurrence does not run: one that has a job is SKIPPED, any other is a record."""
+    """Skip one occurrence. If it has a job, the job becomes SKIPPED (or is withdrawn, in shadow mode).
+
+    Otherwise the occurrence is recorded in a `SkipRow`, unless `record` is False.
+    """
     if before is not None and reason != Reason.SHADOW:
         skip_job(context, before, reason)
         count_skipped(context, definition, course, reason, 1, at_ms, at_ms)
-        course.skip_count = 0  # no record reaches over an occurrence that has a job
+        course.skip_count = 0  # a `SkipRow` must not span an occurrence that has a job
         return
     was_moved = False
     if before is not None:
@@ -56,8 +59,11 @@ def record_skipped(
     *,
     alone: bool = False,
 ) -> None:
-    """Record occurrences without rows; the record before is extended where it says the same and no job lies in between. `alone`: of
-    one that had been moved, which comes after later ones; theirs goes on without it."""
+    """Record skipped occurrences that have no job. Extend the previous `SkipRow` if it has the same reason and no run lies in between.
+
+    `alone` gives the occurrence a row of its own and leaves the previous row open. It is for a run that was moved, which arrives out of
+    order.
+    """
     if not alone and course.skip_count and course.skip_reason == reason and course.last_at_ms < course.skip_from_ms <= first_ms:
         row = SkipRow(course.skip_from_ms, last_ms, course.skip_count + count, reason)
     else:
