@@ -72,7 +72,7 @@ def claim(context: ApplyContext, command: Claim) -> Reply:
 
 def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int, worker: str) -> JobState | None:
     before = context.txn.state(job_id)
-    if before is None or (version and version != before.version) or context.seen(before) is not Status.QUEUED:
+    if before is None or (version and version != before.version) or context.visible_status(before) is not Status.QUEUED:
         return None
     if _start_deadline_passed(context, before):
         _skip(context, before)
@@ -190,7 +190,7 @@ def release(context: ApplyContext, command: Release) -> Reply:
         updated_at_ms=now_ms,
         start_deadline_ms=before.start_deadline_ms if command.undelivered else -1,
     )
-    context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=context.seen(after), error=command.error)
+    context.record_attempt("release", before, after, outcome=_O_RELEASED, seen=context.visible_status(after), error=command.error)
     context.change("release", before, after)
     return Reply(state=after)
 
@@ -339,7 +339,7 @@ def _skip(context: ApplyContext, before: JobState) -> JobState:
     after = replace(
         before, status=SKIPPED, version=before.version + 1, held=False, finished_at_ms=context.time_ms, updated_at_ms=context.time_ms
     )
-    cause = "start_deadline" if context.seen(before) is Status.QUEUED else "skip"
+    cause = "start_deadline" if context.visible_status(before) is Status.QUEUED else "skip"
     context.record_event(cause, before, after, error=error)
     return context.finish(cause, before, after, error=error)
 

@@ -44,7 +44,7 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
     for group in command.groups:
         txn.put(keys.META, cluster.group_key(group.group), cluster.encode(group))
     if command.members:
-        context.note(command.author, "", command.members[-1].name)
+        context.record_audit(command.author, "", command.members[-1].name)
     return Reply(count=after.version)
 
 

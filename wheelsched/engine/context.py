@@ -56,7 +56,7 @@ _PRECISE: Final = int(Lane.PRECISE)
 _FLEXIBLE: Final = int(Lane.FLEXIBLE)
 _PRIORITIES: Final = 3
 _NOT_FOUND: Final = "not-found"
-_FORGOTTEN_AT_ONCE: Final = 4
+_EXPIRED_ROWS_PER_WRITE: Final = 4
 
 
 class ApplyContext:
@@ -144,23 +144,23 @@ class ApplyContext:
             stored_bytes=len(wanted.spec) + len(wanted.payload),
         )
 
-    def note(self, author: Author, tenant: str, thing: str) -> None:
+    def record_audit(self, author: Author, tenant: str, thing: str) -> None:
         """Write an audit row for a change, unless `author` has no action. Each new row also deletes a few expired ones."""
         if not author.action:
             return
         prefix = audit.audit_prefix(self.group)
         row = AuditRow(author, tenant, thing)
         for key, _ in self.txn.scan(
-            keys.META, prefix + audit.place(self.time_ms - audit.KEPT_MS), keys.prefix_end(prefix), _FORGOTTEN_AT_ONCE
+            keys.META, prefix + audit.place(self.time_ms - audit.KEPT_MS), keys.prefix_end(prefix), _EXPIRED_ROWS_PER_WRITE
         ):
             self.txn.delete(keys.META, key)
         self.txn.put(keys.META, prefix + audit.place_of(row), audit.encode(row))
 
-    def seen(self, state: JobState) -> Status:
+    def visible_status(self, state: JobState) -> Status:
         """Return the job's visible status (see `status_of`) at this point in the log."""
         return status_of(state, self.group_state.watermark_ms)
 
-    def seen_soon(self, state: JobState) -> Status:
+    def status_after_fire(self, state: JobState) -> Status:
         """Return the visible status that the job will have once this entry's `Fire` has moved the watermark to the stamp."""
         return status_of(state, max(self.group_state.watermark_ms, self.stamp_ms))
 
@@ -191,7 +191,7 @@ class ApplyContext:
     def forget(self, cause: str, before: JobState, job_row: bytes, *, actor: str = "") -> None:
         """Delete a job's state row and its blob, run and flow rows, update its queue's counts and emit a `JobsChanged` effect."""
         if cause != "purge":
-            record = AttemptRow(self.time_ms, cause, int(self.seen(before)), DISCARDED, before.attempt, actor=actor)
+            record = AttemptRow(self.time_ms, cause, int(self.visible_status(before)), DISCARDED, before.attempt, actor=actor)
             self.records[before.job_id, before.version, cause] = record
         self.txn.put_state(before.job_id, None)
         if before.run is not None and before.job_key:
@@ -342,12 +342,12 @@ class ApplyContext:
     def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:
         """Write the history row for a transition that does not end an attempt, such as an update or a cancellation."""
         # An earlier command in this entry may already have reported the job as QUEUED, ahead of the `Fire` that makes it so.
-        is_told = any((before.job_id, before.version - 1, earlier) in self.records for earlier in ("update", "run", "redrive"))
+        is_reported = any((before.job_id, before.version - 1, earlier) in self.records for earlier in ("update", "run", "redrive"))
         row = AttemptRow(
             self.time_ms,
             cause,
-            int(self.seen_soon(before) if is_told else self.seen(before)),
-            int(self.seen_soon(after)),
+            int(self.status_after_fire(before) if is_reported else self.visible_status(before)),
+            int(self.status_after_fire(after)),
             before.attempt,
             int(Outcome.NONE),
             error=error,

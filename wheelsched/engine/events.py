@@ -64,8 +64,8 @@ def write_events(context: ApplyContext) -> None:
         states += afters or befores
     if sum(map(len, context.encoded.values())) == len(states):
         for tenant, bodies in context.encoded.items():
-            told: Any = msgspec.Raw(b"".join([_array_head(len(bodies)), *bodies]))
-            _append(context, tenant, FeedRow(told, records), len(bodies))
+            encoded_states: Any = msgspec.Raw(b"".join([_array_head(len(bodies)), *bodies]))
+            _append(context, tenant, FeedRow(encoded_states, records), len(bodies))
         return
     for tenant, row in _by_tenant(states, records).items():
         _append(context, tenant, row, len(row.states))
@@ -170,7 +170,7 @@ def put_sink(context: ApplyContext, command: PutSink) -> Reply:
         return Reply("quota-exceeded", f"tenant {command.tenant} has {SINKS_MAX} sinks, which is the limit; delete one")
     context.txn.put(keys.META, key, encode(sink))
     context.effects.append(SinkChanged(command.tenant, command.name))
-    context.note(command.author, command.tenant, command.name)
+    context.record_audit(command.author, command.tenant, command.name)
     return Reply(count=int(row is None))
 
 
@@ -180,7 +180,7 @@ def drop_sink(context: ApplyContext, command: DropSink) -> Reply:
         return Reply("not-found", f"sink {command.name} not found")
     context.txn.delete(keys.META, key)
     context.effects.append(SinkChanged(command.tenant, command.name))
-    context.note(command.author, command.tenant, command.name)
+    context.record_audit(command.author, command.tenant, command.name)
     return Reply()
 
 

@@ -23,14 +23,14 @@ def clear(context: ApplyContext, command: Clear) -> Reply:
     before = context.find(command.job_id, command.tenant)
     if before is None or not is_flow(before):
         return not_found(command.job_id)
-    has_not_begun = context.seen(before) is Status.SCHEDULED and not before.first_started_at_ms
+    has_not_begun = context.visible_status(before) is Status.SCHEDULED and not before.first_started_at_ms
     if has_not_begun or (command.dedup_id and command.dedup_id == before.change):
         return Reply(state=before, replayed=True)
     flow, name = Flow(context, before), format_job_id(before.job_id)
     if flow.is_being_cancelled:
         return Reply("task-running", f"{name} is being cancelled; clear it once it has finished", before)
     chosen = _chosen(flow, command)
-    if running := [place for place in chosen if flow.tasks[place].status == STARTED]:
+    if running := [index for index in chosen if flow.tasks[index].status == STARTED]:
         detail = f"task {flow.graph.tasks[min(running)].name} of {name} has not finished; wait for it, or cancel its job"
         return Reply("task-running", detail, before)
     as_they_were = list(flow.tasks)
@@ -39,12 +39,12 @@ def clear(context: ApplyContext, command: Clear) -> Reply:
         return Reply(state=before, replayed=True)
     # A flow that has no task left to run ends at once, so it does not wait for a slot.
     if ready and _lacks_slot(context, before):
-        _go_on(context, flow, command.author.name, command.dedup_id, FLOW_PARKED)
+        _resume(context, flow, command.author.name, command.dedup_id, FLOW_PARKED)
         flow.store()
     else:
-        _go_on(context, flow, command.author.name, command.dedup_id)
+        _resume(context, flow, command.author.name, command.dedup_id)
         flow.advance(ready)
-    context.note(command.author, before.tenant, name)
+    context.record_audit(command.author, before.tenant, name)
     return Reply(state=flow.state)
 
 
@@ -52,14 +52,14 @@ def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | N
     """Resume the flow of a DEAD task that is being redriven. Return a rejection if the task may not run now, or None."""
     if (found := flow_of(context, job)) is None:
         return None
-    flow, place = found
+    flow, index = found
     if flow.is_being_cancelled:
         return Reply(
             "task-running",
             f"the flow that {format_job_id(job.job_id)} belongs to is being cancelled; redrive the job once the flow has finished",
             job,
         )
-    if context.group_state.format >= 2 and (refusal := _refusal_to_redrive(flow, place, job)) is not None:
+    if context.group_state.format >= 2 and (refusal := _reject_out_of_order(flow, index, job)) is not None:
         return refusal
     if _lacks_slot(context, flow.state):
         detail = (
@@ -67,9 +67,9 @@ def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | N
             f"{format_job_id(flow.state.job_id)} instead, which then waits for its turn"
         )
         return Reply("concurrency-limit", detail, job)
-    flow.tasks[place] = TaskState(STARTED, job.job_id)
+    flow.tasks[index] = TaskState(STARTED, job.job_id)
     if not is_running_flow(flow.state):
-        _go_on(context, flow, actor, flow.state.change)
+        _resume(context, flow, actor, flow.state.change)
     flow.advance(_block(flow, ()))
     return None
 
@@ -79,9 +79,9 @@ def _lacks_slot(context: ApplyContext, flow: JobState) -> bool:
     return not is_running_flow(flow) and (slots := slots_of(context, flow)) is not None and not slots.free_count()
 
 
-def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
+def _reject_out_of_order(flow: Flow, index: int, job: JobState) -> Reply | None:
     """Return a rejection if redriving this task would break the flow's order, which a redrive of all dead letters could easily do."""
-    task, flow_id = flow.graph.tasks[place], format_job_id(flow.state.job_id)
+    task, flow_id = flow.graph.tasks[index], format_job_id(flow.state.job_id)
     for earlier in task.after:
         status = flow.tasks[earlier].status
         if status in UNENDED or not (task.when_ended or status == SUCCEEDED):
@@ -94,25 +94,25 @@ def _refusal_to_redrive(flow: Flow, place: int, job: JobState) -> Reply | None:
 
 def _chosen(flow: Flow, command: Clear) -> set[int]:
     if command.tasks is None:
-        return {place for place, task in enumerate(flow.tasks) if task.status not in NOT_FAILED}
+        return {index for index, task in enumerate(flow.tasks) if task.status not in NOT_FAILED}
     chosen: set[int] = set()
-    left = [flow.graph.places[name] for name in command.tasks if name in flow.graph.places]
+    left = [flow.graph.index_by_name[name] for name in command.tasks if name in flow.graph.index_by_name]
     while left:
-        if (place := left.pop()) not in chosen:
-            chosen.add(place)
-            left += flow.graph.following[place] if command.following else ()
+        if (index := left.pop()) not in chosen:
+            chosen.add(index)
+            left += flow.graph.following[index] if command.following else ()
     return chosen
 
 
 def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
     """Reset the chosen tasks and those whose status was derived from other tasks. Return the indexes of the tasks that may start."""
-    for place, task in enumerate(flow.tasks):
-        if place in chosen or task.status in (UPSTREAM_FAILED, NOT_NEEDED):
-            flow.tasks[place] = TaskState(BLOCKED, task.job_id)
+    for index, task in enumerate(flow.tasks):
+        if index in chosen or task.status in (UPSTREAM_FAILED, NOT_NEEDED):
+            flow.tasks[index] = TaskState(BLOCKED, task.job_id)
     return flow.decide(range(len(flow.tasks)))
 
 
-def _go_on(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
+def _resume(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
     """Make the flow RUNNING, or park it. A flow that had ended counts again for its schedule's overlap."""
     before, after = flow.state, replace(flow.staged(stage), change=dedup_id)
     if is_final(before):

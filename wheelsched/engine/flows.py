@@ -79,9 +79,9 @@ def pass_slot_on(context: ApplyContext, state: JobState) -> None:
 def task_ended(context: ApplyContext, job: JobState) -> None:
     """Record that a task's job has finished, and advance its flow."""
     if (found := flow_of(context, job)) is not None:
-        flow, place = found
-        flow.tasks[place] = _ended(job)
-        flow.advance(flow.graph.following[place])
+        flow, index = found
+        flow.tasks[index] = _ended(job)
+        flow.advance(flow.graph.following[index])
 
 
 def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
@@ -95,8 +95,8 @@ def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
     if state is None or not is_flow(state) or context.txn.get(keys.SCHEDULES, flow_key(context.group, run.flow_run)) is None:
         return None
     flow = Flow(context, state)
-    place = flow.graph.places.get(run.flow_task)
-    return (flow, place) if place is not None and flow.tasks[place].job_id == job.job_id else None
+    index = flow.graph.index_by_name.get(run.flow_task)
+    return (flow, index) if index is not None and flow.tasks[index].job_id == job.job_id else None
 
 
 def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -> JobState:
@@ -107,14 +107,14 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
     flow = Flow(context, state)
     # Delete the flow's row for now. Otherwise each cancelled task would notify the flow, which reads and writes all of it.
     context.txn.delete(keys.SCHEDULES, flow_key(context.group, state.job_id))
-    for place, task in enumerate(flow.tasks):
+    for index, task in enumerate(flow.tasks):
         # While a tenant is being deleted, a task's job may be gone before the flow's job.
         job = context.txn.state(task.job_id) if task.status == STARTED else None
         if job is None:
             if task.status in UNENDED:
-                flow.tasks[place] = TaskState(CANCELLED, task.job_id)
+                flow.tasks[index] = TaskState(CANCELLED, task.job_id)
         elif job.status != CANCEL_REQUESTED and is_final(job := context.cancel(job, actor=actor, detail="its flow was cancelled")):
-            flow.tasks[place] = _ended(job)
+            flow.tasks[index] = _ended(job)
     flow.store()
     if flow.is_over:
         flow.end("cancel", CANCELLED, actor=actor, detail=detail)
@@ -148,7 +148,7 @@ class Flow:
         self._key = flow_key(context.group, state.job_id)
         self._row = flow_row(state, self.graph, context.txn.get(keys.SCHEDULES, self._key))
         self.tasks = self._row.tasks
-        self._tie = replace(state.run, schedule_id=b"", phase=_FREE, flow=0, flow_width=0, flow_run=state.job_id)
+        self._run_link = replace(state.run, schedule_id=b"", phase=_FREE, flow=0, flow_width=0, flow_run=state.job_id)
 
     @property
     def is_over(self) -> bool:
@@ -156,34 +156,34 @@ class Flow:
 
     @property
     def is_being_cancelled(self) -> bool:
-        return self._context.seen(self.state) is Status.CANCEL_REQUESTED
+        return self._context.visible_status(self.state) is Status.CANCEL_REQUESTED
 
-    def advance(self, places: Iterable[int]) -> None:
+    def advance(self, indexes: Iterable[int]) -> None:
         """Start the tasks at these indexes that are ready, and end the flow if all its tasks have ended."""
-        for place in self.decide(places):
-            self.tasks[place] = TaskState(STARTED, self._start(place).job_id)
+        for index in self.decide(indexes):
+            self.tasks[index] = TaskState(STARTED, self._start(index).job_id)
         self.store()
         if self.is_over:
             self.end("ended", CANCELLED if self.is_being_cancelled else DEAD)
 
-    def decide(self, places: Iterable[int]) -> list[int]:
+    def decide(self, indexes: Iterable[int]) -> list[int]:
         """Return the sorted indexes of the given tasks that may start.
 
         Mark the tasks that can never run, and check their successors too.
         """
         ready = set()
-        left = deque(places)
+        left = deque(indexes)
         while left:
-            place = left.popleft()
-            if self.tasks[place].status != BLOCKED:
+            index = left.popleft()
+            if self.tasks[index].status != BLOCKED:
                 continue
-            task = self.graph.tasks[place]
+            task = self.graph.tasks[index]
             before = {self.tasks[earlier].status for earlier in task.after}
             if (status := next_status(task, before)) == STARTED:
-                ready.add(place)
+                ready.add(index)
             elif status != BLOCKED:
-                self.tasks[place] = TaskState(status, self.tasks[place].job_id)
-                left += self.graph.following[place]
+                self.tasks[index] = TaskState(status, self.tasks[index].job_id)
+                left += self.graph.following[index]
         return sorted(ready)
 
     def store(self) -> None:
@@ -216,15 +216,15 @@ class Flow:
             if ended.status not in (SUCCEEDED, UPSTREAM_FAILED, NOT_NEEDED):
                 message = f"task {task.name} is {Status(ended.status).name}"
                 if ended.finished_at_ms and (why := _last_error(self._context, ended.job_id)):
-                    message += f": {_in_words(why)[:_ERROR_LENGTH_MAX]}"
+                    message += f": {_format_error(why)[:_ERROR_LENGTH_MAX]}"
                 return msgspec.json.encode({"type": "task_failed", "message": message})
         return b""
 
     # Methods that start the jobs of its tasks.
 
-    def _start(self, place: int) -> JobState:
+    def _start(self, index: int) -> JobState:
         """Start a task. An idempotency key stands for one success, so a task reuses its previous job unless that job succeeded."""
-        context, task, last_id = self._context, self.graph.tasks[place], self.tasks[place].job_id
+        context, task, last_id = self._context, self.graph.tasks[index], self.tasks[index].job_id
         context.wants_fire = True
         last = context.txn.state(last_id) if last_id else None
         if last is None or last.status == SUCCEEDED:
@@ -235,15 +235,15 @@ class Flow:
     def _create(self, task: FlowTask) -> JobState:
         context, flow = self._context, self.state
         spec = replace(decode_spec(task.spec), traceparent=self._spec.traceparent)
-        payload, tie = task.payload, replace(self._tie, flow_task=task.name)
+        payload, run_link = task.payload, replace(self._run_link, flow_task=task.name)
         if not payload and not spec.payload_ref:
             payload, spec = self._payload, replace(spec, payload_ref=self._spec.payload_ref)
-            tie = replace(tie, payload_queue=flow.queue)
+            run_link = replace(run_link, payload_queue=flow.queue)
         self._row.job_count += 1
         job_id = flow_task_id(flow.job_id, flow.serial, self._row.job_count)
         priority = flow.priority if task.priority == -1 else task.priority
         wanted = Create(job_id, flow.tenant, task.queue, priority, -1, 0, spec.window_ms, 0, encode_spec(spec), payload)
-        state = replace(context.new_job(wanted, context.stamp_ms), run=tie)
+        state = replace(context.new_job(wanted, context.stamp_ms), run=run_link)
         context.put_job(state, wanted.spec, payload)
         context.change("create", None, state)
         return state
@@ -272,9 +272,9 @@ class _Error(msgspec.Struct):
 _decode_error: Final = msgspec.json.Decoder(str | _Error).decode
 
 
-def _in_words(error: bytes) -> str:
+def _format_error(error: bytes) -> str:
     try:
-        told = _decode_error(error)
+        decoded = _decode_error(error)
     except (msgspec.DecodeError, UnicodeError):
         return error.decode(errors="replace")
-    return told if isinstance(told, str) else ": ".join(filter(None, (told.type, told.message)))
+    return decoded if isinstance(decoded, str) else ": ".join(filter(None, (decoded.type, decoded.message)))

@@ -38,7 +38,7 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     if command.on_conflict >= OnConflict.REPLACE:
         if row.job_count > limits.REPLACED_JOBS_MAX:
             return _too_many(row.job_count)
-        waiting = [job for job in context.key_index().newest_first(digest) if context.seen(job) in _WAITING][::-1]
+        waiting = [job for job in context.key_index().newest_first(digest) if context.visible_status(job) in _WAITING][::-1]
     if refusal := refuse_old_blobs(context.stamp_ms, command.spec):
         return refusal
     state = replace(jobs.first_state(context, command), run=replace(NO_RUN, flow_task=command.job_key))

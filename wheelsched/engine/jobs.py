@@ -108,9 +108,9 @@ def update(context: ApplyContext, command: Update) -> Reply:
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
-    if _was_made(before, command):
+    if _is_retry(before, command):
         return Reply(state=before, replayed=True)
-    seen = context.seen(before)
+    seen = context.visible_status(before)
     if seen is not Status.SCHEDULED:
         detail = f"{format_job_id(before.job_id)} is {seen.name}: only a SCHEDULED job can be changed"
         return Reply("job-not-scheduled", detail, before)
@@ -161,7 +161,7 @@ def _other_version(job: JobState, wanted: int) -> Reply:
     )
 
 
-def _was_made(job: JobState, command: Update | RunNow | Redrive) -> bool:
+def _is_retry(job: JobState, command: Update | RunNow | Redrive) -> bool:
     """Return whether this command is a retry of the last one applied to the job, whatever has happened to the job since."""
     return command.dedup_id != 0 and command.dedup_id == job.change
 
@@ -208,7 +208,7 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
         schedules.forget_pending_cancel(context, command.job_id)
     if before is None:
         return not_found(command.job_id)
-    if context.seen(before) in (CANCEL_REQUESTED, CANCELLED):
+    if context.visible_status(before) in (CANCEL_REQUESTED, CANCELLED):
         return Reply(state=before, replayed=True)
     if is_final(before):
         return finished(before, "cancelled")
@@ -257,11 +257,11 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
-    if _was_made(before, command):
+    if _is_retry(before, command):
         return Reply(state=before, replayed=True)
-    if is_final(before) or context.seen(before) == CANCEL_REQUESTED:
+    if is_final(before) or context.visible_status(before) == CANCEL_REQUESTED:
         return finished(before, "run now")
-    if context.seen(before) not in (Status.SCHEDULED, Status.RETRYING) or awaits_slot(before):
+    if context.visible_status(before) not in (Status.SCHEDULED, Status.RETRYING) or awaits_slot(before):
         return Reply(state=before, replayed=True)
     if before.run is not None and before.run.phase <= _BUFFERED:
         return schedules.run_held(context, command, before)
@@ -284,7 +284,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     before = context.find(command.job_id, command.tenant)
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)
-    if _was_made(before, command):
+    if _is_retry(before, command):
         return Reply(state=before, replayed=True)
     if before.status != DEAD:
         return finished(before, "redriven")
@@ -297,7 +297,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
         elif (refusal := flow_rerun.task_redriven(context, before, command.author.name)) is not None:
             return refusal
     context.revive(before, after, actor=command.author.name)
-    context.note(command.author, before.tenant, format_job_id(before.job_id))
+    context.record_audit(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=after)
 
 
@@ -310,7 +310,7 @@ def discard(context: ApplyContext, command: Discard) -> Reply:
     if before is None or command.queue not in ("", before.queue):
         return not_found(command.job_id)
     if command.finished and not is_final(before):
-        detail = f"{format_job_id(before.job_id)} has not finished ({context.seen(before).name}); cancel it before you discard it"
+        detail = f"{format_job_id(before.job_id)} has not finished ({context.visible_status(before).name}); cancel it before you discard it"
         return Reply("job-finished", detail, before)
     if before.status != DEAD and not command.finished:
         return finished(before, 'discarded without "finished": true' if is_final(before) else "discarded")
@@ -328,5 +328,5 @@ def discard(context: ApplyContext, command: Discard) -> Reply:
         )
         context.txn.put_state(before.job_id, tombstone)
         context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(DoneRow(tombstone, b"")))
-    context.note(command.author, before.tenant, format_job_id(before.job_id))
+    context.record_audit(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=before)

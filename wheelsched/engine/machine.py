@@ -27,6 +27,7 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.fencing import FENCING_GAP, follow_clock
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
+from wheelsched.model.command_traits import ONE_JOB
 from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
@@ -78,8 +79,6 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.RecordChange: queues.record_change,
     c.RaiseFormat: formats.raise_format,
 }
-# The commands that read the state row of the one job that their `job_id` names.
-_OF_ONE_JOB: Final = (c.Complete, c.Cancel, c.Update, c.Extend, c.Expire, c.Release, c.Redrive, c.Discard, c.RunNow, c.KeepAnswer)
 
 
 class GroupMachine:
@@ -136,7 +135,7 @@ def _unread(commands: Sequence[Any], cached_ids: Container[bytes]) -> list[bytes
         if kind is c.Create or kind is c.CreateWithKey:
             if command.fingerprint and command.job_id not in cached_ids:
                 ids.append(command.job_id)
-        elif kind in _OF_ONE_JOB:
+        elif kind in ONE_JOB:
             if command.job_id not in cached_ids:
                 ids.append(command.job_id)
         elif kind is c.Claim or kind is c.Fire:

@@ -36,7 +36,7 @@ def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
         return Reply(replayed=True)
     context.txn.delete(keys.META, keys.HOLD_KEY)
     context.effects.append(HoldReleased())
-    context.note(command.author, "", "")
+    context.record_audit(command.author, "", "")
     return Reply()
 
 
@@ -50,10 +50,10 @@ def _write(context: ApplyContext, command: PutQueue | PauseQueue, existing: Queu
         return Reply(replayed=True)
     context.txn.put(keys.META, keys.queue_row_key(command.tenant, command.queue), encode_row(wanted))
     context.effects.append(QueueChanged(command.tenant, command.queue))
-    context.note(command.author, command.tenant, command.queue)
+    context.record_audit(command.author, command.tenant, command.queue)
     return Reply()
 
 
 def record_change(context: ApplyContext, command: RecordChange) -> Reply:
-    context.note(command.author, command.tenant, command.thing)
+    context.record_audit(command.author, command.tenant, command.thing)
     return Reply()

@@ -16,7 +16,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Reply
 
 _MINUTE_MS: Final = 60_000
-_FORGOTTEN_AT_ONCE: Final = 4
+_EXPIRED_ROWS_PER_WRITE: Final = 4
 
 
 def minute_of(at_ms: int) -> int:
@@ -34,7 +34,7 @@ def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int) ->
     if count >= most:
         return Reply("quota-exceeded", format_instant(minute * _MINUTE_MS))
     if not count:  # each new minute's row deletes a few rows of past minutes
-        _forget(context, prefix, prefix + keys.time_prefix(minute_of(context.stamp_ms)), _FORGOTTEN_AT_ONCE)
+        _forget(context, prefix, prefix + keys.time_prefix(minute_of(context.stamp_ms)), _EXPIRED_ROWS_PER_WRITE)
     context.txn.put(keys.META, key, (count + 1).to_bytes(8))
     return None
 

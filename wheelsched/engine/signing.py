@@ -26,5 +26,5 @@ def put_signing_key(context: ApplyContext, command: PutSigningKey) -> Reply:
     if live and command.overlap_ms > 0:
         kept.append(SigningKey(live[0].key, live[0].created_at_ms, now_ms + command.overlap_ms))
     context.txn.put(keys.META, row_key, encode_signing(SigningRow(tuple(kept))))
-    context.note(command.author, command.tenant, "")
+    context.record_audit(command.author, command.tenant, "")
     return Reply(counts=(now_ms,))

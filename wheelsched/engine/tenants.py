@@ -34,7 +34,7 @@ def put_tenant(context: ApplyContext, command: PutTenant) -> Reply:
     if row == existing:
         return Reply(replayed=True)
     _put_tenant(context, tenant, row)
-    context.note(command.author, "", tenant)
+    context.record_audit(command.author, "", tenant)
     return Reply(count=int(existing is None))
 
 
@@ -47,7 +47,7 @@ def drop_tenant(context: ApplyContext, command: DropTenant) -> Reply:
     if not existing.deleted_at_ms:
         _put_tenant(context, command.tenant, replace(existing, deleted_at_ms=context.time_ms))
         drop_sinks_of(context, command.tenant)
-        context.note(command.author, "", command.tenant)
+        context.record_audit(command.author, "", command.tenant)
     return Reply()
 
 
@@ -63,12 +63,12 @@ def create_token(context: ApplyContext, command: CreateToken) -> Reply:
         return Reply(replayed=True)
     if tenant and not has_tenant(context, tenant):
         return Reply("not-found", f"tenant {tenant} not found")
-    if refusal := _make_room(context, tenant):
+    if refusal := _check_token_limit(context, tenant):
         return refusal
     lifetime_ms = command.expires_at_ms - now_ms if command.expires_at_ms else 0
     row = TokenRow(command.name, command.scopes, command.queues, now_ms, command.expires_at_ms, lifetime_ms)
     _put(context, tenant, command.digest, row)
-    context.note(command.author, tenant, tenants.format_token_id(command.digest))
+    context.record_audit(command.author, tenant, tenants.format_token_id(command.digest))
     return Reply()
 
 
@@ -80,7 +80,7 @@ def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
     old = _token(context, tenant, command.old)
     if old is None:
         return _no_token(command.old)
-    if refusal := _make_room(context, tenant):
+    if refusal := _check_token_limit(context, tenant):
         return refusal
     lifetime_ms, expires_at_ms = old.lifetime_ms, command.expires_at_ms
     if expires_at_ms < 0:
@@ -94,7 +94,7 @@ def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
         _drop(context, tenant, command.old)
     elif not old.expires_at_ms or ends_at_ms < old.expires_at_ms:
         _put(context, tenant, command.old, replace(old, expires_at_ms=ends_at_ms))
-    context.note(command.author, tenant, tenants.format_token_id(command.old))
+    context.record_audit(command.author, tenant, tenants.format_token_id(command.old))
     return Reply()
 
 
@@ -102,7 +102,7 @@ def revoke_token(context: ApplyContext, command: RevokeToken) -> Reply:
     if _token(context, command.tenant, command.digest) is None:
         return _no_token(command.digest)
     _drop(context, command.tenant, command.digest)
-    context.note(command.author, command.tenant, tenants.format_token_id(command.digest))
+    context.record_audit(command.author, command.tenant, tenants.format_token_id(command.digest))
     return Reply()
 
 
@@ -137,7 +137,7 @@ def _no_token(digest: bytes) -> Reply:
     return Reply("not-found", f"token {tenants.format_token_id(digest)} not found")
 
 
-def _make_room(context: ApplyContext, tenant: str) -> Reply | None:
+def _check_token_limit(context: ApplyContext, tenant: str) -> Reply | None:
     """Delete the tenant's expired tokens. Return a rejection if it still has the maximum number, or None."""
     prefix = tenants.tokens_prefix(tenant)
     rows = context.txn.scan(keys.META, prefix, keys.prefix_end(prefix), 2 * TOKENS_MAX)

@@ -173,11 +173,11 @@ class Transaction:
 
     def course(self, tenant: str, name: str) -> Course | None:
         """Return a schedule's `Course`, or None if it does not exist. After changing it in place, pass it to `put_course`."""
-        place = (tenant, name)
-        if place in self._courses:
-            return self._courses[place]
+        schedule = (tenant, name)
+        if schedule in self._courses:
+            return self._courses[schedule]
         row = self._reader.get(keys.SCHEDULES, keys.course_key(self.group, tenant, name))
-        course = self._courses[place] = None if row is None else decode_course(row)
+        course = self._courses[schedule] = None if row is None else decode_course(row)
         return course
 
     def put_course(self, tenant: str, name: str, course: Course | None) -> None:

@@ -58,16 +58,16 @@ class FlowRow(msgspec.Struct, array_like=True, gc=False):
 class Graph:
     """A flow's immutable task graph, with the tasks in the order in which the client listed them."""
 
-    __slots__ = ("following", "places", "tasks", "width")
+    __slots__ = ("following", "index_by_name", "tasks", "width")
 
     def __init__(self, tasks: Sequence[FlowTask]) -> None:
         self.tasks = tasks
-        self.places = {task.name: place for place, task in enumerate(tasks)}
+        self.index_by_name = {task.name: index for index, task in enumerate(tasks)}
         self.width = sum(not task.after for task in tasks)  # the number of tasks that start immediately
         self.following: list[list[int]] = [[] for _ in tasks]
-        for place, task in enumerate(tasks):
+        for index, task in enumerate(tasks):
             for earlier in task.after:
-                self.following[earlier].append(place)
+                self.following[earlier].append(index)
 
 
 _decode_tasks = msgspec.msgpack.Decoder(tuple[FlowTask, ...]).decode

@@ -45,9 +45,9 @@ def timer_flags(queue_number: int, priority: int, kind: int, callback: bool = Fa
     return queue_number << 5 | priority << 3 | kind | (CALLBACK if callback else 0)
 
 
-def ready_index_of_flags(word: int) -> int:
+def ready_index_of_flags(flags: int) -> int:
     """Return the index of the ready queue for a timer record with these flags."""
-    return (word >> 3 & 3) + (CALLBACK_INDEX_BASE if word >= CALLBACK else 0)
+    return (flags >> 3 & 3) + (CALLBACK_INDEX_BASE if flags >= CALLBACK else 0)
 
 
 def ready_index_of(state: JobState) -> int:

@@ -61,5 +61,5 @@ def live_keys(row: SigningRow, now_ms: int) -> tuple[SigningKey, ...]:
 
 @lru_cache(maxsize=4_096)
 def host_secret(key: bytes, host: str) -> str:
-    """Derive the secret with which `host` verifies signatures. `host` must be normalised as in the `Origin` of a callback target."""
+    """Derive the secret with which `host` verifies signatures. `host` must be normalised as in `core.schemas.callbacks.Origin`."""
     return _SECRET_PREFIX + b64encode(hmac.digest(key, host.encode(), hashlib.sha256)).decode()

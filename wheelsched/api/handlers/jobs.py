@@ -254,7 +254,7 @@ async def clear(node: Node, request: Request) -> Response:
     if not graph:
         raise InvalidRequest(f"{request.name} is not a flow, so it has no tasks to clear; use :redrive to run a DEAD job again")
     for index, name in enumerate(model.tasks or ()):
-        if name not in decode_graph(graph).places:
+        if name not in decode_graph(graph).index_by_name:
             raise invalid(f"/tasks/{index}", f"{request.name} has no task {strict_json.shown(name)}; fetch the job to see its tasks")
     command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.dedup_id)
     return await _changed(node, request, job_id, await node.propose(command))

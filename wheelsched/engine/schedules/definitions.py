@@ -85,7 +85,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     )
     _store(context, definition, course, command.next)
     _wake_parked_flows(context, definition)
-    context.note(command.author, definition.tenant, definition.name)
+    context.record_audit(command.author, definition.tenant, definition.name)
     return Reply()
 
 
@@ -101,7 +101,7 @@ def _create(context: ApplyContext, command: PutSchedule, wanted: Definition) -> 
     definition = replace(wanted, version=1, created_at_ms=context.time_ms, updated_at_ms=context.time_ms, paused=bool(pause), pause=pause)
     course = Course(definition.schedule_id, 1, context.stamp_ms)
     _store(context, definition, course, command.next)
-    context.note(command.author, definition.tenant, definition.name)
+    context.record_audit(command.author, definition.tenant, definition.name)
     return Reply(count=1)
 
 
@@ -140,7 +140,7 @@ def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
         cancel_job(context, load_run(context, course.buffered), actor=command.author.name, detail="its schedule was deleted")
     forget_schedule(context, definition)
     _wake_parked_flows(context, definition)
-    context.note(command.author, command.tenant, command.name)
+    context.record_audit(command.author, command.tenant, command.name)
     return Reply()
 
 
@@ -179,7 +179,7 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
     pause = Pause(context.time_ms, command.author.name, command.note) if command.paused else None
     definition = replace(definition, paused=command.paused, pause=pause, version=definition.version + 1, updated_at_ms=context.time_ms)
     _store(context, definition, course, command.next)
-    context.note(command.author, command.tenant, command.name)
+    context.record_audit(command.author, command.tenant, command.name)
     return Reply()
 
 

@@ -41,11 +41,11 @@ def occur(context: ApplyContext, command: Occur) -> Reply:
         skip_occurrence(context, definition, course, before, command.at_ms, reason)
     for first_ms, last_ms, count, why in command.left_out:
         record_skipped(context, definition, course, first_ms, last_ms, count, why)
-    for place, (at_ms, nominal) in enumerate(runs):
+    for index, (at_ms, nominal) in enumerate(runs):
         state = before if at_ms == command.at_ms else None
         if state is None and has_job(context, definition.schedule_id, at_ms):
             continue  # a client has already backfilled this missed occurrence
-        if definition.overlap == REPLACE and place < len(runs) - 1:
+        if definition.overlap == REPLACE and index < len(runs) - 1:
             skip_occurrence(context, definition, course, state, at_ms, int(Reason.REPLACED))
         else:
             offer_run(context, definition, course, state, at_ms, nominal, cause)
@@ -71,7 +71,7 @@ def backfill(context: ApplyContext, command: Backfill) -> Reply:
             made += 1
     context.txn.put_course(definition.tenant, definition.name, course)
     if made:
-        context.note(command.author, command.tenant, command.name)
+        context.record_audit(command.author, command.tenant, command.name)
     return Reply(counts=(made, left_out, had))
 
 

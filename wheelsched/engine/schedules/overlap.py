@@ -42,7 +42,7 @@ _ADOPTED_MAX: Final = 1_000
 # 200,000 tasks.
 _REPLACED_TASKS_MAX: Final = 1_000
 # Occurrences are processed fifty at a time. To bound that work, a flow that starts with more tasks than this is left to its timer.
-_WIDTH_AMONG_MANY: Final = 8
+_BATCHED_FLOW_WIDTH_MAX: Final = 8
 
 
 def offer_set(context: ApplyContext, before: JobState) -> None:
@@ -94,8 +94,8 @@ def offer_run(
     run = Run(definition.schedule_id, definition.name, at_ms, phase, cause, from_ms, nominal)
     if before is not None and before.run is not None:
         run = replace(before.run, cause=cause)
-    is_among_many = run.phase != SET
-    if is_among_many:
+    is_batched = run.phase != SET
+    if is_batched:
         run = assign_interval(course, run)
     if before is None:
         job_id, fire_at_ms = occurrence_id(definition.schedule_id, at_ms), context.stamp_ms
@@ -108,8 +108,8 @@ def offer_run(
     note_started(course, state)
     assert state.run is not None
     # One command may catch up or backfill a hundred runs.
-    width_max = 1 if cause in (CATCH_UP, BACKFILL) and context.group_state.format >= 2 else _WIDTH_AMONG_MANY
-    return state if is_among_many and state.run.flow_width > width_max else flows.begin_if_due(context, state)
+    width_max = 1 if cause in (CATCH_UP, BACKFILL) and context.group_state.format >= 2 else _BATCHED_FLOW_WIDTH_MAX
+    return state if is_batched and state.run.flow_width > width_max else flows.begin_if_due(context, state)
 
 
 def reject_manual_run(context: ApplyContext, definition: Definition, course: Course) -> Reply | None:
@@ -238,7 +238,7 @@ def _replace_runs(context: ApplyContext, definition: Definition, course: Course)
     actor, task_count = f"schedule {definition.name}", 0
     for job_id in going:
         before = context.txn.state(job_id)
-        if before is None or is_final(before) or context.seen(before) == CANCEL_REQUESTED:
+        if before is None or is_final(before) or context.visible_status(before) == CANCEL_REQUESTED:
             continue
         waits = before.attempt == 0 and before.status == SCHEDULED and not has_begun_as_flow(before)
         if waits and (before.held or before.fire_at_ms == context.stamp_ms):

@@ -68,7 +68,7 @@ def record_skipped(
         row = SkipRow(course.skip_from_ms, last_ms, course.skip_count + count, reason)
     else:
         row = SkipRow(first_ms, last_ms, count, reason)
-        _make_room_for_record(context, definition, course)
+        _evict_oldest_row(context, definition, course)
     if not alone:
         course.skip_from_ms, course.skip_count, course.skip_reason = row.from_ms, row.count, reason
     key = keys.skip_key(context.group, definition.schedule_id, row.from_ms, course.version)
@@ -76,7 +76,7 @@ def record_skipped(
     count_skipped(context, definition, course, reason, count, first_ms, last_ms)
 
 
-def _make_room_for_record(context: ApplyContext, definition: Definition, course: Course) -> None:
+def _evict_oldest_row(context: ApplyContext, definition: Definition, course: Course) -> None:
     course.skip_row_count += 1
     if course.skip_row_count > SKIP_ROWS_MAX:
         prefix = keys.skips_prefix(context.group, definition.schedule_id)
