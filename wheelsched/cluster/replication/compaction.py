@@ -25,8 +25,8 @@ class LogCompactor:
 
     def compact(self, replica: Replica) -> None:
         """Drop old entries of one group if its log has grown large enough."""
-        group = replica.group
-        start, held_bytes = self._log.first_index(group) - 1, self._log.bytes_held(group)
+        start = self._log.first_index(replica.group) - 1
+        held_bytes = self._log.bytes_held(replica.group)
         if not is_worth_compacting(replica.state.applied_index - start, held_bytes, self._settings):
             return
         sending = self._snapshots.wanted_from(replica)

@@ -495,7 +495,10 @@ class MultiRaft:
         self.iteration_count += 1
         is_open = self._writer.written - self._writer.synced < WRITES_UNSYNCED_MAX
         if is_open:
-            self._step_messages()
+            if self._inbound:
+                self._step_messages()
+            for replica in list(self._dirty):
+                self._review(replica)
             if self._tick_due:
                 self._tick_due = False
                 self._tick_groups()
@@ -577,8 +580,6 @@ class MultiRaft:
                 self._snapshots.settle_offer(replica)
             if self._clock.mono_ms() >= until_ms:
                 break
-        for replica in list(self._dirty):
-            self._review(replica)
 
     def _tick_groups(self) -> None:
         now_ms = self._clock.mono_ms()
