@@ -44,7 +44,7 @@ def test_diagram_has_every_legal_move_and_no_other(draw_states: ModuleType) -> N
 def test_settings_named_in_pages_exist(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     sections = "|".join(sorted({name.split(".")[0] for name in KEYS}))
-    named = set(re.findall(rf"`((?:{sections})\.[a-z_]+)`", text)) - {"model.states.status_of", "node.client", "node.pem", "node.key"}
+    named = set(re.findall(rf"`((?:{sections})\.[a-z_]+)`", text)) - {"model.rows.status_of", "node.client", "node.pem", "node.key"}
     assert named <= {*KEYS, *(name.rpartition(".")[0] for name in KEYS)}
 
 
