@@ -30,7 +30,7 @@ RUN_MS_MAX = 250_246_627_199_999
 FORECAST_S_MAX = 7 * 86_400
 TOKENS_MAX = 1_000  # per tenant
 TOKEN_QUEUES_MAX = 100
-OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long a rotated token stays valid: 1 day by default, 30 at most
+OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long a rotated token or signing secret stays valid
 NOTE_LENGTH_MAX = 200
 RECENT_RUNS_MAX = 20
 NEXT_RUNS, PREVIEW_MAX = 5, 100  # upcoming runs shown with a schedule, and the most that a preview may request
@@ -42,7 +42,6 @@ TARGET_HEADERS_MAX, TARGET_HEADERS_BYTES_MAX = 32, 8 * 1024
 CACHED_TARGET_BYTES_MAX = 16 * 1024  # a larger target has a long text body, and caches do not keep it
 RETRY_ON_MAX = 20
 CALL_TIMEOUT_S_DEFAULT = 30  # the default timeout of a job with an HTTP target
-OVERLAP_S_DEFAULT, OVERLAP_S_MAX = 86_400, 2_592_000  # how long a rotated signing secret stays valid
 
 PAYLOAD_BYTES_DEFAULT, PAYLOAD_BYTES_MAX = 64 * 1024, 256 * 1024
 REQUEST_BYTES_MAX = 1024 * 1024
