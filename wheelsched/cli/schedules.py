@@ -233,7 +233,7 @@ def _report(session: Session, schedule: dict[str, Any]) -> None:
 
 
 def _both(found: Mapping[str, Any], index: int) -> str:
-    """Format the next run number `index` in UTC, followed by local time if that differs."""
+    """Format the time `found["next_runs"][index]` in UTC, followed by the local time in parentheses if that differs."""
     local = found.get("next_runs_local") or []
     at = str(found["next_runs"][index])
     return f"{at} ({local[index]})" if index < len(local) and not local[index].endswith("+00:00") else at

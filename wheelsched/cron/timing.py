@@ -136,9 +136,10 @@ class Timing:
         return runs
 
     def nominal(self, at_ms: int) -> str:
-        """Return the local time, skipped by DST, that the run at `at_ms` replaces, such as `2026-03-08T02:30`.
+        """If DST moved the run at `at_ms`, return the local time that it was scheduled for, such as `2026-03-08T02:30`.
 
-        If the run replaces several, return the first. Return an empty string for a run that happens at its scheduled local time.
+        DST moves a run when the clocks jump over its local time. If the run stands for several skipped times, return the first. Return an
+        empty string for a run that happens at its scheduled local time.
         """
         if self.expression is None or self.zone is None:
             return ""

@@ -99,7 +99,10 @@ class Cancel(Command, frozen=True, tag="x"):
 
 
 class Fire(Command, frozen=True, tag="f"):
-    """Advance the watermark to `up_to_ms`, but not past the entry's stamp, and fire the listed held jobs (at most 100)."""
+    """Advance the watermark to `up_to_ms`, but not past the log entry's timestamp, and fire the jobs in `held`.
+
+    A held job is one that the watermark does not fire, so a command must list it. One command lists at most 100.
+    """
 
     up_to_ms: int
     held: list[tuple[bytes, int]] = []  # (job id, version)
@@ -143,7 +146,10 @@ class Extend(Command, frozen=True, tag="e"):
 
 
 class Expire(Command, frozen=True, tag="o"):
-    """End an attempt with the `outcome` LEASE_EXPIRED or TIMED_OUT. If `attempt` is 0, skip a job that missed its start deadline."""
+    """End an attempt whose lease expired or that timed out. `outcome` is LEASE_EXPIRED or TIMED_OUT.
+
+    If `attempt` is 0, the command instead skips a job that missed its start deadline.
+    """
 
     job_id: bytes
     attempt: int

@@ -68,7 +68,10 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
 
 
 class CancelLeft(msgspec.Struct, frozen=True, gc=False):
-    """The leader must propose this `Cancel`. `overlap: replace` deferred it to limit the work of one command."""
+    """A cancellation was deferred, and the leader must now propose `command`.
+
+    The policy `overlap: replace` cancels a schedule's earlier runs. It defers some of them to limit the work of one command.
+    """
 
     command: Cancel
 

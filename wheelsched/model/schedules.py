@@ -79,7 +79,10 @@ FLOW_PARKED: Final = -1
 
 
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The part of a job's state that links it to its schedule, its flow or its key."""
+    """The part of a job's state that says which schedule or flow the job belongs to, or which job key it has.
+
+    Despite the name, it is not only for a schedule's runs: flows, their tasks and jobs with a key have one too.
+    """
 
     schedule_id: bytes  # empty unless the job itself is a schedule's run; a task copies the other fields from its flow
     schedule: str  # the schedule's name, or empty

@@ -41,7 +41,7 @@ class Mode(StrEnum):
 
 
 class Step(IntEnum):
-    """How a change in the log is applied."""
+    """Whether a membership change takes effect directly, enters a joint configuration or leaves one."""
 
     SIMPLE = 0
     ENTER_JOINT_AUTO = 1

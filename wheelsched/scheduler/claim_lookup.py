@@ -1,6 +1,8 @@
-"""Turns reserved records into jobs to claim, and claimed jobs into results for workers.
+"""Looks up the jobs that a claim has reserved from a ready queue, and builds the worker's results once they are claimed.
 
-These three loops are the specification of their compiled copies in `native/rows.pyx`. `fast_path.py` chooses which to use.
+A ready queue holds only a small packed record for each job, so the job's row must be found before it can be claimed.
+
+The three functions here are the specification of their compiled copies in `native/rows.pyx`. `fast_path.py` chooses which to use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A thread pool that does not delay the exit of the process."""
+"""The thread pool for blocking calls to object storage. Its threads are daemons, so a call that hangs cannot delay the exit."""
 
 from __future__ import annotations
 

@@ -147,7 +147,10 @@ async def _apply(node: Node, request: Request, commands: list[_Command]) -> list
 
 
 async def _apply_at_leader(request: Request, command: _Command) -> Reply:
-    """Cancel or run a schedule's pending occurrence with a single-job request, because only its leader can compute the next occurrence."""
+    """Cancel or run a schedule's pending occurrence by sending a single-job request, which is forwarded to the group's leader.
+
+    The schedule's next occurrence must be computed too, and only the leader can do that.
+    """
     method, suffix = ("DELETE", "") if isinstance(command, Cancel) else ("POST", ":run")
     try:
         await request.shared.subrequest(request, method, f"/v1/jobs/{ids.format_job_id(command.job_id)}{suffix}")

@@ -233,7 +233,10 @@ class MultiRaft:
         return self._applier.job_cache
 
     def leads(self, group: int) -> bool:
-        """Return whether this node may act for the group right now; see the module's docstring for the conditions."""
+        """Return whether this node is the group's leader, has caught up with its log and holds the leader lease.
+
+        The module's docstring gives the exact conditions.
+        """
         return self._leaderships.leads(self._replicas[group])
 
     def leader_of(self, group: int) -> int | None:
@@ -479,7 +482,10 @@ class MultiRaft:
                 await asyncio.sleep(0)
 
     async def _gather(self) -> None:
-        """Briefly let more commands arrive if proposing is the only work left, because fewer and larger entries cost less CPU."""
+        """Wait briefly for more commands before proposing, because fewer and larger entries cost less CPU.
+
+        Stop waiting as soon as there is other work, earlier proposals still await their fsync, or no new command has arrived.
+        """
         until_ms, count = self._clock.mono_ms() + GATHER_MS, 0
         for _ in range(GATHER_PASSES_MAX):
             if self._committed.entries or self._inbound or self._writer.proposed > self._writer.synced:

@@ -350,7 +350,7 @@ def _every_s(source: str) -> float | None:
 
 
 def translate(source: str, warnings: list[str] | None = None) -> str:
-    """Return an expression of croniter in our syntax, and add what was rewritten to `warnings`."""
+    """Translate a cron expression from croniter's syntax into ours. Append notes on what was rewritten to `warnings`."""
     translated = translation.translate(_PRESETS.get(source, source), seconds="last")
     if warnings is not None:
         warnings += translated.changes

@@ -97,7 +97,10 @@ def _is_entry(line: str) -> bool:
 
 
 def _variable(line: str) -> re.Match[str] | None:
-    """Match an assignment. `CRON_TZ=Asia/Tokyo 0 9 * * * command` is not one, but an entry with a zone prefix."""
+    """Return the match if the line assigns a variable, or None.
+
+    A line such as `CRON_TZ=Asia/Tokyo 0 9 * * * command` is an entry with a time zone prefix, so it does not match.
+    """
     zone, rest = split_zone(line)
     return None if zone is not None and _is_entry(rest) else _VARIABLE.fullmatch(line)
 

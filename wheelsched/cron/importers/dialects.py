@@ -40,7 +40,10 @@ class ClockRules:
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """The DST behaviour of one scheduler. `by_croniter` means that croniter decides which local times match."""
+    """How one scheduler treats the local times that DST skips or repeats.
+
+    `by_croniter` is true if that scheduler uses the croniter library to decide which local times match an expression.
+    """
 
     name: str
     rules: ClockRules

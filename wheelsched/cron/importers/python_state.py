@@ -16,7 +16,7 @@ Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def source_of(node: ast.AST) -> str:
-    """Return the start of an expression, for a message."""
+    """Return the source text of an expression, shortened to its first 60 characters for use in a message."""
     try:
         text = ast.unparse(node)
     except (RecursionError, ValueError):

@@ -162,7 +162,11 @@ def run_ended(context: ApplyContext, state: JobState) -> None:
 
 
 def redriven(context: ApplyContext, state: JobState) -> JobState:
-    """Return the state of a redriven run. It counts for overlap only once it fires, so a run that is due later is held until then."""
+    """Return the state of a dead run that is being redriven (run again), updated for the overlap policy.
+
+    The policy treats the run as unfinished only once it fires. A run that is already due is counted now. A run that is due later is
+    marked `held`, so that a `Fire` command must list it and it can be counted then.
+    """
     assert state.run is not None
     if state.fire_at_ms > context.stamp_ms:
         return replace(state, held=True, run=replace(state.run, phase=SET))

@@ -1,4 +1,7 @@
-"""A cluster-wide view of callback targets. Each node has its own circuit breaker for every target that it calls."""
+"""Reports the health of callback targets across the cluster, and resets their circuit breakers.
+
+A target is the `scheme://host:port` of a callback URL. Each node has its own circuit breaker for every target that it calls.
+"""
 
 from __future__ import annotations
 
