@@ -1,4 +1,4 @@
-"""The state that all commands of one log entry share, and the primitive operations with which handlers change a job."""
+"""The state that all commands of one log entry share, and the primitive operations with which rules change a job."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ _EXPIRED_ROWS_PER_WRITE: Final = 4
 
 
 class ApplyContext:
-    """The state of one log entry while it is being applied. Every command handler receives it.
+    """The state of one log entry while it is being applied. Every rule receives it.
 
     `stamp_ms` is the leader's clock when it proposed the entry, and decides what is due.
     `time_ms` is the highest stamp so far. It never goes back, and is used for the timestamps of rows and events.
@@ -176,7 +176,10 @@ class ApplyContext:
         return due_at_ms, due_at_ms <= self.group_state.watermark_ms
 
     def change(self, cause: str, before: JobState | None, after: JobState) -> None:
-        """Store a job's new state, update its queue's counts and emit a `JobsChanged` effect. `before` is None for a new job."""
+        """Store a job's new state, update its queue's counts and emit a `JobsChanged` effect. `before` is None for a new job.
+
+        This does not write the job row or the index row. If a waiting job gets a new version, call `put_job` as well.
+        """
         self.txn.put_state(after.job_id, after)
         if after.run is not None and after.job_key:
             self.key_index().on_change(before, after)
@@ -208,7 +211,8 @@ class ApplyContext:
     def put_job(self, state: JobState, spec: bytes, payload: bytes) -> None:
         """Write a job's job row and index row. For a run of a schedule, also add it to the schedule's list of runs.
 
-        These rows keep the version that the job has now, because claims and retries do not rewrite them.
+        These rows keep the version that the job has now, because claims and retries do not rewrite them. The loader takes a timer's
+        version from the job row, so a rule that increments the version of a job that has not fired must write them again.
         """
         group = self.group
         job_key = job_key_of(group, state)

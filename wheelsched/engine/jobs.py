@@ -1,4 +1,4 @@
-"""Handlers for the commands that clients send about a job (create, update, cancel, run now, redrive, discard), and for `Fire`."""
+"""The rules for the commands that clients send about a job (create, update, cancel, run now, redrive, discard), and for `Fire`."""
 
 from __future__ import annotations
 

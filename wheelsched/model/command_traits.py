@@ -38,7 +38,8 @@ class Traits:
     `one_job`: its `job_id` names the one existing row that it reads or changes.
     `needs_lease`: the leader issues it from its own clock and memory, so it is accepted only while the leader lease is valid.
     `new_work`: it adds jobs or schedules, so it is rejected before other commands when the node is overloaded.
-    `constant_work`: it touches a few rows whatever the state is. `scheduler/entry_budget.py` must weigh every other command.
+    `constant_work`: it touches a few rows whatever the state is. `scheduler/entry_budget.py` must weigh every other command, and needs
+    no addition for one that has `one_job`.
     """
 
     repeat: Repeat

@@ -22,7 +22,7 @@ class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     made the same transition as (tenant, queue, status before, status after, priority, lane, count, bytes added).
     """
 
-    cause: str  # a cause from `states.MOVES`, or "create" or "purge"
+    cause: str  # a cause from `states.MOVES`, or one that is not a transition, such as "create", "extend" or "purge"
     befores: list[JobState]
     afters: list[JobState]
     tallies: Sequence[tuple[str, str, int, int, int, int, int, int]] = ()

@@ -6,7 +6,9 @@ same entry. A rule or an encoder that differs between formats must ask the group
 
 0   Commit 84557fa. It is not served: `wheelsched.services.format0` converts it at the first start.
 1   Commit 9f19729.
-2   Release 0.2.0. `docs/upgrading.md` lists what differs.
+2   Version 0.2.0. `docs/upgrading.md` lists what differs.
+
+The newest format can still change until it is released. `docs/formats.md` says how to tell.
 """
 
 from typing import Final
