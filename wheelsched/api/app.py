@@ -215,7 +215,7 @@ class Api:
 
 
 def is_urgent(method: str, target: str) -> bool:
-    """Return whether a request is a probe, a heartbeat or a completion."""
+    """Return whether a request is a health probe, a heartbeat or a completion. These are served even beyond the connection limit."""
     try:
         return _route(method, target.partition("?")[0])[1].lane is not RequestLane.WORK
     except WheelschedError:
@@ -227,7 +227,11 @@ def _internal(request_id: str) -> WheelschedError:
 
 
 async def _check_preconditions(route: Route, request: Request, headers: MultiMapping[str]) -> None:
-    """Evaluate the preconditions that the route's handler does not, before the request is forwarded or anything changes."""
+    """Check `If-Match` and `If-None-Match` before the request is forwarded or anything changes.
+
+    Repeated lines of either header are first joined in `request.headers`. The check is skipped if the request only lists versions in
+    `If-Match` and the route's handler compares those itself.
+    """
     request.headers = joined = CIMultiDict(headers)
     for name in (_IF_MATCH, _IF_NONE_MATCH):
         if name in headers:
@@ -237,7 +241,10 @@ async def _check_preconditions(route: Route, request: Request, headers: MultiMap
 
 
 def _with_prefix(lines: tuple[bytes, ...], prefix: str) -> tuple[bytes, ...]:
-    """Return header lines whose `Location` starts with the path prefix that a proxy took off the request."""
+    """Return the header lines with `prefix` inserted before the path in `Location`.
+
+    `prefix` is the part of the path that a reverse proxy removed from the request. An invalid prefix is ignored.
+    """
     if _PREFIX.fullmatch(prefix) is None:
         return lines
     start = b"Location: %b/" % prefix.removesuffix("/").encode()
@@ -250,8 +257,9 @@ def _origin_form(path: str) -> str:
 
 
 def _route(method: str, path: str) -> tuple[int, Route, str]:
-    """Return the matching route's index, the route, and the still percent-encoded name from the path. Raise a 404 or 405 error if none
-    matches.
+    """Find the route for a request. Raise `NotFound` for an unknown path, or `MethodNotAllowed` for an unsupported method.
+
+    Return the route's index in the route table, the route, and the value of the path's `{…}` parameter, still percent-encoded.
     """
     path = _origin_form(path)
     if method == "POST" and "%3" in path and ":" not in path:

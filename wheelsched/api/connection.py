@@ -292,7 +292,11 @@ class Connection(BaseProtocol):
             self.deadline_s = min(self.deadline_s, self._loop.time() + self._server.arrive_s)
 
     def _bound_unread(self, size: int, *, has_moved: bool) -> None:
-        """Account for `size` bytes fed to the parser. Pause reading or reject the request if too much is buffered."""
+        """Limit buffered input after `size` more bytes were fed to the parser.
+
+        Pause reading if the requests that wait to be handled are too large, and reject a request whose headers grow too long. `has_moved`
+        says whether these bytes produced a new request or more of a body.
+        """
         if has_moved:
             self._unfinished_bytes = 0
         if self._messages:
@@ -305,9 +309,9 @@ class Connection(BaseProtocol):
                 self._on_unreadable(PayloadTooLarge(f"the headers exceed the limit of {limits.HEADER_BYTES_MAX} bytes"))
 
     def _take_plain(self, data: bytes) -> bool:
-        """Queue `data` as a request without the parser if it is exactly one plain POST, and return whether it was.
+        """Try the fast path for a simple POST: parse it in compiled code instead of with aiohttp, and queue it. Return whether that worked.
 
-        `data` must start at the beginning of a request.
+        `data` must start at the beginning of a request. The fast path applies only if it holds exactly one whole request.
         """
         if _HEADS is None or self._messages or self._message is not None or (found := _HEADS.read_post(data)) is None:
             return False
@@ -648,9 +652,11 @@ class Connection(BaseProtocol):
             self.deadline_s = 0.0
 
     async def _linger(self, *, is_read: bool) -> None:
-        """Give the client time to read the last response, or to show with a reset that it did not.
+        """Wait up to `LINGER_S` for the client to close the connection first, discarding any further input.
 
-        `is_read` means that the whole request has been read, so closing the socket will not cause a reset.
+        Closing a socket that has unread input sends a TCP reset, which can destroy the last response. Waiting also reveals a reset from the
+        client, which shows that it did not read a claim response. There is no wait if the whole request has been read (`is_read`) and no
+        claim response is unconfirmed.
         """
         transport = self.transport
         if transport is None or transport.is_closing() or self._ended:
@@ -672,7 +678,10 @@ class Connection(BaseProtocol):
             self._unconfirmed.arrived()
 
     def _judge(self) -> None:
-        """Decide whether the client read its claim response. This runs `JUDGE_AFTER_S` after the client's end of file."""
+        """Release the jobs of the last claim response if the client has reset the connection, and otherwise treat them as delivered.
+
+        This runs `JUDGE_AFTER_S` after the client's end of file, so that a reset has had time to arrive.
+        """
         if self.transport is None:
             return
         if was_reset(self.transport):
@@ -688,8 +697,9 @@ def _is_http_1_0(message: RawRequestMessage | None) -> bool:
 
 
 def _bytes_to_come(message: RawRequestMessage, data: bytes) -> int:
-    """Return how many bytes are still to come of a request whose headers end in `data`. The result is negative if other data may follow
-    it.
+    """Return how many bytes of a request's body have yet to arrive after `data`, the chunk in which its headers end.
+
+    The result is negative if `data` extends past the request, or if the request's end cannot be determined, as with a chunked body.
     """
     head_end = data.find(b"\r\n\r\n")
     if head_end < 0 or message.chunked or data.startswith((b"\r", b"\n")):

@@ -107,11 +107,13 @@ def came_through_proxy(headers: Mapping[str, str]) -> bool:
 
 
 def within_give_back_limit(jobs: Sequence[ClaimedJob]) -> list[ClaimedJob]:
-    """Return the jobs that may be given back once more although their response was written.
+    """Return the jobs that were released without counting an attempt fewer than `GIVE_BACKS_MAX` times, and log the others.
 
-    The count needs no storage, and so holds across nodes and restarts. A job starts at version 1, and each claim and each end of an attempt
-    adds 1, so a running job is at twice its attempt number plus 2 for each uncounted release. Edits raise the version too, and so use
-    up the limit: that errs on the side of leaving the job to its lease.
+    A proxy that resets every connection makes each claim response look unread. Without this limit, its jobs would run for ever.
+
+    The number of releases is derived from the job's version, so it needs no storage and holds across nodes and restarts. A job starts at
+    version 1, and each claim and each end of an attempt adds 1. A running job's version is therefore twice its attempt number, plus 2 for
+    each uncounted release. Edits also raise the version and so use up the limit, which errs on the side of waiting for the lease to expire.
     """
     allowed = []
     for job in jobs:

@@ -125,7 +125,8 @@ class ExecutorPool:
 
 
 def _spare_path(name: str, folders: ExitStack) -> str:
-    """Return a socket path in a new temporary directory. This is only a fallback, since a container may have nothing writable but the
-    data directory.
+    """Return a socket path in a new temporary directory, which is removed when `folders` is closed.
+
+    This is only a fallback for `_path`, because in a container the data directory may be the only writable place.
     """
     return str(Path(folders.enter_context(tempfile.TemporaryDirectory(prefix="wheelsched-"))) / name)

@@ -1,6 +1,6 @@
-"""Requests with fields of format 2 that were forwarded during a rolling upgrade.
+"""Handles a forwarded request that a leader on the previous release rejects because it has a field that is new in data format 2.
 
-A leader of the previous release rejects such a field with 400. The client should get the same response whichever node leads: 503 for a
+During a rolling upgrade, such a leader responds with 400. The client should get the same response whichever node leads: 503 for a
 feature that the cluster cannot store yet, and success if the new fields are only null or empty.
 """
 
@@ -29,9 +29,12 @@ _NEW_FIELDS: Final[dict[type | None, frozenset[str]]] = {
 
 
 async def body_to_resend(node: Node, request: Request, kind: type | None) -> bytes | None:
-    """Return the body of a request that the leader rejected, without its unused format 2 fields. Return None if it has no such fields.
+    """Return a request body that a leader on the previous release can accept, after that leader has rejected the original.
 
-    Raises `Unavailable` if the request uses a feature of format 2, and `InvalidRequest` if this release finds it invalid too.
+    The fields that are new in data format 2 are removed, provided that they are only null or empty. Return None if there is nothing to
+    remove. `kind` is the schema of the body.
+
+    Raise `Unavailable` if the request uses a feature of format 2, and `InvalidRequest` if this release finds it invalid too.
     """
     if kind is None or kind not in _NEW_FIELDS or node.upgrade.format >= 2:
         return None

@@ -106,7 +106,10 @@ class OriginPolicy:
 
 
 def _joined(headers: MultiMapping[str], name: str) -> str:
-    """Join the values of a repeated header (RFC 9110, 5.3). Browsers never repeat these headers, and the joined value matches no rule."""
+    """Return all values of the header `name`, joined by commas (RFC 9110, 5.3).
+
+    Browsers never repeat the headers that `OriginPolicy` checks. If a client does, the joined value matches none of the policy's rules.
+    """
     return ", ".join(headers.getall(name, ()))
 
 

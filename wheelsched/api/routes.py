@@ -197,7 +197,7 @@ class Route:
 
     @property
     def compares_versions(self) -> bool:
-        """Whether the handler evaluates a list of tags in `If-Match` by itself."""
+        """Whether the route's handler itself compares the resource's version with those listed in `If-Match`."""
         return _IF_MATCH in self.headers
 
     def resource_path(self, name: str) -> str | None:
@@ -670,9 +670,10 @@ _ESCAPED_UNRESERVED: Final = re.compile(r"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9
 
 
 def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
-    """Return the routes of a path by method (None if there are none), and the still percent-encoded name in the path.
+    """Look up a request path in the route table, and return its routes and the value of its `{…}` parameter, still percent-encoded.
 
-    The text after the last colon is a verb such as `:run`, so names cannot contain colons.
+    The routes are a dictionary from HTTP method to (index, route), or None if the path is unknown. The text after the last colon is a verb
+    such as `:run`, so names cannot contain colons.
     """
     methods = _FIXED.get(path)
     if methods is not None:

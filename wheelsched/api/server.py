@@ -207,7 +207,10 @@ class Server:
         return True
 
     def refuse_over_limit(self, method: str, target: str) -> Unavailable | None:
-        """Return the error for a request on a connection beyond the limit, or None for a probe, a heartbeat or a completion."""
+        """Return the error for a request on a connection that was opened beyond the connection limit.
+
+        Return None for a health probe, a heartbeat or a completion, which are served anyway.
+        """
         if is_urgent(method, target):
             return None
         return Unavailable(
@@ -217,7 +220,10 @@ class Server:
         )
 
     def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Give back jobs whose response was written but does not seem to have been read."""
+        """Release claimed jobs whose response was written but apparently not read, so that other workers can claim them.
+
+        On the public API, a job that has been released too often already (`GIVE_BACKS_MAX`) waits for its lease to expire instead.
+        """
         if allowed := within_give_back_limit(jobs) if self._has_clients else jobs:
             self.give_back(allowed)
 

@@ -15,7 +15,10 @@ _LOOKED_UP_AT_ONCE: Final = 8
 
 
 async def check(node: Node, tenant: str, spec: bytes) -> None:
-    """Raise `InvalidRequest` unless the tenant has every blob that an encoded `JobSpec` refers to. The state machine checks their age."""
+    """Raise `InvalidRequest` unless the tenant has every blob that `spec`, an encoded `JobSpec`, refers to.
+
+    Whether a blob is too old to be used is checked later, by the state machine.
+    """
     for ref, pointer in named_by(spec).items():
         await check_ref(node, tenant, ref, pointer)
 

@@ -57,7 +57,10 @@ def needs_check(node: Node, request: Request) -> bool:
 
 
 def check(node: Node, request: Request, model: Checked) -> None:
-    """Raise `CredentialInPayload` if the tenant rejects credentials and the model has one. Its `tasks` must have been validated."""
+    """Raise `CredentialInPayload` if the decoded body `model` contains a credential and the tenant has `reject_credentials` set.
+
+    If the body describes a flow, validate its `tasks` before calling this.
+    """
     if not _is_enabled(node, request):
         return
     for pointer, text in _fields(model):

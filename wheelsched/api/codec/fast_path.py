@@ -42,7 +42,10 @@ def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes
 
 
 def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> Any:
-    """Scan the body of a single create. Return one item in the form that `scan_jobs` describes, or None."""
+    """Parse the body of a single create in compiled code, and return a tuple like one item of `scan_jobs`.
+
+    Return None if the caller must decode the body in Python instead.
+    """
     if BATCHES is None:
         return None
     strict_json.check_utf8(body)
@@ -50,13 +53,13 @@ def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dic
 
 
 def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> tuple[list[Any], int] | None:
-    """Scan the body of a batch create. Return its items and its spread in milliseconds, or None.
+    """Parse the body of a batch create in compiled code. Return None if the caller must decode the body in Python instead.
 
-    Each item is a tuple whose length tells its kind:
+    Otherwise return the items, and the batch's `spread_s` in milliseconds. Each item is a tuple whose length tells its kind:
 
     - 6: queue, priority, run_at in ms, delay in ms, payload and spec.
-    - 8: those fields, the idempotency key and the item's canonical form.
-    - 2: the JSON of an item that Python must decode, and the key under which its spec may then be cached in `specs`.
+    - 8: those fields, the idempotency key and the item's canonical JSON, from which its fingerprint is computed.
+    - 2: the JSON of an item that Python must decode, and the key under which its parsed options may then be cached in `specs`.
     """
     if BATCHES is None or len(body) > _SCAN_BYTES_MAX:
         return None
@@ -67,15 +70,23 @@ def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: di
 def build_creates(
     items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes]
 ) -> None:
-    """Replace each tuple that `scan_jobs` left in `items` with a `PendingCreate`."""
+    """Replace each tuple that `scan_jobs` left in `items` with a `PendingCreate`, in place.
+
+    Args:
+        new_ids: The job ids for the items that have no idempotency key.
+        spread_ms: The length of the window over which the batch's jobs are spread.
+        order: The creation sequence number of the first item.
+        digest: Computes the fingerprint of an item that has an idempotency key, from its canonical JSON.
+    """
     assert BATCHES is not None
     BATCHES.draft_many(items, new_ids, tenant, spread_ms, order, Create, PendingCreate, ids.keyed_job_id, digest)
 
 
 def scan_completions(body: bytes, result_bytes_max: int, error_bytes_max: int, outcomes: tuple[int, ...]) -> Any:
-    """Scan a body that has `completions`. Return the items and the JSON of the remaining fields, or None.
+    """Parse the `completions` of a request body in compiled code. Return None if the caller must decode the body in Python instead.
 
-    An item is a tuple if it was parsed, and its JSON if Python must decode it.
+    Otherwise return the items, and the JSON of the body's other fields. An item is a tuple if it was parsed, or its JSON if Python must
+    decode it.
     """
     if BATCHES is None or len(body) > _SCAN_BYTES_MAX:
         return None
@@ -86,18 +97,27 @@ def scan_completions(body: bytes, result_bytes_max: int, error_bytes_max: int, o
 
 
 def created_job_json(create: PendingCreate, replies: Sequence[Reply]) -> bytes | None:
-    """Return the response body for a single create, or None unless it made an ordinary new job."""
+    """Render the response body for a single create in compiled code. Return None if the caller must render it in Python instead.
+
+    The compiled code handles only an ordinary new job, and not, for example, a rejection or a repeated idempotency key.
+    """
     body: bytes | None = None if BATCHES is None else BATCHES.created_json([create], replies, None)
     return None if body is None else body[_ONLY_JOB]
 
 
 def created_batch_json(creates: _Creates, replies: Sequence[Reply]) -> bytes | None:
-    """Return the response body for a batch create, or None unless every item made an ordinary new job."""
+    """Render the response body for a batch create in compiled code. Return None if the caller must render it in Python instead.
+
+    The compiled code handles only a batch in which every item created an ordinary new job.
+    """
     return None if BATCHES is None else BATCHES.created_json(creates, replies, None)
 
 
 def deferred_results(creates: _Creates, replies: Sequence[Reply | None]) -> list[bool]:
-    """Return, for each item of a batch, whether the caller should leave its result for `mixed_batch_json` to render."""
+    """Return, for each item of a batch create, whether the compiled code can render its result.
+
+    The caller renders the other items in Python, and passes them to `mixed_batch_json`.
+    """
     if BATCHES is None:
         return [False] * len(creates)
     return [
@@ -107,7 +127,10 @@ def deferred_results(creates: _Creates, replies: Sequence[Reply | None]) -> list
 
 
 def mixed_batch_json(creates: _Creates, replies: Sequence[Reply | None], results: list[bytes | None]) -> bytes:
-    """Return the response body for a batch create. `results` holds each item's JSON, or None for a deferred item."""
+    """Return the response body for a batch create of which some results were already rendered in Python.
+
+    `results` holds the JSON of each such item, and None for each item that `deferred_results` assigned to the compiled code.
+    """
     return results_json(results) if BATCHES is None else BATCHES.created_json(creates, replies, results)
 
 

@@ -1,7 +1,8 @@
-"""Lets idempotency keys stored by the format 0 release replay.
+"""Recognises the retry of a create whose idempotency key was stored by the release that used data format 0.
 
-That release fingerprinted request bodies with another function, and stored fingerprints cannot be converted because the bodies are gone.
-So a request whose key is rejected as reused is tried once more with the old fingerprint. This costs nothing unless the bodies differ.
+A key is stored with a fingerprint (a hash) of the request body. That release used another hash function, and stored fingerprints cannot be
+converted because the bodies are gone. So a request whose key is rejected as reused is tried once more with the old fingerprint. This costs
+nothing unless the fingerprints differ.
 """
 
 from __future__ import annotations
@@ -50,7 +51,11 @@ def has_reused_key(replies: Sequence[Reply]) -> bool:
 async def replay_creates(
     body: bytes, creates: Sequence[Create], replies: Sequence[Reply], propose: Callable[[list[Create]], Awaitable[list[Reply]]]
 ) -> list[Reply]:
-    """Return the replies with each rejected key replaced by a replay, if its job was created from the same body in format 0."""
+    """Propose again each create whose idempotency key was rejected as reused, this time with the format 0 fingerprint of its body.
+
+    Return `replies` with the new replies in place of those rejections. If the format 0 release created a job from the same body, the new
+    reply refers to that job, as for any retry.
+    """
     rejected = [index for index, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
     rejected = [index for index in rejected if not is_short_lived(creates[index].fingerprint)]  # format 0 had no such keys
     if not rejected:

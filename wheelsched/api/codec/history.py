@@ -124,7 +124,7 @@ class _TransitionBuilder:
         return self._rows[index].cause == "redrive" and not any(row.cause in ("redrive", "run") for row in self._rows[index + 1 :])
 
     def _lead_to(self, status: Status, index: int) -> None:
-        """Add the transitions that must have happened for the job to be in `status` before the row at `index`."""
+        """Add the inferred transitions (becoming due, being claimed) that brought the job to `status` before the stored row at `index`."""
         if status is Status.QUEUED or (status in LEASED and self._seen not in LEASED):
             self._fire()
         if status in LEASED and self._seen not in LEASED:

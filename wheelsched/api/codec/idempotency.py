@@ -35,10 +35,10 @@ def header_key(request: Request) -> str:
 
 
 async def unquoted_key(node: Node, key: str, is_in_use: Callable[[str], Awaitable[bool]]) -> str:
-    """Return `abc` for the header value `"abc"`, and any other value as it is.
+    """Remove the quotes around an `Idempotency-Key` value, so that `"abc"` becomes `abc`. Return an unquoted value unchanged.
 
-    Format 1 releases take the quotes for a part of the key. So they stay while such a node could get the retry, and for as long as
-    `is_in_use` finds something that was created under the quoted key.
+    Releases that use data format 1 treat the quotes as part of the key, and a retry must match its original. So the quotes are kept until
+    the cluster has switched to format 2, and also if `is_in_use(key)` finds something that was created under the quoted key.
     """
     match = _QUOTED.fullmatch(key)
     if match is None or _cluster_format(node) < 2 or await is_in_use(key):
@@ -74,12 +74,20 @@ def fingerprint(body: bytes) -> bytes:
 
 
 def lifetime_mark(node: Node, key: str) -> bytes:
-    """Return what to append to a job's fingerprint: a mark if the key is short-lived and the cluster can store that, or else nothing."""
+    """Return the suffix that marks a job's fingerprint as belonging to a short-lived idempotency key, or empty bytes.
+
+    A key is short-lived if it starts with `wheelsched-retry:`. It only covers a client's retries, so its job can be purged sooner. The
+    result is also empty before data format 2, which is the first that can store the mark.
+    """
     return SHORT_LIVED_MARK if _is_retry_key(key) and _cluster_format(node) >= 2 else b""
 
 
 def digest_for_keys(node: Node, keys: Iterable[str]) -> Callable[[bytes], bytes]:
-    """Return a `digest` that is called once for each of these keys, in order, and appends that key's `lifetime_mark`."""
+    """Return a function that fingerprints the items of a batch, whose idempotency keys are `keys`.
+
+    The function takes an item's canonical JSON, and returns its `digest` followed by the `lifetime_mark` of the item's key. Call it exactly
+    once per key, in the order of `keys`.
+    """
     are_short_lived = [*map(_is_retry_key, keys)]
     if not any(are_short_lived) or _cluster_format(node) < 2:
         return digest

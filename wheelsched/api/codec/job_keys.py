@@ -32,7 +32,7 @@ def checked(node: Node, job_key: str, pointer: str) -> str:
 
 
 def checked_filter(node: Node, job_key: str | UnsetType, queue: str, pointer: str) -> str:
-    """Return the key that a filter selects, or an empty string if it has none."""
+    """Validate the `job_key` of a job filter and return it, or an empty string if it is unset. A key requires a `queue` as well."""
     if isinstance(job_key, UnsetType):
         return ""
     if not queue:
@@ -41,7 +41,10 @@ def checked_filter(node: Node, job_key: str | UnsetType, queue: str, pointer: st
 
 
 def with_key(node: Node, request: Request, model: JobCreate, command: Create, idempotency_key: str) -> Create:
-    """Return the command with the request's `job_key` and `on_conflict`, and with a job id in the key's partition."""
+    """Return `command` extended with the request's `job_key` and `on_conflict`, or unchanged if the request has no job key.
+
+    The job also gets a new id, chosen so that all jobs with that key are in the same partition.
+    """
     if isinstance(model.job_key, UnsetType):
         if model.on_conflict is not UNSET:
             raise invalid("/on_conflict", "on_conflict needs job_key, which says which jobs conflict")

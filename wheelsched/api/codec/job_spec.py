@@ -65,7 +65,10 @@ def check_queues(request: Request, queue: str, spec: bytes) -> None:
 
 
 def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
-    """Validate everything about a job except its time, and return its priority, payload and spec."""
+    """Validate everything about a job except when it runs, and return its priority, its payload and its parsed options.
+
+    Some validation errors are raised. Others are appended to `faults`, which the caller must check.
+    """
     check_name(model.queue, "/queue", "queue")
     priority, payload, spec = _content(node, model, traceparent, faults)
     if not isinstance(model.tasks, UnsetType):

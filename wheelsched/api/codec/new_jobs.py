@@ -64,7 +64,10 @@ async def parse_batch(node: Node, request: Request) -> list[PendingCreate | Whee
 
 
 async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError] | None:
-    """Parse a batch with the scanner, decoding only unusual items in Python. Return None if the whole body must be decoded instead."""
+    """Parse a batch create with the compiled scanner, decoding only unusual items in Python.
+
+    Return a pending create or an error for each item, or None if the caller must use `_decode_batch` instead.
+    """
     if request.caller.queues is not None or credentials.needs_check(node, request):
         return None
     now_ms = node.clock.wall_ms()
@@ -157,7 +160,10 @@ def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order
 
 
 def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:
-    """Build the create command for a decoded job, after every check that does not need the state of its Raft group."""
+    """Validate a decoded job and build its create command. Checks that need stored state are left for later.
+
+    `key` is the idempotency key, if any, and `body` is the JSON to fingerprint for it. `order` is the job's creation sequence number.
+    """
     faults: list[Fault] = []
     priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
     credentials.check(node, request, model)

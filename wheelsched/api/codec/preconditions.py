@@ -57,7 +57,10 @@ def _why_not_matched(what: str, version: int, wanted: str) -> str:
 
 
 async def check_first(request: Request, path: str | None) -> None:
-    """Evaluate the preconditions against the resource that `GET path` returns. `path` is None for a resource that cannot be read."""
+    """Read the resource's version with an internal `GET path`, and raise `VersionMismatch` unless the request's preconditions hold.
+
+    If `path` is None, the resource cannot be read, and is treated as existing without a version.
+    """
     version: int | None = _UNVERSIONED
     if path is not None:
         try:

@@ -43,7 +43,7 @@ async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make
 
 
 def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
-    """Return whether the job is a flow task that inherited a payload which the caller may not see on the flow."""
+    """Return whether to hide a flow task's payload because it was inherited from a flow whose content the caller may not see."""
     run = record.state.run
     if run is None or not run.payload_queue or sees_all(request):
         return False
@@ -82,6 +82,6 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
 
 
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:
-    """Render a schedule, hiding its template's content if the caller may not see that of its runs."""
+    """Render a schedule. Omit the payload and callback body of its job template if the caller may not see them on the jobs it creates."""
     definition = record.definition
     return responses.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))

@@ -130,7 +130,7 @@ def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
 
 
 def target_of(spec: JobSpec, *, has_content: bool) -> Raw:
-    """Return a job's HTTP target. Its text body is content, which is hidden whenever a payload would be."""
+    """Return the JSON of a job's HTTP callback target. If `has_content` is False, omit its text body, which is as private as a payload."""
     show = _cached_target if len(spec.target) <= CACHED_TARGET_BYTES_MAX else _target
     return show(spec.target, spec.timeout_ms, has_content)
 
@@ -189,7 +189,10 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
 
 
 def spec_fragments(spec: JobSpec) -> tuple[bytes, bytes, bytes]:
-    """Return three JSON fragments for a job's response: `timing`, the fields from `retry` on (with a leading comma), and `target`."""
+    """Encode a job's options as three JSON fragments that can be spliced into a job response.
+
+    They are the value of `timing`, the fields from `retry` to `labels` (with a leading comma), and the value of `target`.
+    """
     fields = _option_fields(spec)
     timing, target = fields.pop("timing"), fields.pop("target")
     return encode(timing), b"," + encode(fields)[1:-1], encode(target)
@@ -204,7 +207,10 @@ def etag(version: int) -> bytes:
 
 
 def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
-    """Return two JSON fragments for a claimed job: its `payload_ref` field (empty if it has none), and the fields from `timeout_s` on."""
+    """Encode a job's options as two JSON fragments that can be spliced into a claim response.
+
+    They are the `payload_ref` field (empty if the job has none), and the fields from `timeout_s` to the object's closing brace.
+    """
     head = b'"payload_ref":' + encode(spec.payload_ref) if spec.payload_ref else b""
     return head, encode(_claim_fields(spec))[1:]
 

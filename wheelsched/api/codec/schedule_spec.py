@@ -69,7 +69,11 @@ def parse_definition(node: Node, request: Request, model: ScheduleBody, base: De
 
 
 def _timing(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:
-    """Return the timing fields: a cron expression with its zone, an interval with its anchor, or neither. Setting one clears the other."""
+    """Return the `Definition` fields that say when a schedule runs, taken from the request or else from `base`.
+
+    A schedule has a cron expression and a time zone, or an interval and the time that it is counted from (its anchor), or neither. Setting
+    `cron` clears the interval, and setting `every_s` clears the cron expression.
+    """
     gives_cron, gives_every = _is_given(model.cron), _is_given(model.every_s)
     if model.cron == "":
         detail = "cron is empty; write five fields (minute hour day-of-month month day-of-week), or omit it"
@@ -180,14 +184,17 @@ def lacks_anchor(definition: Definition) -> bool:
 
 
 def keep_anchor(wanted: Definition, existing: Definition) -> Definition:
-    """Carry over the existing anchor if the interval is unchanged and no anchor is given, so that an identical PUT changes nothing."""
+    """Return `wanted` with the anchor of `existing`, if `wanted` has the same interval and no anchor of its own.
+
+    The anchor is the time that an interval is counted from. Keeping it means that repeating a PUT changes nothing.
+    """
     if lacks_anchor(wanted) and wanted.every_ms == existing.every_ms:
         return replace(wanted, anchor_ms=existing.anchor_ms)
     return wanted
 
 
 def with_anchor(definition: Definition, now_ms: int) -> Definition:
-    """Anchor an interval at `now_ms`, unless it has an anchor already."""
+    """Return the definition with its interval counted from `now_ms`, or unchanged if it has no interval or already has `anchor_ms`."""
     return replace(definition, anchor_ms=now_ms) if lacks_anchor(definition) else definition
 
 

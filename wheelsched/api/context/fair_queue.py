@@ -46,7 +46,10 @@ _Waiting = tuple[int, asyncio.Future[None]]
 
 
 class RequestLane(IntEnum):
-    """A class of requests that has its own fair queue, so that it never waits behind the other classes."""
+    """A category of requests: ordinary work, health probes, heartbeats or completions.
+
+    Each category has its own fair queue, so that its requests never wait behind those of another.
+    """
 
     WORK = 0
     PROBES = 1
@@ -55,8 +58,10 @@ class RequestLane(IntEnum):
 
 
 class FairQueueSlot:
-    """A request's share of a fair queue's capacity. It is released at the end of its `with` block, or earlier if the request is only
-    waiting.
+    """The capacity that one admitted request occupies in a fair queue.
+
+    The slot is released at the end of its `with` block. It is released earlier if the request has to wait for a leader, or has held the
+    slot for `HOLD_S_MAX` while others wait.
     """
 
     __slots__ = ("_queue", "began_s", "size")
@@ -76,7 +81,9 @@ class FairQueueSlot:
 
 
 class FairQueue:
-    """Limits the number of items in flight, and admits waiting requests by deficit round robin over tenants.
+    """Limits how much work is handled at once, and admits waiting requests by deficit round robin over tenants.
+
+    Work is measured in items, such as the jobs of a batch request.
 
     Args:
         weight: Returns a tenant's relative share of the capacity while tenants compete.

@@ -92,8 +92,9 @@ class RejectionMetrics:
         self._second = self._lines = 0
 
     def note(self, error: WheelschedError, request_id: str, action: str) -> None:
-        """Record `error` if it is such a rejection. `action` is the operation id, which is logged because a path may contain a lease
-        token.
+        """Count `error` if it is an authentication, authorisation or quota error, and log the first two kinds.
+
+        `action` is the route's operation id. It is logged instead of the path, because a path may contain a lease token.
         """
         if isinstance(error, QuotaExceeded):
             self.by_quota[error.quota] += 1

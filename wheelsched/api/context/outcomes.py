@@ -17,7 +17,11 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
 @contextmanager
 def after_change(what_happened: str) -> Iterator[None]:
-    """Turn `Unavailable` (503) into `OutcomeUnknown` (504), because the request has already changed something."""
+    """Turn an `Unavailable` (503) raised in the block into `OutcomeUnknown` (504).
+
+    Use this around the steps that follow a request's first change, because 503 promises that nothing happened. `what_happened` describes
+    that change in the error message.
+    """
     try:
         yield
     except Unavailable as error:

@@ -161,7 +161,10 @@ async def complete_batch(node: Node, request: Request) -> Response:
 
 
 async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
-    """Complete the valid attempts in `ends`, and return the response body, which has a result for every item."""
+    """Apply a batch of completions, and return the response body, which has a result for every item.
+
+    Each item of `ends` is a parsed completion, or the error that made it invalid.
+    """
     good = [end for end in ends if type(end) is tuple]
     replies: Sequence[Reply | WheelschedError] = await node.complete_many(good, tenant=request.tenant) if good else []
     if len(good) < len(ends):
@@ -188,7 +191,10 @@ def end_result(reply: Reply, request_id: str) -> CompletionResult:
 
 
 async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
-    """Decode a body that may have `completions`. Return the body and the parsed completions, with an error in place of each invalid one."""
+    """Decode a claim request or a batch of completions as the type `kind`.
+
+    Return the decoded request, and a list with each of its `completions` parsed, or an error in place of an invalid one.
+    """
     strict_json.check_utf8(body)
     scanned = fast_path.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
     items: list[Any]

@@ -1,4 +1,4 @@
-"""Handlers that take and list backups, and that release the hold on dispatch after a restore."""
+"""Handlers that take and list backups, and that let a restored cluster start running jobs after an operator has checked its data."""
 
 from __future__ import annotations
 

@@ -40,7 +40,12 @@ _Command = Cancel | RunNow | Redrive | Discard
 
 
 class _Action(NamedTuple):
-    """A bulk action. It applies to jobs whose status is in `changes`. A job whose status is in `leaves` is already as requested."""
+    """A bulk action, such as cancel or redrive, and the job statuses that it applies to.
+
+    Attributes:
+        changes: The statuses of the jobs that the action changes.
+        leaves: The statuses in which a job is already as requested, so that it is skipped without an error.
+    """
 
     name: str
     changes: frozenset[Status]
@@ -110,7 +115,10 @@ async def _run_action(node: Node, request: Request, action: _Action, model: Bulk
 
 
 def _runs_with_its_flow(reply: Reply) -> bool:
-    """Return whether a redrive found its job already running again, because redriving a flow also redrives its tasks, and vice versa."""
+    """Return whether the reply to a redrive shows a flow, or a flow's task, that has already been restarted.
+
+    Redriving a flow also redrives its tasks, and vice versa, so an earlier command of the same request may have restarted the job.
+    """
     state = reply.state
     if state is None or state.run is None or not (state.run.flow or state.run.flow_run):
         return False
@@ -129,9 +137,9 @@ def _command(request: Request, action: _Action, job_id: bytes, delay_ms: int) ->
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
-    """Propose the commands in slices, and return their replies.
+    """Propose the commands a slice at a time, and return their replies, which are not in the order of `commands`.
 
-    The commands are sorted by group first, because a log entry costs as much as several commands.
+    The commands are sorted by Raft group first, so that each slice needs few log entries. An entry costs as much as several commands.
     """
     replies: list[Reply] = []
     async for some in in_slices(sorted(commands, key=lambda command: ids.partition_of(command.job_id)), _COMMANDS_AT_ONCE):
@@ -160,7 +168,7 @@ async def _apply_at_leader(request: Request, command: _Command) -> Reply:
 
 
 async def _select_by_ids(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
-    """Return the jobs in the next page of `job_ids` that the action applies to, and the result so far."""
+    """Return the ids in the next page of `job_ids` that the action applies to, and a `BulkResult` with no changes counted yet."""
     names = list(dict.fromkeys(given(model.job_ids, ())))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, repr((request.tenant, names)))
     start = _position(codec, model, int) or 0
@@ -175,7 +183,10 @@ async def _select_by_ids(node: Node, request: Request, action: _Action, model: B
 
 
 async def _select_by_filter(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
-    """Return the next page of jobs that match the filter, and the result so far. A dry run only counts them."""
+    """Return the ids of the next page of jobs that match the filter, and a `BulkResult` with no changes counted yet.
+
+    A dry run only counts the matching jobs.
+    """
     wanted = _filter(node, request, action, given(model.filter, BulkFilter()))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, wanted)
     marks, after = _position(codec, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)

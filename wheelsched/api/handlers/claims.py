@@ -109,10 +109,10 @@ async def _complete(node: Node, request: Request, ends: list[End]) -> bytes:
 
 
 def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: list[End]) -> bool:
-    """Return whether the claim would get the same jobs before these completions as after them.
+    """Return whether a claim would get the same jobs before the completions `ends` as after them, so that both can run concurrently.
 
-    That holds if enough jobs are ready on this node, no limit holds any back, and no completion can make a job due. A failure can, and
-    so can the end of a schedule's run or of a flow's task.
+    That is true if enough jobs are ready on this node, no queue limit holds any back, and no completion can make another job due. A failed
+    attempt can make a job due, and so can the end of a schedule's run or of a flow's task.
     """
     ready = 0
     for queue in node.queues.claimed_from(tenant, queues):

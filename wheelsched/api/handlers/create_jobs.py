@@ -195,7 +195,10 @@ async def _existing_job(request: Request, reply: Reply) -> Response:
 
 
 async def replayed_job(request: Request, job_id: bytes) -> Response:
-    """Return the current state of the job that an idempotency key created, with the `Idempotent-Replayed` header last."""
+    """Return the response to a repeated create: the current state of the job that the idempotency key originally created.
+
+    The response's last header is `Idempotent-Replayed`. Raise `IdempotencyKeyReused` if the job has since been deleted.
+    """
     name = ids.format_job_id(job_id)
     try:
         with after_change(f"{name} was created"):
@@ -212,8 +215,9 @@ def _location(name: str) -> bytes:
 
 
 async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Reply]:
-    """Propose a batch with flows or job keys one chunk at a time. As one proposal, 100 wide flows would block other jobs for half a
-    second.
+    """Propose a batch that has flows or job keys one chunk at a time, and return a reply for each command.
+
+    As a single proposal, 100 flows with many tasks would block other jobs for half a second.
     """
     node.queues.note_all(commands)
     replies: list[Reply] = []
@@ -229,8 +233,9 @@ async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Rep
 
 
 def _chunks(commands: Sequence[Create]) -> Iterator[Sequence[Create]]:
-    """Split a batch into chunks that each fit into one message to a leader, so that jobs with the same key are applied in the given
-    order.
+    """Split a batch into chunks that are limited in bytes and in flow tasks.
+
+    Each chunk fits into one message to a leader, so that jobs with the same job key are applied in the given order.
     """
     start = width = size = 0
     for end, command in enumerate(commands, 1):

@@ -1,5 +1,7 @@
-"""Handlers that help an operator investigate: raw payloads and results, wait reasons, dead-letter groups, overview, forecast and
-workers.
+"""Handlers that help an operator investigate jobs and queues.
+
+They return raw payloads and results, the reasons why a job is waiting, dead letters grouped by error, the overview, the forecast of due
+jobs, and the list of workers.
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
 
 
 def summary_ttl_s(node: Node, tenant: str) -> float:
-    """Return how long to cache a response that is computed from all of a tenant's queues."""
+    """Return how long to cache a response that summarises all of a tenant's queues. More queues cost more, so the time grows with them."""
     return min(max(len(node.dispatcher.queues.of_tenant(tenant)) * _TTL_S_PER_QUEUE, _TTL_S_MIN), _TTL_S_MAX)
 
 

@@ -59,7 +59,10 @@ async def read(node: Node, request: Request) -> Response:
 
 
 async def _page(node: Node, request: Request, positions: dict[int, Position], wanted: EventFilter, limit: int) -> tuple[list[bytes], bool]:
-    """Return the events available now, and whether the scan stopped early. Advance `positions` past everything that was scanned."""
+    """Return up to `limit` rendered events without waiting for new ones, and whether the scan hit its work limit before the feed's end.
+
+    `positions` holds the read position in each group's feed. It is advanced, in place, past everything that was scanned.
+    """
     events: list[bytes] = []
     for _ in range(_SLICES_MAX):
         # Wait in the fair queue, but hold no slot while waiting for the group leaders.

@@ -303,8 +303,9 @@ async def wait_for_result(node: Node, request: Request, read: Callable[[Request]
 
 
 async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float) -> None:
-    """Wait at the leader for the job to finish. `AccessControl.end_polls` ends the wait if the token is revoked, or this node stops or
-    is cut off.
+    """Wait up to `wait_s` for the job's leader to report that the job has finished.
+
+    `AccessControl.end_polls` ends the wait early if the caller's token is revoked, or if this node stops or loses contact with leaders.
     """
     polls = node.access.polls
     with suppress(TimeoutError):
@@ -322,7 +323,11 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 @contextmanager
 def _count_wait(shared: SharedState, tenant: str) -> Iterator[None]:
-    """Count a waiting request, or raise `Unavailable`. A tenant must leave as many slots free as it holds, so it cannot lock others out."""
+    """Count the request as waiting for a job's result while the block runs. Raise `Unavailable` if its tenant has too many waiting.
+
+    The node has `RESULT_WAITS_MAX` slots for such requests. A tenant gets another only while it holds fewer than are free, so that it
+    cannot lock other tenants out.
+    """
     counts = shared.result_waits
     if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():
         raise Unavailable(

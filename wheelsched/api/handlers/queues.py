@@ -58,8 +58,10 @@ def _queue(request: Request) -> str:
 
 
 def _render(node: Node, view: QueueView) -> Queue:
-    """Render a queue. Omit unused format 2 settings until the cluster has upgraded, because a client may send them back to an older
-    node.
+    """Render a queue for a response.
+
+    Until the cluster has switched to data format 2, unused settings of that format are omitted. A client may send the settings back to an
+    older node, which would reject them.
     """
     queue = responses.queue(view)
     if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
@@ -88,9 +90,10 @@ async def list_queues(node: Node, request: Request) -> Response:
 
 
 async def _sort_keys(node: Node, request: Request, prefix: str, order: str) -> list[str]:
-    """Return sorted keys for the queues in the requested order. Each key ends with its queue's name.
+    """Return a sorted list with one sort key for each queue whose name starts with `prefix`. Each key ends with its queue's name.
 
-    Only queues that the caller may access are included, because a key becomes part of the cursor, which the caller can decode.
+    If `order` is not "name", queues with problems come first. Only queues that the caller may access are included, because a key becomes
+    part of the cursor, which the caller can decode.
     """
     names = list(filter(request.may_name, await node.queues.names(request.tenant, prefix=prefix)))
     if order == "name":
@@ -127,7 +130,12 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
 
 
 def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSettings:
-    """Make the rate strict if a burst is given, or if it is so low that a restart could allow a start too early."""
+    """Return `settings` with `rate_burst` set if the queue needs the strict rate limiter, which exists from data format 2 on.
+
+    `burst` is the requested burst size, or 0 for the default. The strict limiter is used if a burst is given. It is also used for a rate
+    below one job per second, at which a restart could otherwise let a job start too early. Before format 2, raise `Unavailable` for a burst
+    or for a rate below `_FORMAT_1_RATE_MIN`.
+    """
     if burst or 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
         node.upgrade.require(2, "rate_burst" if burst else f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
     is_strict = burst or (0 < settings.rate_per_s < 1 and node.upgrade.format >= 2)
