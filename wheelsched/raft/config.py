@@ -8,7 +8,10 @@ from typing import Protocol
 
 
 class TimeoutSource(Protocol):
-    """The random source for election timeouts, such as `random.Random`. A driver may give each voter its own range (thesis 9.5)."""
+    """The random source for election timeouts, such as `random.Random`.
+
+    A custom source can give each voter its own range of timeouts (Raft thesis 9.5).
+    """
 
     def randrange(self, stop: int, /) -> int:
         """Return a number in [0, stop)."""

@@ -33,7 +33,12 @@ class ChangeKind(StrEnum):
 
 
 class Mode(StrEnum):
-    """How a change is proposed. `AUTO` uses a single step if one node changes, and otherwise a joint configuration that ends by itself."""
+    """Whether a membership change is proposed as a single step or through joint consensus.
+
+    `AUTO`: a single step if one node changes, and otherwise as `JOINT_AUTO`.
+    `JOINT_AUTO`: enter a joint configuration, which the leader then leaves automatically.
+    `JOINT_MANUAL`: enter a joint configuration, and stay in it until the caller proposes to leave.
+    """
 
     AUTO = "auto"
     JOINT_AUTO = "joint_auto"
@@ -134,7 +139,10 @@ def make_configuration(
 
 
 def plan(configuration: Configuration, changes: Sequence[Change], mode: Mode) -> ConfChange:
-    """Return the `ConfChange` to propose, or raise `ChangeRefused` if it is not valid. An empty list leaves the joint configuration."""
+    """Build the `ConfChange` to propose for `changes`, or raise `ChangeRefused` if they are not valid for `configuration`.
+
+    An empty `changes` is a request to leave the joint configuration.
+    """
     if not changes:
         change = LEAVE_JOINT
     elif mode is Mode.AUTO and len(changes) == 1:

@@ -146,7 +146,10 @@ class Leadership:
         self._append(EntryKind.CONFIGURATION, (encode_change(change),))
 
     def read(self, ctx: object) -> None:
-        """Answer a read from the lease if that is allowed, or queue it for a round of heartbeats (ReadIndex, thesis 6.4)."""
+        """Confirm a linearizable read: at once if the leader lease may be used, otherwise after a round of heartbeats (thesis 6.4).
+
+        `ctx` is the caller's identifier for the read, and is returned in its `ReadResult`.
+        """
         raft, known = self._raft, self.has_committed_own
         if known and self._config.read_mode is ReadMode.LEASE and not self.lease_void:
             raft.answer_reads([ReadResult(ctx, raft.commit)])
@@ -422,5 +425,8 @@ class Leadership:
 
 
 def _weight(entry: Entry) -> int:
-    """Return an entry's bytes for the limit on uncommitted data. Only commands count, so a full log cannot block other entries."""
+    """Return how many bytes an entry counts towards `max_uncommitted`.
+
+    Entries without commands, such as membership changes, count as 0, so that the limit never blocks them.
+    """
     return len(entry.payload) if entry.kind == COMMANDS else 0

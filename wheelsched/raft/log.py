@@ -21,7 +21,10 @@ LogReader = Callable[[int, int], Sequence[Entry]]
 
 
 class Log:
-    """The entries after (`start_index`, `start_term`), which identify the last entry that was compacted or covered by a snapshot."""
+    """One replica's Raft log in memory, which also tracks how much of the log is being written and how much is durable.
+
+    The log begins after (`start_index`, `start_term`), the last entry that was compacted or covered by a snapshot.
+    """
 
     __slots__ = (
         "_cached_after",
@@ -49,8 +52,8 @@ class Log:
     ) -> None:
         """Restore a log from `entries`, which must all be durable.
 
-        They may begin later than the start. `older_terms` then holds (first index, term) for each run of the omitted entries, which only
-        `reader` can load.
+        `entries` may omit the oldest entries after `start_index`, which then stay on disk and are loaded on demand through `reader`.
+        `older_terms` lists (first index, term) for each term among the omitted entries.
         """
         self.start_index = start_index
         self.start_term = start_term
@@ -86,7 +89,7 @@ class Log:
         return self._run_terms[-1]
 
     def term(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None if it is outside the log. O(1) in the last run, O(log runs) before it."""
+        """Return the term of the entry at `index`, or None if it is outside the log. O(1) for the last term, otherwise O(log terms)."""
         if index > self.last_index or index < self.start_index:
             return None
         if index >= self._run_firsts[-1]:
@@ -104,9 +107,10 @@ class Log:
         return self._cached_after < index <= self.last_index
 
     def slice(self, first: int, last: int, max_bytes: int = 0) -> tuple[Entry, ...]:
-        """Return the entries from `first` to `last` inclusive, as far as their payloads fit `max_bytes` (0: no limit), but at least one.
+        """Return the entries from `first` to `last` inclusive. The result may end before `last`, but includes at least `first`.
 
-        If `first` was evicted, return only one chunk of evicted entries, which may end before `last`.
+        It ends early if the payloads would exceed `max_bytes` (0 means no limit). If `first` is no longer in memory, the result is only one
+        chunk of entries read from disk.
         """
         if first > last:
             return ()
@@ -131,10 +135,11 @@ class Log:
         return entries
 
     def hint_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Return the largest index up to `index` whose term is at most `term`, and its term (0 if the log does not reach back).
+        """Find the last entry at which this log could match another log whose entry at `index` has `term`.
 
-        Later entries have terms that the other log cannot hold there. Both sides skip them, so finding the last common entry takes at worst
-        one rejection per term, and usually just one (thesis 3.5).
+        Return (index, term) of the last entry up to `index` whose term is at most `term`. The returned term is 0 if this log does not reach
+        back that far. Entries with higher terms cannot match, so leader and follower both skip them. Finding the last common entry then
+        takes at worst one rejected append per term, and usually just one in all (thesis 3.5).
         """
         if index > self.last_index:
             index = self.last_index
@@ -239,7 +244,10 @@ class Log:
             self._drop_cached(index)
 
     def evict(self, up_to: int, max_bytes: int) -> None:
-        """Drop entries up to `up_to` from memory, oldest first, until half of `max_bytes` is left. Do nothing without a reader."""
+        """If the entries in memory exceed `max_bytes`, drop the oldest until half of that size is left, but none after index `up_to`.
+
+        Do nothing if the log has no `reader` to load them again from disk.
+        """
         if self._reader is None or self.cached_bytes <= max_bytes:
             return
         index, excess = self._cached_after, self.cached_bytes - max_bytes // 2
@@ -259,7 +267,10 @@ class Log:
     # ---- durability
 
     def take_unwritten(self, snapshot_index: int = 0) -> tuple[Entry, ...]:
-        """Return the entries for the next `Ready`, and mark them as in flight. `snapshot_index` is that of its snapshot, if any."""
+        """Return the entries that have not been handed out for writing yet, and record that their write is in flight.
+
+        They go into the next `Ready`. `snapshot_index` is the index of the snapshot in that `Ready`, or 0 if it has none.
+        """
         entries = self.slice(self.unwritten_from, self.last_index)
         self.unwritten_from = self.last_index + 1
         self._inflight.append(self.last_index if entries else snapshot_index)

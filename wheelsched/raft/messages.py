@@ -65,7 +65,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class VoteRequest(Message, tag=1, frozen=True, array_like=True, gc=False):
     """A candidate's request for a vote (RequestVote in the Raft paper).
 
-    `force`: the leader ordered this election, so a voter's promise to that leader does not apply (thesis 6.4.1).
+    `force`: the leader ordered this election, so a voter may vote even if it has recently heard from that leader (thesis 6.4.1).
     `commit`, `commit_term`: the sender's last committed entry. A receiver that holds it commits up to it; see `Raft._learn_commit`.
     """
 

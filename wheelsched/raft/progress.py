@@ -14,7 +14,7 @@ from enum import StrEnum
 
 
 class PeerState(StrEnum):
-    """How the leader currently replicates to a peer; see the table above."""
+    """How the leader replicates to a peer: one append at a time (`PROBE`), a stream of appends (`REPLICATE`), or a snapshot."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -41,7 +41,10 @@ class Window:
 
     @property
     def is_full(self) -> bool:
-        """Whether no further append may be sent. The last one may exceed the byte limit, or a larger entry could never be sent."""
+        """Whether the unacknowledged appends have reached the limit on their number or size, so that no more may be sent.
+
+        The append that fills the window may exceed the size limit. Otherwise an entry larger than the limit could never be sent.
+        """
         return len(self._inflight) >= self.max_count or (self.max_bytes > 0 and self.bytes >= self.max_bytes)
 
     def add(self, index: int, size: int) -> None:
@@ -151,7 +154,10 @@ class Progress:
         return True
 
     def lost(self) -> None:
-        """Reset `match` after the peer reported an empty log. Probe once more after the old `match`, as the report may be stale."""
+        """Forget which entries the peer holds (`match`), because the peer reported an empty log. Do nothing while sending a snapshot.
+
+        The report may be stale, so the next probe still starts just after the old `match`.
+        """
         if self.state is not SNAPSHOT:
             self.next, self.match = self.match + 1, 0
             self._enter(PROBE)

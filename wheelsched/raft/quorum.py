@@ -20,7 +20,8 @@ class VoteResult(StrEnum):
 def committed_index(voters: Sequence[int], outgoing: Sequence[int], acked: Mapping[int, int]) -> int | None:
     """Return the highest index that a majority of each voter set has acknowledged, or None if there are no voters.
 
-    A voter that is missing from `acked` counts as 0. The same function finds the newest confirmed read. It is O(n log n) for n voters.
+    `outgoing` has the old voters of a joint configuration, if any. `acked` has each node's highest acknowledged index; a missing voter
+    counts as 0. Given read numbers instead of indexes, this finds the newest confirmed read. It is O(n log n) for n voters.
     """
     index = _majority_index(voters, acked)
     if not outgoing:

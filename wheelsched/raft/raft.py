@@ -117,7 +117,7 @@ class Raft:
             self._campaign()
 
     def campaign(self) -> None:
-        """Start an election now, if allowed."""
+        """Start an election now, without waiting for the timeout. Do nothing if this node may not campaign, as a leader or a learner."""
         if self._may_campaign():
             self._campaign()
 
@@ -127,7 +127,10 @@ class Raft:
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
 
     def propose_note(self, payload: bytes) -> Verdict:
-        """Append an entry that has a payload but no commands. A replica that does not understand the payload ignores it."""
+        """Append a no-op entry that carries `payload`, such as a checksum of the leader's state for the replicas to compare.
+
+        The entry holds no commands, so a replica that does not understand the payload ignores it.
+        """
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
     def propose_conf(self, changes: Sequence[Change], mode: Mode = Mode.AUTO) -> Verdict:
@@ -135,7 +138,10 @@ class Raft:
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
 
     def read_index(self, ctx: object) -> Verdict:
-        """Request the index at which a linearizable read may be served. The result arrives in a `Ready`, unless leadership is lost."""
+        """Request the index at which a linearizable read may be served.
+
+        The index arrives in a later `Ready`, unless leadership is lost first. `ctx` identifies the read, and is returned with the index.
+        """
         if self.leadership is None:
             return Verdict.NOT_LEADER
         self.leadership.read(ctx)
@@ -351,7 +357,11 @@ class Raft:
         return True
 
     def _keeps_promise(self) -> bool:
-        """Return whether a leader may still rely on this node not to vote for another (thesis 4.2.3, 6.4.1)."""
+        """Return whether this node must ignore vote requests, because a leader's lease may rely on that (thesis 4.2.3, 6.4.1).
+
+        This holds during the grace period after a restart. With `check_quorum`, it also holds while this node leads, or has heard from the
+        leader within an election timeout.
+        """
         if self._grace:
             return True
         if not self.config.check_quorum or not self.leader:

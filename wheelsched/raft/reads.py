@@ -37,11 +37,14 @@ class WaitingReads:
         self.newest = number
 
     def settle_index(self, index: int) -> None:
-        """Give `index` to the reads that arrived before the leader's first commit, which covers all that former leaders acknowledged."""
+        """Set the read index of the reads that have none yet, because they arrived before the leader's first commit in its term.
+
+        `index` is the commit index after that commit, so it covers every write that former leaders acknowledged.
+        """
         self._waiting = deque((number, ctx, index if old is None else old) for number, ctx, old in self._waiting)
 
     def take_confirmed(self, number: int) -> list[ReadResult]:
-        """Remove and return the reads up to `number`. They must all have an index by now; see `settle_index`."""
+        """Remove and return the reads with sequence numbers up to `number`, which a quorum has confirmed. Each must have its read index."""
         results = []
         while self._waiting and self._waiting[0][0] <= number:
             _, ctx, index = self._waiting.popleft()

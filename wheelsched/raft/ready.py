@@ -64,7 +64,9 @@ class RestoredState:
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
-    """One batch of work for the driver. Several may be in flight, and they must be passed to `Raft.persisted` in order.
+    """One batch of work that `Raft` hands to its driver (the code that does the I/O): what to write, send and apply.
+
+    Several batches may be in flight, and they must be passed to `Raft.persisted` in order.
 
     The driver writes `snapshot`, `entries` and `hard_state` in one atomic batch.
 

@@ -15,7 +15,7 @@ _MS_NS: Final = 1_000_000
 
 @contextmanager
 def alarm(ring: Callable[[], None]) -> Iterator[Callable[[int], None]]:
-    """Yield a function `set_alarm(ms)` that schedules `ring()` for the `ms`-th next millisecond boundary of the wall clock.
+    """Yield a function `set_alarm(ms)` that schedules `ring()` for `ms` milliseconds after the start of the current millisecond.
 
     Each call replaces the previous alarm. The alarm uses `timerfd`. It never rings if the system lacks that, or on a loop other than
     uvloop, which may be running on virtual time. Callers must therefore set an ordinary loop timer as well.

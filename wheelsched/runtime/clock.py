@@ -101,7 +101,7 @@ class GuardedClock:
         self._ahead_ms = self._clock.wall_ms() - self._clock.mono_ms()
 
     def follow(self, ahead_ms: int) -> None:
-        """Set this clock back to the peers' time, which differs from it by the negative `ahead_ms`.
+        """Set this clock back to match the other nodes' clocks. `ahead_ms` is their time minus this clock's, and must be negative.
 
         Call this only before any job has been fired by this clock.
         """

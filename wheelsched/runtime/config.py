@@ -184,7 +184,10 @@ def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, 
 
 
 class _MergedSources:
-    """The merged values of all sources, and where each came from. `faults` has the errors that are evident from a single value."""
+    """The settings from the file, the environment and the command line, merged, with the origin of each value.
+
+    `faults` has the errors that are evident from a single value, without comparing it with other settings.
+    """
 
     def __init__(self, path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, Value]) -> None:
         self.faults: list[Fault] = []
@@ -510,7 +513,10 @@ def _read_path(key: SettingKey, text: str) -> str | _Invalid:
 
 
 def _read_duration(key: SettingKey, text: str, kind: Callable[[float], int | float]) -> int | float:
-    """Read `10m` for a setting in seconds or milliseconds. Raise `ValueError` for any other setting."""
+    """Convert a duration such as `10m` to the setting's unit (seconds or milliseconds) and to its number type, `kind`.
+
+    Raise `ValueError` if the setting is not a duration, or if `kind` cannot hold the value exactly.
+    """
     scale = {"s": 1, "ms": 1_000}.get(key.name.rpartition("_")[2])
     if scale is None or "_per_" in key.name:
         raise ValueError(text)
@@ -554,7 +560,10 @@ def _build(values: Mapping[str, Value]) -> Settings:
 
 
 def _with_own_address(settings: Settings, values: Mapping[str, Value]) -> Settings:
-    """Default `http.host` and `http.port` to this node's address in `cluster.nodes`. They may differ behind a proxy or NAT."""
+    """Return the settings with `http.host` and `http.port` defaulting to this node's address in `cluster.nodes`.
+
+    Explicit values are kept, because behind a proxy or NAT a node listens on a different address than the one that others use.
+    """
     own = own_address(settings)
     if own is None:
         return settings

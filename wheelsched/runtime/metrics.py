@@ -131,7 +131,10 @@ class QueueLabels:
 
 
 class CounterByQueue:
-    """A counter for each queue and each value of a small enum. The system tenant's canary jobs are not counted."""
+    """Counts events per queue and per value of a small enum, such as finished jobs by status.
+
+    The system tenant is not counted, because its jobs are only the scheduler's own health probes (canaries).
+    """
 
     __slots__ = ("_labels", "_rows", "_width")
 
@@ -197,7 +200,7 @@ class Metrics:
         self.jobs_finished = CounterByQueue(self.queue_labels, len(Status))
 
     async def render(self, *more: Samples) -> bytes:
-        """Return these metrics, the samples of `sources` and those in `more`, in Prometheus' text format."""
+        """Return all metrics in Prometheus' text format: this object's fields, the samples from the `sources` callbacks, and `more`."""
         texts = {name: bytearray(head) for name, head in _HEADERS.items()}
         until_s = time.perf_counter() + SLICE_S_MIN
         for sample in chain(*(source() for source in self.sources), self._samples(), *more):

@@ -95,7 +95,7 @@ class Store(Protocol):
     ) -> None:
         """Buffer the rows that one log entry of a group changed. They are visible at once, but `sync` need not make them durable.
 
-        After a crash, the group's rows are exactly as one of these calls left them.
+        A crash may lose the group's latest calls, but never a part of one call.
         `fresh` lists, by family, the keys in `puts` that have never had a row. If one is deleted while buffered, it is never written.
         """
         ...

@@ -63,7 +63,10 @@ class DiskSpace:
         self._checks += 1
 
     def ensure_ballast(self) -> None:
-        """Create the ballast file if it is missing and there is enough space. The node runs without it otherwise."""
+        """Create the ballast file, which reserves space that an operator can free by deleting it if the disk fills up.
+
+        Do nothing if the file exists or space is short; the node also runs without it.
+        """
         ballast = self._path / BALLAST_NAME
         free_bytes, total_bytes = self._measure(self._path)
         size_bytes = min(BALLAST_BYTES, total_bytes // 100)

@@ -45,7 +45,10 @@ def exit_now(message: str) -> NoReturn:
 
 
 class FailStop:
-    """Records a store's first failure and calls `fatal` once. Every later `check` raises."""
+    """Stops a store at its first disk error: records the error, and calls `fatal`, which normally exits the process.
+
+    Every later call to `check` raises `StoreFailed`.
+    """
 
     def __init__(self, fatal: Callable[[str], NoReturn]) -> None:
         self.fatal = fatal

@@ -211,7 +211,7 @@ class MemoryCursor:
 
 
 class _Chunk:
-    """A non-empty run of adjacent rows. Only the `SortedRows` whose token is `owner` may modify it in place."""
+    """A non-empty run of adjacent rows, which snapshots may share. `owner` identifies the only `SortedRows` that may modify it in place."""
 
     __slots__ = ("keys", "owner", "values")
 

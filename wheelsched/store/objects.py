@@ -128,7 +128,7 @@ class ObjectStore:
         await self._call(put, is_large=size > PIECE_BYTES)
 
     async def claim(self, name: str, owner: bytes) -> bool:
-        """Create a small object that holds `owner`, unless it exists. Return False if another owner has created it."""
+        """Reserve `name` by creating an object whose content is `owner`, unless it exists. Return False if another owner has it."""
 
         def claim(backend: Backend) -> bool:
             from obstore.exceptions import AlreadyExistsError

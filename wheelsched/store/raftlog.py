@@ -113,7 +113,7 @@ class RaftLog:
         return [_decode(group, index, rows.get(log_key(group, index))) for index in range(from_index, to_index + 1)]
 
     def group_state(self, group: int) -> GroupState:
-        """Return the group's applied state (row `A`) as last written."""
+        """Return the group's last written `GroupState`, which records how far its log has been applied."""
         return read_group_state(self._store, group)
 
     def term_runs(self, group: int, from_index: int, to_index: int) -> list[tuple[int, int]]:
@@ -140,17 +140,17 @@ class RaftLog:
         return self._groups[group].bytes_held
 
     def configuration(self, group: int) -> bytes | None:
-        """Return the group's encoded configuration (row `C`), or None if no configuration change has been applied."""
+        """Return the group's encoded Raft membership, or None if no membership change has been applied."""
         row = self._store.get(RAFT_META, _meta_key(b"C", group))
         return None if row is None else _strip_crc(b"C", group, row)
 
     def installing(self, group: int) -> bytes | None:
-        """Return the description of a snapshot whose installation has not finished (row `P`), or None."""
+        """Return the description of the snapshot that the group began to install but has not finished, or None if there is none."""
         row = self._store.get(RAFT_META, _meta_key(b"P", group))
         return None if row is None else _strip_crc(b"P", group, row)
 
     def left(self, group: int) -> bytes | None:
-        """Return the record of how this node left the group (row `L`), or None if it never left or has rejoined."""
+        """Return the record of how this node left the group, as given to `leave`, or None if the node never left or has rejoined."""
         row = self._store.get(RAFT_META, _meta_key(b"L", group))
         return None if row is None else _strip_crc(b"L", group, row)
 
@@ -172,7 +172,7 @@ class RaftLog:
         self.add_hard_state(puts, group, hard)
 
     def add_hard_state(self, puts: Puts, group: int, hard: HardState) -> None:
-        """Add the hard state (row `H`) to a batch.
+        """Add the group's term, vote and commit index to the batch `puts`.
 
         A new term or vote must be synced before any peer learns of it. A new commit index needs neither a sync nor a write of its own,
         because a restart knows that everything applied was committed.
@@ -187,7 +187,10 @@ class RaftLog:
         _put_with_crc(puts.setdefault(RAFT_META, {}), b"H", group, _HARD.pack(hard.term, hard.vote, hard.commit, state.last_index))
 
     def add_group_state(self, puts: Puts, group: int, group_state: GroupState) -> None:
-        """Add the applied state (row `A`) to the batch with the rows that it describes, so that a crash rolls both back together."""
+        """Add `group_state`, which records how far the log has been applied, to the batch `puts`.
+
+        Use the batch that holds the rows of the applied entries, so that a crash rolls both back together.
+        """
         state, applied = self._groups[group], group_state.applied_index
         if not state.applied_index <= applied <= state.last_index:
             broken("applied_never_falls", group=group, before=state.applied_index, applied=applied, last=state.last_index)
@@ -195,13 +198,13 @@ class RaftLog:
         puts.setdefault(RAFT_META, {})[_meta_key(b"A", group)] = encode_row(group_state)
 
     def add_configuration(self, puts: Puts, group: int, configuration: bytes) -> None:
-        """Add the configuration (row `C`) to the batch that records the configuration change as applied."""
+        """Add the group's encoded Raft membership to `puts`, which must be the batch that records the membership change as applied."""
         _put_with_crc(puts.setdefault(RAFT_META, {}), b"C", group, configuration)
 
     # ---- snapshots
 
     def add_installing(self, puts: Puts, group: int, description: bytes) -> None:
-        """Add the pending-snapshot marker (row `P`) to a batch. The group's rows are then invalid until `install` is written."""
+        """Add a marker to `puts` that a snapshot is being installed. The group's rows are then invalid until `install` is written."""
         _put_with_crc(puts.setdefault(RAFT_META, {}), b"P", group, description)
 
     def install(self, puts: Puts, ranges: Ranges, group: int, group_state: GroupState, hard: HardState, configuration: bytes) -> None:
@@ -230,7 +233,7 @@ class RaftLog:
 
         The term and vote are kept, because the node may rejoin and must not vote twice in one term.
         `configuration` is an encoded configuration without members.
-        `description` is stored as row `L`. It is None if the node remains a member and waits for a snapshot.
+        `description` records how the node left, for `left` to return. It is None if the node remains a member and waits for a snapshot.
         """
         before = self._groups[group].hard
         is_kept = hard.term > before.term or (hard.term == before.term and (not before.vote or hard.vote == before.vote))
@@ -289,7 +292,10 @@ class RaftLog:
         return state
 
     def _estimate_bytes(self, group: int, first: int, last: int) -> int:
-        """Estimate the size of entries from a sample. A log that is kept for an absent member must stay bounded across restarts."""
+        """Estimate the total size of the entries from `first` to `last` by reading a sample of them.
+
+        A log that is kept for an absent member has a size limit, so entries from before a restart must count towards its size too.
+        """
         count = last + 1 - first
         if count <= 0:
             return 0
@@ -334,7 +340,7 @@ class RaftLog:
 
 
 def read_group_state(store: Store, group: int) -> GroupState:
-    """Return a group's applied state (row `A`), which matches the rows that the store currently shows."""
+    """Return a group's `GroupState`, which records how far its log has been applied. It matches the rows that the store currently shows."""
     row = store.get(RAFT_META, _meta_key(b"A", group))
     if row is None:
         raise StoreCorrupt(_error_text(group, "its row A is missing"))

@@ -122,7 +122,10 @@ class RocksStore(WriteBuffer):
         return rows
 
     def _find(self, family: str, prefixes: Sequence[bytes]) -> Rows:
-        """Return the row for each prefix. Each takes about 2 µs, or a third of that if it follows the previous row, as in a backlog."""
+        """Return the row that starts with each prefix, leaving out prefixes that match nothing.
+
+        A lookup takes about 2 µs, or a third of that if its row directly follows the previous one, as in a backlog of jobs.
+        """
         column = self._columns[family]
         rows: Rows = []
         try:
@@ -144,8 +147,8 @@ class RocksStore(WriteBuffer):
     def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """Return at most `limit` rows with start <= key < end, in ascending order.
 
-        Each deleted row between `start` and the first live row costs 0.2 µs, so callers should start at `ScanBounds.lower_bound`. In the
-        history families, this method skips known runs of deleted rows itself.
+        Each deleted row between `start` and the first live row costs 0.2 µs, so callers should start at `ScanBounds.lower_bound`. In
+        `HISTORY_FAMILIES`, whose oldest rows are purged continually, this method skips known runs of deleted rows itself.
         """
         spans = self._empty_spans.get(family)
         if spans is None:
@@ -240,7 +243,10 @@ class RocksStore(WriteBuffer):
             raise self._failure.fail("write to the store failed", error) from error
 
     def _add_range(self, batch: Any, family: str, start: bytes, end: bytes) -> None:
-        """Add the deletion of [start, end) to a batch in the form that costs least later on (see `tombstones.py`)."""
+        """Add the deletion of [start, end) to a batch: key by key if the range is known to be small, otherwise as a range deletion.
+
+        Range deletions slow down later flushes and recovery, so they are avoided if possible (see `tombstones.py`).
+        """
         handle = self._handles[family]
         few = attempt_keys_in(start, end) if family == ATTEMPTS else None
         if family in HISTORY_FAMILIES:
@@ -353,7 +359,7 @@ class RocksStore(WriteBuffer):
             )
 
     def _read_failed(self, family: str, error: Exception) -> StoreError:
-        """Stop the node after a read error, because it cannot safely continue without a row that might be any row."""
+        """Stop the node after a read error. The unreadable row could hold anything, so it is not safe to continue without it."""
         return self._failure.fail(f"read of {family} failed", error)
 
     def _create(self, path: Path, settings: StoreSettings, identity: DirectoryIdentity) -> None:

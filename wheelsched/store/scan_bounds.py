@@ -31,9 +31,10 @@ class _Bound:
 
 
 class ScanBounds:
-    """Lower bounds for scans, by family and key prefix. Used for `jobs` per (group, lane) and `index` per (group, tenant, queue).
+    """Remembers the first live key under each key prefix, so that scans can start there instead of stepping over deleted rows.
 
-    Callers must follow three rules:
+    It is used for the `jobs` family per group and lane (precise or flexible timing), and for `index` per group, tenant and queue. `trim`
+    moves a prefix's bound forward to its first live key. Callers must follow three rules:
 
     1. Report each put under a prefix with `note_put` before the next `trim`.
     2. Call `trim` only while no batch is waiting to be written.
@@ -62,7 +63,7 @@ class ScanBounds:
             bound.lower = key
 
     def note_deleted(self, family: str, prefix: bytes, count: int = 1) -> None:
-        """Count rows that were deleted anywhere under `prefix`, and schedule a trim once there are enough. O(1)."""
+        """Count rows that were deleted anywhere under `prefix`. Once there are enough, `trim` will move the prefix's bound. O(1)."""
         bound_key = (family, prefix)
         bound = self._bounds.get(bound_key)
         if bound is None:
@@ -73,9 +74,10 @@ class ScanBounds:
             self._due[bound_key] = None
 
     def trim(self, prefixes_max: int = 1) -> list[tuple[str, bytes, bytes]]:
-        """Advance the bounds of prefixes that need a trim, and return the ranges to delete. This takes about 2 ms per prefix.
+        """Move the bounds of up to `prefixes_max` prefixes with many deletions forward to their first live rows.
 
-        The class docstring says when to call this and when to write the ranges.
+        Return the empty ranges that the bounds moved over, which the caller must delete before writing any other batch. Call this only
+        while no batch is waiting to be written. It takes about 2 ms per prefix.
         """
         ranges = []
         for bound_key in list(self._due)[:prefixes_max]:
@@ -101,10 +103,10 @@ class ScanBounds:
             self._due.pop(bound_key, None)
 
     def _evict_if_full(self) -> None:
-        """If the table is full, evict the least recently trimmed prefix. Its scans then start at the prefix: slower, but correct.
+        """If the table of bounds is full, evict the least recently trimmed prefix. Its scans then start at the prefix: slower, but correct.
 
-        A prefix that is on its way to a trim gets a second chance. Otherwise thousands of queues' `index` prefixes would evict the few
-        `jobs` prefixes, which collect the deletions of all those queues, before they were ever trimmed.
+        A prefix that already has 1% of the deletions needed for a trim gets a second chance. Otherwise thousands of queues' `index`
+        prefixes would evict the few `jobs` prefixes, which collect the deletions of all those queues, before they were ever trimmed.
         """
         if len(self._bounds) < self._prefixes_max:
             return

@@ -41,7 +41,10 @@ _ATTEMPT_KEY_BYTES: Final = len(keys.attempt_key(0, b"", 0))
 
 
 class EmptySpans:
-    """Disjoint key ranges [start, end) of one family that hold no live row. Every put must be reported to `note_puts`."""
+    """Remembers key ranges (*spans*) of one column family that hold no live row, so that scans can skip their deleted rows.
+
+    Spans are disjoint and exclude their end. Every put must be reported to `note_puts`.
+    """
 
     __slots__ = ("_ends", "_spans_max", "_starts")
 
@@ -54,9 +57,10 @@ class EmptySpans:
         return len(self._starts)
 
     def scan(self, read: Callable[[bytes, bytes, int], Rows], start: bytes, end: bytes, limit: int) -> Rows:
-        """Return what `read(start, end, limit)` would, calling it only for the segments between the spans.
+        """Return what `read(start, end, limit)` would, but call `read` only for the key ranges that are not known to be empty.
 
-        The empty ends of a segment are recorded if it was slow to read, or if they extend a span."""
+        An empty stretch found at the start or end of such a range is remembered if the read was slow, or if it adjoins a known one.
+        """
         rows: Rows = []
         while len(rows) < limit:
             index = bisect_right(self._starts, start)
@@ -92,7 +96,7 @@ class EmptySpans:
             del starts[::2], ends[::2]
 
     def note_puts(self, written: Iterable[bytes]) -> None:
-        """End each span at the first key that is written into it."""
+        """Shorten each empty range that a `written` key falls into, so that the range ends just before that key."""
         starts, ends = self._starts, self._ends
         for key in written:
             index = bisect_right(starts, key) - 1
@@ -105,8 +109,9 @@ class EmptySpans:
 def attempt_keys_in(start: bytes, end: bytes) -> list[bytes] | None:
     """Return every possible key of [start, end) if that range covers a few attempt rows of one job, otherwise None.
 
-    Purging a retried job deletes such a range, so there would be one range tombstone per job. Its rows lie at a random place on
-    disk, which is why the keys are enumerated instead of being read."""
+    This lets the caller delete the keys one by one. Otherwise every purge of a retried job would leave a range tombstone. The keys are
+    computed instead of being looked up, because the rows lie at a random place on disk.
+    """
     size = _ATTEMPT_KEY_BYTES
     job = start[: size - 4]
     if len(start) != size or end[size:] != b"\0" or not end.startswith(job):

@@ -83,7 +83,10 @@ def check_wal(db_path: Path, synced_sequence: int) -> list[Path]:
 
 
 def discard(paths: list[Path]) -> None:
-    """Empty WAL files durably, the newest first, so that a crash in between leaves the gap in place for the next check."""
+    """Truncate the WAL files that `check_wal` found after a gap, and fsync them, so that RocksDB does not replay them.
+
+    The newest goes first, so that after a crash midway the next check still finds the gap.
+    """
     for path in reversed(paths):
         with path.open("wb") as file:
             os.fsync(file.fileno())
@@ -109,7 +112,7 @@ def _read_manifest(db_path: Path) -> _Manifest | None:
 
 
 def _varint(record: bytes, position: int) -> tuple[int, int]:
-    """Return the number at `position` and the position after it. The number is 0 at the end of the record."""
+    """Decode the varint at `position`, and return its value and the position after it. The value is 0 at the end of the record."""
     value = shift = 0
     for byte in record[position : position + 10]:
         value |= (byte & 0x7F) << shift
