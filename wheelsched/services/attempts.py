@@ -58,7 +58,10 @@ class AttemptService:
         self._dispatcher.claims.give_back(jobs)
 
     def release_later(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Release undelivered jobs as `give_back` does, but also in groups that other nodes lead."""
+        """Release claimed jobs that never reached the worker, in the background and without using up an attempt.
+
+        Unlike `give_back`, this also works for jobs in groups that other nodes lead.
+        """
         for job in jobs:
             state = job.state
             group = group_of(state.job_id, self._group_count)

@@ -113,7 +113,10 @@ async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms
 
 
 async def _count_occurrences(store: Store, timetable: Timetable, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
-    """Add each schedule's future occurrences to `counts`, except the pending one, which has an index row and is already counted."""
+    """Add the future occurrences of a tenant's schedules in one group to `counts`.
+
+    Each schedule's next occurrence is left out, because it already exists as a job, which `_count_rows` counts.
+    """
     for rows in scan_slices(store, keys.SCHEDULES, keys.courses_prefix(group, tenant), size=_SLICE):
         for key, row in rows:
             course = decode_course(row)
@@ -135,7 +138,10 @@ async def _count_occurrences(store: Store, timetable: Timetable, group: int, ten
 
 
 def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
-    """Yield (time, number of runs) for a timing in [from_ms, to_ms). Each item costs about 5 us, and its number may be 0."""
+    """Yield (time, number of runs) for a schedule's occurrences in [from_ms, to_ms). Each item costs about 5 us.
+
+    Up to `_LISTED_MAX` occurrences are yielded one by one. If there are more, there is one item per minute, whose number may be 0.
+    """
     total = timing.count(from_ms, to_ms) if from_ms < to_ms else 0
     if total <= _LISTED_MAX:
         at_ms = from_ms - 1
@@ -148,7 +154,10 @@ def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int
 
 
 async def iterate_yielding(minutes: Iterable[T], queues_of: Callable[[T], Sized]) -> AsyncIterator[T]:
-    """Iterate over `minutes`, yielding to the event loop after about every `_QUEUES_AT_ONCE` queues."""
+    """Iterate over a forecast's `minutes`, letting other tasks run in between so that a large forecast does not block the event loop.
+
+    `queues_of(minute)` returns a minute's queues. Other tasks run after about every `_QUEUES_AT_ONCE` of them.
+    """
     count = 0
     for minute in minutes:
         count += 5 + len(queues_of(minute))  # a minute itself costs as much as five of its queues
@@ -171,7 +180,7 @@ def _busiest(at_ms: int, queues: Counter[str], top: int | None) -> MinuteForecas
 
 
 def due_in_minute(store: Store, group: int, at_ms: int, *, most: int) -> int:
-    """Count a group's jobs that are due in the minute of `at_ms`, stopping at `most` in each lane."""
+    """Count a group's jobs that are due in the minute of `at_ms`. Precise and flexible jobs are each counted only up to `most`."""
     start_ms = _minute(at_ms)
     count = 0
     for lane in (Lane.PRECISE, Lane.FLEXIBLE):

@@ -170,7 +170,7 @@ async def take_backup(
 async def _take_group(
     folder: Path, group: int, reader: bytes, read: Read, throttle: _Throttle, progress: BackupProgress, check: Callable[[], None]
 ) -> tuple[GroupEntry, int]:
-    """Write a group's file, and return its entry in the manifest and its format."""
+    """Write one group's backup file, starting again if the read fails. Return (its manifest entry, the group's data format number)."""
     reason = ""
     rows, size = progress.rows, progress.bytes
     for attempt in range(TRIES_MAX):

@@ -47,7 +47,10 @@ class RestoredNode:
 
 
 def origin_of(manifest: Manifest, *, hold: bool) -> str:
-    """Return the `InitialCluster.origin` of a restored cluster. It includes `hold`, because all nodes must agree on that too."""
+    """Return the text that names a restored cluster's source backup (`InitialCluster.origin`). All nodes must have the same text.
+
+    The text includes `hold` (start no jobs until an operator releases the cluster), because the nodes must agree on that too.
+    """
     return f"backup {manifest.id}" + (", held" if hold else "")
 
 
@@ -71,6 +74,7 @@ def restore(
 ) -> list[RestoredNode]:
     """Create the data directories of `nodes` from a backup. All directories are checked before any is written.
 
+    With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
     """
     directories = {}

@@ -146,7 +146,10 @@ class _Version(msgspec.Struct):
 
 
 def _checksum_of(data: bytes, checksum: str) -> str:
-    """Hash the bytes as they were read, with the checksum left out. Encoding them again would tie old backups to today's fields."""
+    """Compute a manifest's checksum from the file's raw bytes, with the stored `checksum` value blanked out.
+
+    Hashing a re-encoded manifest instead would invalidate old backups whenever `Manifest` gains a field.
+    """
     return _digest(data.replace(b'"checksum": "%b"' % checksum.encode(), b'"checksum": ""')).hexdigest()
 
 
@@ -226,7 +229,10 @@ class GroupWriter:
 
 
 class GroupFile:
-    """A reader of one group's file, which verifies every byte. `state` is available once `chunks` has yielded or finished."""
+    """A reader of one group's backup file, which verifies every byte.
+
+    `state`, the group's saved `GroupState`, is available only after `chunks()` has yielded its first chunk or has finished.
+    """
 
     def __init__(self, folder: Path, entry: GroupEntry) -> None:
         self._path = folder / entry.file

@@ -38,9 +38,10 @@ def check_target_groups(manifest: Manifest, group_count: int) -> None:
 
 
 def restored_state(state: GroupState) -> GroupState:
-    """Return the state from which a restored group starts its new log.
+    """Return the `GroupState` with which a restored group starts its new Raft log, given the state in the backup.
 
-    It has the same first index as any new group, so an empty node can join only by snapshot.
+    The log starts at the same index as that of any new group. The restored rows are in no log entry, so a node without them can join only
+    by snapshot.
     """
     return replace(
         state,
@@ -57,9 +58,10 @@ def restored_state(state: GroupState) -> GroupState:
 def fill_group(
     store: Store, folder: Path, entry: GroupEntry, *, hold: bytes = b"", on_rows: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Write a group's rows into a store that has none of them, and then the rows that start its Raft log.
+    """Write a group's rows from a backup into a store that has none of them, and then the rows that start its Raft log.
 
-    `hold` is the backup's id if the cluster is to start on hold, and otherwise empty. It matters only for the meta group.
+    `hold` is the backup's id if the cluster is to start no jobs until an operator releases it, and otherwise empty. It matters only for the
+    meta group.
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
     group = entry.group
@@ -107,7 +109,11 @@ def _owners(chunk: RowsChunk) -> list[str]:
 
 
 def _is_of_old_cluster(family: str, key: bytes) -> bool:
-    """Return whether a row describes the old cluster's members, hold or feed id. The new cluster writes its own such rows."""
+    """Return whether a row describes the backed-up cluster itself. A restore skips such rows, because the new cluster writes its own.
+
+    They hold the cluster's identity, members and group placement, its event feed's id, and the flag that keeps jobs from starting after a
+    restore.
+    """
     return family == keys.META and (
         key in (cluster.CLUSTER_KEY, keys.HOLD_KEY, events.FEED_ID_KEY) or key.startswith((cluster.MEMBERS_PREFIX, cluster.GROUPS_PREFIX))
     )

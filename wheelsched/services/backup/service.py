@@ -189,7 +189,10 @@ async def _empty_store(url: str) -> ObjectStore:
 
 
 def _make_folder(path: str) -> tuple[Path, bool]:
-    """Claim an empty directory, and return it and whether it was made here. Raises `InvalidRequest`."""
+    """Reserve a new or empty directory for a backup by putting a marker file in it. Return (directory, whether this call created it).
+
+    Raise `InvalidRequest` if the path is relative, in use or not writable.
+    """
     folder = Path(path)
     if not folder.is_absolute() or "\0" in path:
         raise _bad_path(path, "is not absolute; send the full path of a directory on the node that receives this request")

@@ -46,7 +46,8 @@ log = structlog.get_logger()
 class Archive(JobPurger):
     """A job purger that writes each job to object storage before removing it.
 
-    `line_of(state)` renders a job as the API does, or returns empty bytes if the job has changed since. Without it, nothing is purged.
+    `line_of(state)` returns a job's line in the archive file: the job as the API renders it, or empty bytes if the job has changed since
+    `state` was read. While `line_of` is None, nothing is purged.
     """
 
     # The next sweep is an hour away, so each sweep runs to completion.

@@ -115,8 +115,9 @@ class BlobService:
         return ref, size
 
     async def open(self, tenant: str, ref: str) -> Download | None:
-        """Return a blob for download, or None if the tenant has no such blob. Nothing is read or needs closing until `pieces` is
-        iterated.
+        """Return a blob for download, or None if the tenant has no such blob.
+
+        The content is not fetched until the caller iterates over `Download.pieces`, so an unused result needs no closing.
         """
         objects = self._required()
         at_ms = uploaded_at_ms(ref)

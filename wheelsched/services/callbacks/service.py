@@ -104,7 +104,8 @@ class CallbackService:
     async def complete_many(self, ends: Sequence[CallbackResult]) -> list[Reply]:
         """Record the results of callbacks and return the replies in order.
 
-        A failed circuit breaker probe does not count as an attempt, so its job is released instead.
+        A probe is a callback sent to test whether a target with an open circuit breaker has recovered. A failed probe does not count as an
+        attempt, so its job is released instead of completed.
         """
         if all(end.endpoint is TargetHealth.FAILURE for end in ends):
             await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
@@ -183,5 +184,8 @@ class CallbackService:
 
 
 def _probe_error(end: CallbackResult) -> bytes:
-    """Return a failed probe's error without the response body. A job's history keeps the errors of its newest 100 probes."""
+    """Return the JSON error to store for a failed circuit breaker probe: only the type and a truncated message.
+
+    The response body is left out to save space, because a job's history keeps the errors of its newest 100 probes.
+    """
     return msgspec.json.encode({"type": end.kind, "message": end.message[:_PROBE_MESSAGE_LENGTH_MAX]})

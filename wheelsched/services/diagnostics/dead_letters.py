@@ -27,7 +27,10 @@ GROUPS_MAX: Final = 5_000
 
 
 class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
-    """The dead jobs of one queue that share an error pattern. The times are of the first and last death; `job_id` died last."""
+    """The dead jobs of one queue whose errors are the same apart from numbers and ids.
+
+    `first_at_ms` and `last_at_ms` are when the first and the last of them died, and `job_id` is the job that died last.
+    """
 
     queue: str
     pattern: str
@@ -59,8 +62,9 @@ class DeadLetterGroups:
         leaders.serve(DEAD_GROUPS, self._groups_here)
 
     async def read(self, tenant: str, queue: str) -> tuple[list[ErrorGroup], bool]:
-        """Group the newest `JOBS_MAX` dead letters by `fire_at`. Return the groups, largest first, and whether they cover all dead
-        letters.
+        """Group a tenant's dead jobs by queue and error. Return (the groups, largest first; whether they cover all dead jobs).
+
+        Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues.
         """
         wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}))
         span = Span.of(wanted)

@@ -1,4 +1,4 @@
-"""A summary of a tenant's jobs and of the cluster's trouble.
+"""Builds the overview: a tenant's job counts and their recent history, and the current problems of its queues and the cluster.
 
 It uses whichever nodes respond within a second, because it is needed most when some are down.
 """
@@ -55,10 +55,12 @@ CONDITION: Final[Rpc[_Condition]] = Rpc("condition", tuple[()], _Condition, is_s
 
 @dataclass(frozen=True, slots=True)
 class OverviewView:
-    """A tenant's overview, merged from all nodes.
+    """A tenant's job counts, lateness, problems (`trouble`) and recent history, merged from all nodes.
 
-    `jobs` is ordered like `QueueState.sums`, and `lateness` is indexed by lane. `history` has one list for each of `queue_stats.SERIES`,
-    with None for the steps before any node was running.
+    `jobs` has the numbers of scheduled, queued, running, retrying and dead jobs, in that order.
+    `lateness` has the quantiles of how late jobs started: first for precise jobs, then for flexible ones.
+    `history` has one time series for each name in `queue_stats.SERIES`, with a value every 10 seconds. A value is None if no node was
+    running yet.
     """
 
     now_ms: int
@@ -139,9 +141,10 @@ class OverviewService:
                 await asyncio.sleep(0)
 
     async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
-        """Return a tenant's job totals, and record them in its history for every step since `from_step`.
+        """Return a tenant's numbers of scheduled, queued, running, retrying and dead jobs. Add the queued and running to its history.
 
-        Several steps are filled at once if a virtual clock jumped over them; nothing happened during those steps.
+        The history has one value per 10-second step. Every step from `from_step` to now is filled, because a virtual clock may have jumped
+        over several; nothing happened during those.
         """
         sums = [0] * 5
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):
@@ -159,14 +162,17 @@ class OverviewService:
         return _Condition(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms)
 
     async def _cluster_trouble(self) -> list[Trouble]:
-        """Return the cluster's current trouble, each item dated from when this node first saw it."""
+        """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
         now_ms = self._clock.wall_ms()
         found = list(self._faults(await self._leaders.ask_everyone(CONDITION)))
         self._since_ms = {(code, node): self._since_ms.get((code, node), now_ms) for code, node, _, _ in found}
         return [Trouble(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
 
     def _faults(self, conditions: dict[int, _Condition]) -> Iterator[tuple[TroubleCode, int, int, str]]:
-        """Yield (code, node id or 0, count, detail) for each problem that the nodes' conditions reveal."""
+        """Yield (problem code, node id or 0, count affected, message) for each problem of the cluster.
+
+        `conditions` has the health report of each node that responded, by node id.
+        """
         for node in self._leaders.peers():
             if node not in conditions:
                 yield "node-down", node, 1, f"node {self._name_of(node)} is not responding"
@@ -189,7 +195,10 @@ class OverviewService:
 
 
 def _summed(parts: tuple[list[int], ...]) -> list[int | None]:
-    """Sum the nodes' series. They all end at the current step, but each begins when its node started."""
+    """Add up the nodes' time series point by point, aligned at their ends. Points from before any node started are None.
+
+    The series differ in length, because all end now but each begins when its node started.
+    """
     known = max(map(len, parts))
     padded = [[0] * (known - len(part)) + part for part in parts]
     return [*[None] * (STEP_COUNT - known), *map(sum, zip(*padded, strict=True))]

@@ -1,4 +1,4 @@
-"""Emits an event when a queue's trouble begins or ends, for tenants that have a sink for such events.
+"""Emits an event when a queue's problem ("trouble", such as having no worker) begins or ends, for tenants with a sink for such events.
 
 A queue's name maps to a group, whose leader reports its trouble. Open trouble is stored in that group, so a new leader does not report
 it again.
@@ -31,7 +31,10 @@ _Name = tuple[str, str, str]  # tenant, queue, code
 
 
 class TroubleMonitor:
-    """Compares current queue trouble with what has been reported. `trouble(tenant)` returns a tenant's current trouble."""
+    """Emits an event whenever a queue's problem, such as having no worker, begins or ends.
+
+    It compares the current problems, which `trouble(tenant)` returns, with those that it has already reported.
+    """
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class TroubleMonitor:
         return self._sinks.tenants_wanting("trouble")
 
     async def check(self) -> None:
-        """Report the trouble that has begun or ended since the last check. Raise `WheelschedError` if any group has no leader."""
+        """Emit events for queue problems that began or ended since the last check. Raise `WheelschedError` if any group has no leader."""
         tenants = dict.fromkeys(self.tenants)
         seen: dict[_Name, Trouble] = {}
         for tenant in tenants:
@@ -82,7 +85,10 @@ class TroubleMonitor:
         return found
 
     async def _propose_own(self, commands: list[TellTrouble]) -> None:
-        """Propose the commands that belong to groups led by this node. A queue's name maps to a group as a schedule's name does."""
+        """Propose the problem reports that this node is responsible for, and drop the rest, which other leaders propose.
+
+        Each queue is assigned to a group by its name, in the same way as a schedule. That group's leader reports the queue's problems.
+        """
         pairs = [(self._dispatcher.group_of_schedule(command.tenant, command.trouble.queue), command) for command in commands]
         own = [(group, command) for group, command in pairs if group in self._dispatcher.led]
         await (self._leaders.propose(own) if own else asyncio.sleep(0))

@@ -41,7 +41,10 @@ _PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {
 
 
 class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One event: either a job's transition (`state`, and its history row `record` if it has one) or a queue's `trouble`."""
+    """One event of the feed: a job changed its status, or a queue's problem began or ended.
+
+    A job event has `state`, and also `record` if the change wrote a history row. A queue event has `trouble`.
+    """
 
     at_ms: int
     group: int
@@ -63,7 +66,10 @@ class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def events_in(row: FeedRow, group: int, end: Position, after: Position, wanted: EventFilter) -> Iterator[FeedEvent]:
-    """Yield the events of a row that match `wanted` and come after the position `after`. `end` is the position of the row's last event."""
+    """Yield the events stored in one feed row that match `wanted` and come after the position `after`.
+
+    A position is (time, event number) within a group's feed. `end` is the position of the row's last event.
+    """
     (at_ms, last), types, queues = end, wanted.types, wanted.queues
     if row.trouble is not None and (not types or "trouble" in types) and (not queues or row.trouble.queue in queues):
         yield FeedEvent(at_ms, group, last, "trouble", row.trouble.queue, trouble=row.trouble)

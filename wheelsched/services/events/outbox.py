@@ -15,7 +15,10 @@ _TAKEN_MAX: Final = 16
 
 
 class SendResult(NamedTuple):
-    """The result of sending one batch. `error` is empty after a 2xx response; the numbers are 0 if there was no such value."""
+    """The result of sending one batch of events to a sink.
+
+    `error` is empty after a 2xx response. `http_status` is 0 if there was no response, and `retry_after_s` is 0 if no delay was requested.
+    """
 
     error: str
     http_status: int = 0
@@ -23,7 +26,10 @@ class SendResult(NamedTuple):
 
 
 class Outbox:
-    """Holds batches until an executor reports their result. Its size is bounded because each sender holds a callback slot."""
+    """Holds batches of events for sinks until an executor has sent them and reported the result.
+
+    It needs no size limit of its own: a sender first takes one of the limited slots for outgoing requests, which callbacks also use.
+    """
 
     def __init__(self) -> None:
         self._numbers = count()

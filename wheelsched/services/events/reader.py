@@ -146,9 +146,10 @@ class FeedReader:
         return (0, 0) if row is None else events.position_in(row)
 
     def read_here(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
-        """Read events from this node's rows. No position may be before `trimmed`.
+        """Read up to `limit` matching events from this node's rows, starting after each group's position in `positions`.
 
-        This method never awaits, so no event can be deleted during the read.
+        The caller must check with `trimmed` that no event after those positions has been deleted. This method never awaits, so no event can
+        be deleted during the read.
         """
         found, budget = FeedSlice([], dict(positions)), _SCANNED_MAX
         for at_ms, group, number, data in heapq.merge(*(self.rows(group, tenant, after) for group, after in positions.items())):
@@ -164,7 +165,10 @@ class FeedReader:
         return _merged([found], limit)
 
     def rows(self, group: int, tenant: str, after: Position) -> Iterator[tuple[int, int, int, bytes]]:
-        """Yield (time, group, number, row) for each of the tenant's feed rows that ends after the position `after`."""
+        """Yield the tenant's stored feed rows in a group that have events after the position `after`, oldest first.
+
+        Each item is (time, group, number of the row's last event, encoded row).
+        """
         if after[1] == self._replicas.feed_head(group)[1]:
             return
         prefix = key_of(group, EVENTS, tenant)

@@ -1,4 +1,4 @@
-"""A leader's periodic work for the feed: it checks for queue trouble, and deletes events older than `feed.keep_s`."""
+"""A leader's periodic work for the event feed: it emits events for queue problems, and deletes events older than `feed.keep_s`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _STOPS_MAX: Final = 240
 
 
 class FeedRetention:
-    """Runs the trouble checks and trims the feed. With a real clock use `run`; a virtual clock calls `run_once` at each of `stops`."""
+    """Periodically emits events for queue problems and deletes expired events.
+
+    With a real clock, start `run`. With a virtual clock, call `run_once` at each of the times that `stops` returns.
+    """
 
     def __init__(
         self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, alerts: TroubleMonitor, clock: Clock, *, keep_s: int
@@ -48,7 +51,7 @@ class FeedRetention:
         return range(first_ms, to_ms, _CHECK_EVERY_MS)[:_STOPS_MAX] if self._alerts.tenants else ()
 
     async def run_once(self) -> None:
-        """Check for trouble and trim the feed, each only if it is due."""
+        """Check the queues for problems and delete expired events. Each of the two is skipped unless its interval has passed."""
         now_ms = self._clock.mono_ms()
         if self._dispatcher.on_hold or not self._dispatcher.led:
             return

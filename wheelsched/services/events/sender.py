@@ -67,10 +67,11 @@ class ProbeQueue:
 
 @dataclass(slots=True, eq=False)
 class Sink:
-    """This node's in-memory state of one sink.
+    """This node's in-memory state of one sink, which is a webhook that receives job events.
 
-    `slots` counts the sink's requests in flight. `unproven_slots` is shared by all of the tenant's sinks, and counts requests to those
-    not known to be healthy. `is_healthy` says whether the last request succeeded, and is None before the first.
+    `slots` counts the sink's requests in flight.
+    `unproven_slots` is shared by all of the tenant's sinks, and counts requests to those not known to be healthy.
+    `is_healthy` says whether the last request succeeded, and is None before the first.
     """
 
     tenant: str
@@ -99,8 +100,8 @@ class Sink:
 class Stream:
     """The delivery state of one group's events to one sink.
 
-    After a failure, `error` and `failed_count` hold the batch's error and number of events until it is delivered. `task` is set while
-    there is something to send.
+    After a batch fails, `error` says why and `failed_count` is its number of events, until a retry succeeds. `task` is the task that sends
+    the batches, and is None while there is nothing to send.
     """
 
     sink: Sink
@@ -119,7 +120,11 @@ class _Batch:
 
 
 class SinkSender:
-    """Reads, signs and sends the batches of all streams. It calls `on_moved(stream, has_sent)` when a stream's progress changes."""
+    """Reads events from the feed, and signs and sends them to sinks in batches. A stream is one group's events going to one sink.
+
+    `on_moved(stream, has_sent)` is called when a stream advances in the feed. `has_sent` is False if it only passed over events that the
+    sink does not want.
+    """
 
     def __init__(
         self,
@@ -190,9 +195,10 @@ class SinkSender:
 
     @asynccontextmanager
     async def _slot(self, sink: Sink) -> AsyncIterator[None]:
-        """Hold one of the request slots that sinks share with callbacks.
+        """Wait for a free slot for an outgoing request to `sink`, and hold it. Sinks share these slots with callbacks.
 
-        A tenant's sinks that might hang share one target's limit, except for one request each that tests whether the sink responds.
+        Sinks that are not known to be healthy might hang and use up the slots. So each of them gets one request of its own, which tests
+        whether it responds. Their further requests share one limit per tenant, as if they all went to a single callback target.
         """
         async with sink.slot_lock:  # be fair between sinks, however many groups each has waiting
             await _wait_while_paused(sink)
@@ -235,7 +241,10 @@ class SinkSender:
                 return batch
 
     async def _post(self, sink: Sink, batch: _Batch) -> str | None:
-        """Send a batch and return its error, empty if it was delivered. Return None if it has to be sent again in smaller batches."""
+        """Send a batch of events to a sink. Return an empty string if it was delivered, and otherwise the error.
+
+        Return None if the sink rejected the batch as too large (413). The caller then sends the events again in smaller batches.
+        """
         try:
             keys = await self._signing.live(sink.tenant)
         except WheelschedError as refusal:
