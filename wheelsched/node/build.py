@@ -244,7 +244,7 @@ def _add_monitoring(node: Node) -> None:
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:
-    """Await `work`. If the transport's task `running` fails first, raise its exception."""
+    """Await `work`, but cancel it if `running`, the task that runs the transport, fails first. Then raise that task's exception."""
     task = asyncio.ensure_future(work)
     try:
         await asyncio.wait({running, task}, return_when=asyncio.FIRST_COMPLETED)

@@ -33,7 +33,7 @@ _SPEC: Final = encode_spec(JobSpec(max_attempts=100))
 
 
 class Canaries:
-    """Creates and runs a node's canary jobs, and reports their lateness and last success as metrics."""
+    """Tests the node end to end with periodic no-op jobs (canaries), and reports their lateness and last success as metrics."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -95,7 +95,10 @@ class Gauges:
             yield "schedules", (state,), sum(self._schedules[group][state] for group in self._dispatcher.led if group in self._schedules)
 
     def _count_schedules(self) -> Iterator[bool]:
-        """Count the schedules of the led groups in an endless cycle. Yield False after each slice, and True after each full pass."""
+        """Keep recounting the active and paused schedules in the groups that this node leads. The generator never ends.
+
+        It yields False after each slice of rows, so that the caller can pause, and True after each pass over all groups.
+        """
         while True:
             for group in list(self._dispatcher.led):
                 counts: Counter[str] = Counter()
@@ -106,7 +109,10 @@ class Gauges:
             yield True
 
     def _queue_samples(self) -> Samples:
-        """Yield the samples of each queue. Queues that have no labels of their own are aggregated and yielded last."""
+        """Yield the metric samples of each queue.
+
+        The number of distinct queue labels is limited. Queues beyond that limit are aggregated under one label, and yielded last.
+        """
         metrics = self._node.metrics
         others: dict[tuple[str, tuple[str, ...]], float] = {}
         for queue in list(self._dispatcher.queues):

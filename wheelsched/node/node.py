@@ -94,8 +94,8 @@ class Node(Components):
 
         If a background task fails, the node stops and the exception propagates.
 
-        With a virtual clock, only work that is due at start-up runs without the clock being advanced. If `settles` is False, that work
-        also waits for `time_travel`.
+        `settles` matters only with a virtual clock. If it is True, work that is already due at start-up runs at once. All other work waits
+        until the clock is advanced through `time_travel`.
         """
         if settles and self.clock_is_virtual:
             self.background_tasks["settling"] = self.time_travel.settle
@@ -167,10 +167,11 @@ class Node(Components):
         return new_job_id(self.clock.wall_ms(), self.rng)
 
     def new_job_ids(self, tenant: str, count: int) -> list[bytes]:
-        """Return ids for a batch of jobs that have no idempotency keys.
+        """Return `count` new ids for jobs that have no idempotency keys.
 
-        Ids normally share a partition. They are spread at random if something relies on an even spread: other nodes, which should get
-        their share of every batch, or `max_due_per_minute`, of which each group enforces a share.
+        On a single node, the ids normally share a partition, and so a Raft group. They are spread over random groups in a cluster, so that
+        every node gets its share of a batch. They are also spread if the tenant has a `max_due_per_minute` quota, because each group
+        enforces an equal part of that quota.
         """
         now_ms = self.clock.wall_ms()
         if self.replicas.groups_share_fate and not self.quotas.minute_max(tenant):
@@ -205,7 +206,10 @@ class Node(Components):
         return await self.leaders.propose(with_groups(commands, self.group_count))
 
     async def release_hold(self, author: Author = NOBODY) -> bool:
-        """Let a cluster that was restored on hold start dispatching. Return False if it was not on hold."""
+        """Let jobs start in a cluster that was put on hold when it was restored from a backup. Return False if it was not on hold.
+
+        The hold gives an operator time to check the data. `author` identifies the caller in the audit log.
+        """
         return not (await self.leaders.propose_meta(ReleaseHold(author))).replayed
 
     def use_limits(self, limits: LimitSettings) -> None:
@@ -221,8 +225,10 @@ class Node(Components):
         return not self.clock_is_virtual and self.clock.mono_ms() - self.dispatcher.firing.swept_at_mono_ms > STUCK_MS
 
     def readiness(self) -> Readiness:
-        """Return whether this node can serve requests as well as any other could (see `cluster/routing/reachability.py`),
-        and if not, why."""
+        """Return whether clients should send requests to this node and, if not, the reasons.
+
+        A group that has no leader anywhere does not make the node unready, because no other node could serve that group either.
+        """
         reasons = []
         if self._draining:
             reasons.append("the node is shutting down")

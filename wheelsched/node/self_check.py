@@ -30,12 +30,12 @@ log = structlog.get_logger()
 
 
 async def watch_leader_health(node: Components) -> None:
-    """Transfer this node's leaderships whenever it is unfit to lead, until cancelled. It is unfit if:
+    """Transfer this node's leaderships whenever it is unfit to lead, until cancelled. The node is unfit if:
 
-    - Its clock is wrong. The transfer is repeated whenever it is elected anyway.
-    - Its disk or network is slow, since the others can commit without it. This happens at most every ten seconds, in case all nodes are
-      slow.
-    - It cannot reach a leader that its peers reach, because that leader's workers then cannot reach this node's groups.
+    - Its clock is wrong. If it is elected again, it transfers the leadership again.
+    - Its disk or network is slow, so the others would commit faster without it. In case all nodes are slow, this causes a transfer at
+      most every ten seconds.
+    - It cannot reach a leader that its peers can reach. Workers connected to that leader then cannot claim from this node's groups.
     """
     assert node.network is not None
     guard, cooldown_until_ms = node.network.clock_guard, 0
@@ -60,7 +60,7 @@ async def watch_leader_health(node: Components) -> None:
 
 
 async def release_workers(node: Components) -> None:
-    """End the long polls of a node that is cut off, so that their workers move to another node."""
+    """End all long polls whenever this node has lost contact with group leaders, so that workers move to another node."""
     while True:
         if node.leaders.reach.is_cut_off:
             node.access.end_polls(node.access.polls)
@@ -68,7 +68,10 @@ async def release_workers(node: Components) -> None:
 
 
 async def watch_disk(node: Components, stop: Callable[[], None]) -> None:
-    """Stop the node if its disk is full or an fsync hangs. Also advance the scan bounds of key ranges past their deleted rows."""
+    """Check the disk until cancelled. Call `stop` if it is nearly full, and exit the process at once if an fsync hangs.
+
+    Each check also moves the start of range scans past rows that have been deleted, so that later scans need not skip them.
+    """
     while True:
         node.store.check_disk()
         if node.store.sync_pending_ms() > SYNC_STALL_MS:

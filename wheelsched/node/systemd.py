@@ -54,7 +54,10 @@ class Systemd:
 
     @contextmanager
     def reloading(self) -> Iterator[None]:
-        """Announce a reload around the block. Stay silent if the node is not listening yet, because a reload ends with READY=1."""
+        """Tell systemd that the node is reloading while the block runs.
+
+        Send nothing if the node is not listening yet: the end of a reload is reported as READY=1, which would announce start-up too early.
+        """
         is_notified = self._is_started and notify_systemd("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         yield
         if is_notified and self._is_started:

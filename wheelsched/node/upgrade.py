@@ -34,7 +34,10 @@ RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
 
 
 class FormatUpgrade:
-    """Proposes `RaiseFormat` for the groups that this node leads. `on_format(format)` is called with the cluster's format when it rises."""
+    """Switches the groups that this node leads to a newer data format, once every member of the cluster supports it.
+
+    `offered` is the newest format that this node is willing to use. `on_format` is called with the cluster's new format after a switch.
+    """
 
     def __init__(self, offered: int, store: Store, replicas: MultiRaft, leaders: LeaderRouter, on_format: Callable[[int], None]) -> None:
         self._offered = offered
@@ -74,12 +77,12 @@ class FormatUpgrade:
             self._wake.set()
 
     def propose_single_node(self) -> None:
-        """Propose the switch for all groups of a single node, which has nobody to wait for."""
+        """Propose the newest allowed data format for all groups at once. This is for a single node, which has no peers to ask first."""
         command = RaiseFormat(self._offered)
         self._replicas.propose_many([(group, command) for group in self._behind((META_GROUP, *self._groups), self._offered)], own=True)
 
     async def run(self) -> None:
-        """Raise formats whenever that becomes possible, until cancelled."""
+        """Switch to a newer data format whenever all members support one, until cancelled."""
         retry_s = RETRY_MIN_S
         while True:
             self._wake.clear()
@@ -92,7 +95,10 @@ class FormatUpgrade:
             retry_s = RETRY_MIN_S if is_done else min(2 * retry_s, RETRY_MAX_S)
 
     async def _raise_formats(self) -> bool:
-        """Raise the format of the groups that this node leads, if possible. Return True if nothing is left to do."""
+        """Try once to switch the groups that this node leads to a newer data format.
+
+        Return False if this node leads the meta group and that group is still below the offered format, so that the caller must retry.
+        """
         if self._behind((META_GROUP,), self._offered):
             await self._raise_meta()
         if (wanted := self.format) > self._seen_format:
