@@ -55,9 +55,9 @@ class _Token(Protocol):
 
 
 def claim(context: ApplyContext, command: Claim) -> Reply:
-    """Lease each listed job that is QUEUED at the given version.
+    """Lease each listed job to the command's worker, provided that the job is QUEUED and still has the listed version.
 
-    The reply has one state per job, or None if another claim, a cancellation or the start deadline came first.
+    The reply's `states` has one item per job: its new state, or None if another claim, a cancellation or the start deadline came first.
     """
     jobs, lease_ms, worker = command.jobs, command.lease_ms, command.worker
     states: list[JobState | None] = []
@@ -128,7 +128,10 @@ def _complete_again(context: ApplyContext, command: Complete) -> Reply:
 
 
 def extend(context: ApplyContext, command: Extend) -> Reply:
-    """Renew the lease with a new length, counted from the stamp. The version is unchanged, so the attempt's timers stay valid."""
+    """Renew a job's lease with a new length, counted from the log entry's timestamp.
+
+    The job's version is unchanged, so the attempt's timers stay valid.
+    """
     before = _leased(context, command, command.tenant)
     if before is None:
         return _stale(command)
@@ -138,7 +141,7 @@ def extend(context: ApplyContext, command: Extend) -> Reply:
 
 
 def expire(context: ApplyContext, command: Expire) -> Reply:
-    """End an attempt whose lease or timeout has expired. If `attempt` is 0, skip a job that has missed its start deadline."""
+    """End an attempt whose lease or timeout has expired. If `command.attempt` is 0, skip a job that has missed its start deadline."""
     if command.attempt == 0:
         return _expire_start(context, command.job_id)
     before = _leased(context, command)
@@ -161,7 +164,8 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
 def release(context: ApplyContext, command: Release) -> Reply:
     """Return a leased job to its queue without counting the attempt, or make it CANCELLED if cancellation was requested.
 
-    A job that reached a worker has met its start deadline, however late it is released. An undelivered claim does not count as a start.
+    A job that reached a worker has met its start deadline, so the deadline no longer applies. If the claim never reached a worker
+    (`command.undelivered`), the deadline stays.
     """
     before = _leased(context, command, command.tenant)
     if before is None:
@@ -219,10 +223,10 @@ def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
 
 
 def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
-    """Delete the history rows of releases that are more than `_RELEASE_VERSIONS_KEPT` versions old.
+    """Delete the history rows that record releases of this job, once they are more than `_RELEASE_VERSIONS_KEPT` versions old.
 
-    Releases are not counted, so nothing else bounds their number. Each release checks only the few versions that have just become too
-    old. A row escapes that only if counted attempts or manual changes came in between, and at most one escapes for each of those.
+    A release does not count as an attempt, so nothing else limits the number of these rows. Each call checks only the few versions that
+    have just become too old. It can miss a row if counted attempts or manual changes came in between, but at most one row for each.
     """
     newest = job.version + 1 - _RELEASE_VERSIONS_KEPT
     for version in range(max(newest - _RELEASE_VERSIONS_CHECKED, 1) + 1, newest + 1):

@@ -21,9 +21,10 @@ def free_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
 
 
 def refuse_old_blobs(stamp_ms: int, spec: bytes, *, before: bytes = b"", under: str = "") -> Reply | None:
-    """Return a rejection if `spec` references a blob that is too old to get new references, or None.
+    """Return a rejection if the job spec references a blob that was uploaded too long ago to get new references, or None.
 
-    `before`: the spec that is being replaced. Its references may be kept.
+    `stamp_ms`: the log entry's timestamp.
+    `before`: the spec that is being replaced. Blobs that it already references are allowed.
     `under`: the JSON pointer of the spec in the request body, for the error.
     """
     for ref, pointer in named_by(spec).items():

@@ -18,7 +18,7 @@ _GROUPS_MAX = 256  # 128 data groups, and the meta group
 
 
 def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
-    """Write the command's member and group rows, all or none. The reply's `count` is the new version."""
+    """Write the command's member and group rows, all or none. The reply's `count` is the new version of the membership."""
     txn = context.txn
     data = txn.get(keys.META, cluster.CLUSTER_KEY)
     before = None if data is None else cluster.decode_cluster(data)

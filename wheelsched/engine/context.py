@@ -62,8 +62,8 @@ _EXPIRED_ROWS_PER_WRITE: Final = 4
 class ApplyContext:
     """The state of one log entry while it is being applied. Every rule receives it.
 
-    `stamp_ms` is the leader's clock when it proposed the entry, and decides what is due.
-    `time_ms` is the highest stamp so far. It never goes back, and is used for the timestamps of rows and events.
+    `stamp_ms`: the entry's timestamp ("stamp"), which is the leader's clock when it proposed the entry. It decides what is due.
+    `time_ms`: the group's highest timestamp so far. It never goes back, and is the time that rows and events record.
     """
 
     __slots__ = (
@@ -83,7 +83,10 @@ class ApplyContext:
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[ApplyContext, JobState], None]
     ) -> None:
-        """Begin an entry. `on_run_end(context, state)` is called whenever a run of a schedule or a task of a flow finishes."""
+        """Create the context for one log entry. `on_run_end(context, state)` is called when a job that has a `state.run` finishes.
+
+        Such a job is a run of a schedule, a flow, a task of a flow, or a job with a job key.
+        """
         self._on_run_end = on_run_end
         self.group = group
         self.group_state = group_state
@@ -99,15 +102,15 @@ class ApplyContext:
         self.touched_keys: KeyIndex | None = None
 
     def key_index(self) -> KeyIndex:
-        """Return the index of job keys, which an entry without keyed jobs never opens."""
+        """Return this log entry's `KeyIndex`, which tracks the unfinished jobs of each job key. It is created on first use."""
         if self.touched_keys is None:
             self.touched_keys = KeyIndex(self.txn)
         return self.touched_keys
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:
-        """Allocate the serial number of a new job.
+        """Allocate a new job's serial number, which is unique in the cluster and sorts jobs by creation.
 
-        `order` is the job's rank among those created through the node that received the request. If it is 0, the entry's time is used.
+        `order` is the creation counter that the job got from the node that received the request. If it is 0, the log entry's time is used.
         """
         last = self.group_state.order
         self.group_state.order = order = max(last + 1, order or order_at(self.time_ms))
@@ -145,7 +148,10 @@ class ApplyContext:
         )
 
     def record_audit(self, author: Author, tenant: str, thing: str) -> None:
-        """Write an audit row for a change, unless `author` has no action. Each new row also deletes a few expired ones."""
+        """Add a row to the audit log, saying that `author` changed `thing` (a name or id). Do nothing if `author.action` is empty.
+
+        Each call that adds a row also deletes a few expired ones.
+        """
         if not author.action:
             return
         prefix = audit.audit_prefix(self.group)
@@ -157,19 +163,22 @@ class ApplyContext:
         self.txn.put(keys.META, prefix + audit.place_of(row), audit.encode(row))
 
     def visible_status(self, state: JobState) -> Status:
-        """Return the job's visible status (see `status_of`) at this point in the log."""
+        """Return the job's status as clients see it at this point in the log.
+
+        It can differ from the stored status: a waiting job, for example, is QUEUED once the watermark reaches its due time (`status_of`).
+        """
         return status_of(state, self.group_state.watermark_ms)
 
     def status_after_fire(self, state: JobState) -> Status:
-        """Return the visible status that the job will have once this entry's `Fire` has moved the watermark to the stamp."""
+        """Return the status that clients will see once a `Fire` has advanced the watermark to this log entry's timestamp."""
         return status_of(state, max(self.group_state.watermark_ms, self.stamp_ms))
 
     def settle_due(self, due_at_ms: int) -> tuple[int, bool]:
-        """Return `(due time, held)` for a job that should be due at `due_at_ms`. Create, update, redrive and retry all use this rule.
+        """Return `(due time, held)` for a job that should be due at `due_at_ms`. A held job is one that the watermark does not fire.
 
-        A time at or before the stamp becomes the stamp, so the `Fire` that follows makes the job QUEUED. A later time may still be at or
-        below the watermark, if the clock went back or the previous leader's clock ran ahead. Such a job is held, because it would otherwise
-        appear QUEUED before its time (`never_early`).
+        A time that has passed becomes the log entry's timestamp, so the `Fire` that follows makes the job QUEUED. A future time may still
+        be at or below the watermark, if the clock went back or the previous leader's clock ran ahead. Such a job is held, because it would
+        otherwise appear QUEUED before its time (`never_early`). Create, update, redrive and retry all use this rule.
         """
         if due_at_ms <= self.stamp_ms:
             return self.stamp_ms, False
@@ -209,7 +218,9 @@ class ApplyContext:
         self.effects.append(JobsChanged(cause, [before], []))
 
     def put_job(self, state: JobState, spec: bytes, payload: bytes) -> None:
-        """Write a job's job row and index row. For a run of a schedule, also add it to the schedule's list of runs.
+        """Write a job's spec and payload (its "job row") and its entry in its queue's index, and record the blobs that it references.
+
+        A run of a schedule is also added to the schedule's list of runs.
 
         These rows keep the version that the job has now, because claims and retries do not rewrite them. The loader takes a timer's
         version from the job row, so a rule that increments the version of a job that has not fired must write them again.
@@ -243,13 +254,16 @@ class ApplyContext:
         return keys.run_key(self.group, run.schedule_id, state.fire_at_ms, run_instant_ms(state), state.job_id)
 
     def mark_held(self, before: JobState, after: JobState) -> None:
-        """Rewrite the job row if the `held` flag changed, because the row's header has a copy of it."""
+        """Copy a changed `held` flag from the job's state to the header of its job row. The watermark does not fire a held job."""
         if before.held != after.held:
             spec, payload = split_job(self.job_row(before))
             self.txn.put(keys.JOBS, job_key_of(self.group, after), encode_job(after, spec, payload))
 
     def finish(self, cause: str, before: JobState, after: JobState, *, error: bytes = b"", result: bytes = b"") -> JobState:
-        """Move a finished job from the `jobs` and `index` families to `done`, and return the state that was stored."""
+        """Store a job's final state `after`, and return it as stored, with its size and retention updated.
+
+        The job's rows move from the column families `jobs` and `index` to `done`. `cause` names the transition (`states.MOVES`).
+        """
         group, txn = self.group, self.txn
         job_key = job_key_of(group, before)
         job = self._read_job(before, job_key)
@@ -292,9 +306,9 @@ class ApplyContext:
         return done
 
     def waiting_again(self, before: JobState, due_at_ms: int) -> JobState:
-        """Return the state in which a finished job waits to run again.
+        """Return the new state of a finished job that is to run again at `due_at_ms`, without storing it.
 
-        It gets a new `fire_at` and a fresh allowance of `max_attempts`, and keeps the idempotency key of its first run.
+        The job gets a new `fire_at` and a fresh allowance of `max_attempts`, and keeps the idempotency key of its first run.
         """
         fire_at_ms, held = self.settle_due(due_at_ms)
         return replace(
@@ -311,7 +325,10 @@ class ApplyContext:
         )
 
     def revive(self, before: JobState, after: JobState, *, actor: str) -> JobState:
-        """Move a redriven job from the `done` family back to `jobs` and `index`, and return the state that was stored."""
+        """Make a finished job unfinished again with the state `after`, as in a redrive. Return that state as stored.
+
+        The job's rows move from the column family `done` back to `jobs` and `index`.
+        """
         done = self.take_done(before)
         after = replace(after, stored_bytes=before.stored_bytes - len(done.error) - len(done.result))
         self.drop_run(before)
@@ -323,7 +340,7 @@ class ApplyContext:
     def record_attempt(
         self, cause: str, before: JobState, after: JobState, *, outcome: int, seen: Status, error: bytes = b"", detail: str = ""
     ) -> None:
-        """Write the history row that records how the current attempt of `before` ended."""
+        """Write the history row that records how the job's current attempt ended. `seen` is the status that clients see afterwards."""
         row = AttemptRow(
             self.time_ms,
             cause,
@@ -379,9 +396,10 @@ class ApplyContext:
 
 
 def placed(job_id: bytes, base_ms: int, window_ms: int) -> tuple[int, int]:
-    """Return a job's `(lane, fire_at_ms)`.
+    """Return the `(lane, fire_at_ms)` of a job that may start up to `window_ms` after `base_ms`.
 
-    A hash of its id puts a flexible job in the first nine tenths of its window, which leaves time for it to start inside the window.
+    A job without a window is in the precise lane, and fires at `base_ms`. Any other job is in the flexible lane. A hash of its id picks a
+    time in the first nine tenths of the window, which leaves time for the job to start inside it.
     """
     if window_ms <= 0:
         return _PRECISE, base_ms

@@ -43,10 +43,10 @@ _key_of: Final = lru_cache(maxsize=4_096)(key_of)
 
 
 def write_events(context: ApplyContext) -> None:
-    """Append an event for each new version of a job and for each removed job. This is called once, at the end of an entry.
+    """Append an event to the feed for each job change or removal in this log entry. Call this once, at the end of the entry.
 
-    This is a hot path, so the first job of an effect is taken to represent the others. The bytes must not depend on how jobs are grouped
-    into effects, because replicas with and without the fast path must write the same rows.
+    This is a hot path, so only the first job of each `JobsChanged` effect is examined to decide whether its jobs get events. The rows must
+    not depend on how jobs are grouped into effects, because replicas with and without the fast path must write the same bytes.
     """
     states: list[JobState] = []
     records: dict[int, AttemptRow] = {}
@@ -99,7 +99,10 @@ def _append(context: ApplyContext, tenant: str, row: FeedRow, event_count: int) 
 
 
 def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
-    """Cut a row into parts of about half the limit. A part that is still too large, because its events are, is cut again."""
+    """Split a row of events that is `size` bytes long into rows of about half of `ROW_BYTES_MAX`, by number of events.
+
+    If events differ in size, a part may still be too large. The caller then splits that part again.
+    """
     count = max(1, len(row.states) * ROW_BYTES_MAX // (2 * size))
     for start in range(0, len(row.states), count):
         records = {index - start: row.records[index] for index in range(start, start + count) if index in row.records}
@@ -107,7 +110,7 @@ def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
 
 
 def tell_trouble(context: ApplyContext, command: TellTrouble) -> Reply:
-    """Record the start or the end of a queue's trouble. Each produces one event, however often leaders report it."""
+    """Record that a problem detected in a queue has started or ended. Each start and end yields at most one event, despite repeats."""
     trouble = command.trouble
     key = key_of(context.group, TROUBLE, command.tenant, trouble.queue, trouble.code)
     has_begun = context.txn.get(keys.META, key) is not None
@@ -139,16 +142,16 @@ def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
 
 
 def name_feed(context: ApplyContext, command: NameFeed) -> Reply:
-    """Store the feed's identity, which cursors carry, unless the feed already has one."""
+    """Store the event feed's random id, unless it already has one. Cursors contain the id, to show which feed they belong to."""
     if context.txn.get(keys.META, FEED_ID_KEY) is None:
         context.txn.put(keys.META, FEED_ID_KEY, command.identity)
     return Reply()
 
 
 def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
-    """Delete a tenant's feed rows with range deletions, and return 0 because these do not count towards the wipe's limit.
+    """Delete this group's event feed rows of a deleted tenant. Return 0, because range deletions do not count towards `WipeTenant.limit`.
 
-    Events for the jobs that this entry removes are deleted by the final pass, which finds no more jobs.
+    Deleting the tenant's jobs in the same log entry writes new events. The last `WipeTenant`, which finds no more jobs, deletes those.
     """
     for letter in (EVENTS, TRIMMED, PROGRESS, TROUBLE):
         prefix = key_of(context.group, letter, tenant)
@@ -158,7 +161,10 @@ def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
 
 
 def put_sink(context: ApplyContext, command: PutSink) -> Reply:
-    """Create or replace a sink. An existing sink keeps its starting positions. The reply's `count` is 1 if the sink is new."""
+    """Create or replace an event sink. The reply's `count` is 1 if the sink is new.
+
+    A replaced sink keeps `starts`, the positions in the feed at which its delivery began.
+    """
     key, sink = key_of(context.group, SINKS, command.tenant, command.name), command.sink
     row = context.txn.get(keys.META, key)
     if row is not None:

@@ -31,7 +31,7 @@ COMPILED_RULES = _ROWS and _ROWS.CompiledRules(
 
 
 def apply_batch(context: ApplyContext, commands: Sequence[AnyCommand], start: int) -> list[Reply]:
-    """Apply as many commands from index `start` as the fast path can, and return their replies.
+    """Apply as many commands from index `start` as the compiled extension can handle, and return their replies.
 
     An empty list means that the command at `start` needs its Python handler.
     """
@@ -43,5 +43,8 @@ def apply_batch(context: ApplyContext, commands: Sequence[AnyCommand], start: in
 
 
 def claim_batch(context: ApplyContext, command: Claim, start: int) -> list[JobState]:
-    """Lease the command's jobs from index `start` up to the first that needs the Python handler, and return their new states."""
+    """Lease the command's jobs in compiled code, from index `start`, and return their new states.
+
+    Stop at the first job that needs the Python handler.
+    """
     return [] if COMPILED_RULES is None else COMPILED_RULES.claim(context, command, start)

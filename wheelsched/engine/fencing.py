@@ -17,9 +17,11 @@ _TOKENS_PER_MS: Final = 1_024
 
 
 def follow_clock(state: GroupState, stamp_ms: int) -> None:
-    """Raise the counter of a restored group (one whose counter is past `FENCING_GAP`) to a value derived from the entry's time.
+    """Raise a restored group's fencing token counter to a minimum that is derived from the log entry's timestamp `stamp_ms`.
 
-    Two restores of one backup start from the same counter, and the nodes of one restore must agree although they are restored
-    separately. Only a time that comes through the log is both the same on all replicas and higher for the later restore."""
+    A group counts as restored if its counter is past `FENCING_GAP`. Two restores of one backup start from the same counter, but the later
+    one must issue higher tokens. The nodes of one restore must also agree, although they are restored separately. Only a time from the log
+    is both the same on all replicas and higher for the later restore.
+    """
     if state.format >= 2:
         state.fencing = max(state.fencing, stamp_ms * _TOKENS_PER_MS)

@@ -19,7 +19,7 @@ from wheelsched.model.states import Status
 
 
 def clear(context: ApplyContext, command: Clear) -> Reply:
-    """Reset the chosen tasks to BLOCKED, so that they start again by the same rules as the first time."""
+    """Run chosen tasks of a flow again. They are reset to BLOCKED (waiting for their dependencies), and start by the usual rules."""
     before = context.find(command.job_id, command.tenant)
     if before is None or not is_flow(before):
         return not_found(command.job_id)
@@ -80,7 +80,10 @@ def _lacks_slot(context: ApplyContext, flow: JobState) -> bool:
 
 
 def _reject_out_of_order(flow: Flow, index: int, job: JobState) -> Reply | None:
-    """Return a rejection if redriving this task would break the flow's order, which a redrive of all dead letters could easily do."""
+    """Return a rejection if the task's dependencies do not allow it to run now, or None.
+
+    Without this check, redriving all dead jobs at once could easily run a flow's tasks out of order.
+    """
     task, flow_id = flow.graph.tasks[index], format_job_id(flow.state.job_id)
     for earlier in task.after:
         status = flow.tasks[earlier].status
@@ -105,7 +108,10 @@ def _chosen(flow: Flow, command: Clear) -> set[int]:
 
 
 def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
-    """Reset the chosen tasks and those whose status was derived from other tasks. Return the indexes of the tasks that may start."""
+    """Reset the chosen tasks to BLOCKED (waiting for their dependencies), and return the indexes of the tasks that may now start.
+
+    UPSTREAM_FAILED and NOT_NEEDED tasks are reset too, because those statuses depend on how other tasks ended.
+    """
     for index, task in enumerate(flow.tasks):
         if index in chosen or task.status in (UPSTREAM_FAILED, NOT_NEEDED):
             flow.tasks[index] = TaskState(BLOCKED, task.job_id)
@@ -113,7 +119,10 @@ def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
 
 
 def _resume(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
-    """Make the flow RUNNING, or park it. A flow that had ended counts again for its schedule's overlap."""
+    """Make a flow RUNNING again or, if `stage` is `FLOW_PARKED`, make it wait for its schedule's `max_concurrency`.
+
+    If the flow had finished, its schedule's overlap policy treats it as an unfinished run again.
+    """
     before, after = flow.state, replace(flow.staged(stage), change=dedup_id)
     if is_final(before):
         # Keep `fire_at`, unless the flow was cancelled before that time: nothing may run before its `fire_at` (`never_early`).

@@ -1,4 +1,4 @@
-"""`max_concurrency` for a schedule of flows.
+"""Enforces the `max_concurrency` of a schedule whose runs are flows.
 
 A flow has no lease for the dispatcher to count, so the state machine keeps the account, from format 2 on. A flow of a schedule takes a
 slot when it starts and gives it back when it ends. Slots are counted even without a limit, because one that is set later must see them.
@@ -28,7 +28,7 @@ _NO_LIMIT: Final = 1 << 62
 
 
 class SlotCounts(msgspec.Struct, array_like=True, gc=False):
-    """The numbers of running and parked flows of one schedule.
+    """How many flows of one schedule are running, and how many are parked (due, but waiting because of `max_concurrency`).
 
     `first_place` is a lower bound on the sort keys of the parked flows, which lets a scan skip the deleted rows before it.
     """
@@ -42,7 +42,10 @@ _decode_counts: Final = msgspec.msgpack.Decoder(SlotCounts).decode
 
 
 def slots_of(context: ApplyContext, flow: JobState) -> FlowSlots | None:
-    """Return the slots that a flow competes for, or None if it is not the run of a schedule."""
+    """Return the `FlowSlots` that enforce `max_concurrency` for this flow's schedule, or None if the job is not a schedule's flow.
+
+    The result is also None before format 2, which introduced slots.
+    """
     run = flow.run
     if run is None or not run.flow or not run.schedule_id or context.group_state.format < 2:
         return None
@@ -50,7 +53,10 @@ def slots_of(context: ApplyContext, flow: JobState) -> FlowSlots | None:
 
 
 class FlowSlots:
-    """The running and parked flows of one schedule. Every method reads and writes the transaction, so nothing here can become stale."""
+    """A stored semaphore for one schedule's `max_concurrency`: each running flow holds a slot, and "parked" flows wait for one.
+
+    Every method reads and writes the transaction, so nothing here can become stale.
+    """
 
     def __init__(self, context: ApplyContext, tenant: str, name: str, schedule_id: bytes) -> None:
         self._context = context
@@ -67,7 +73,7 @@ class FlowSlots:
         return max(definition.max_concurrency - self._counts().running, 0)
 
     def take(self, flow: JobState) -> None:
-        """Give a slot to a flow that is starting."""
+        """Give a concurrency slot to a flow that is starting. If more slots are free, wake some of the waiting flows."""
         counts = self._counts()
         counts.running += 1
         self._context.txn.put(keys.SCHEDULES, self._running_key(flow), b"")
@@ -75,7 +81,7 @@ class FlowSlots:
         self.wake()
 
     def park(self, flow: JobState) -> None:
-        """Add a flow to those that wait for a slot. The caller stores its stage."""
+        """Add a flow to those that wait for a concurrency slot. The caller must store the flow's state with the stage `FLOW_PARKED`."""
         counts, place = self._counts(), place_of(flow)
         counts.first_place = min(counts.first_place, place) if counts.parked else place
         counts.parked += 1
@@ -83,7 +89,7 @@ class FlowSlots:
         self._store(counts)
 
     def release(self, flow: JobState) -> None:
-        """Free a flow's slot, or remove it from the parked flows. Do nothing if it is neither running nor parked."""
+        """Free a running flow's concurrency slot, or remove a waiting flow from the waiting list. Do nothing for any other flow."""
         txn, counts = self._context.txn, self._counts()
         if counts.running and txn.get(keys.SCHEDULES, key := self._running_key(flow)) is not None:
             counts.running -= 1
@@ -95,7 +101,10 @@ class FlowSlots:
         self._store(counts)
 
     def unpark_first(self) -> JobState | None:
-        """If a slot is free, make the first parked flow an ordinary due flow again, and return it."""
+        """Take the first flow off the waiting list, make it an ordinary due flow again, and return its state.
+
+        Return None if no flow is waiting or no concurrency slot is free.
+        """
         context, counts = self._context, self._counts()
         if not counts.parked or not self.free_count():
             return None
@@ -110,7 +119,7 @@ class FlowSlots:
         return after
 
     def wake(self) -> None:
-        """Unpark the first few parked flows if slots are free, so that their timers start them."""
+        """If concurrency slots are free, take the first few flows off the waiting list, so that their timers start them."""
         for _ in range(min(self.free_count(), _WAKE_MAX) if self._counts().parked else 0):
             self.unpark_first()
 

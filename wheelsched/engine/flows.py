@@ -45,7 +45,7 @@ _VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
 
 
 def held(state: JobState, spec: JobSpec) -> JobState:
-    """Return a new job's state marked as a flow. A flow is held, so the watermark never makes it QUEUED."""
+    """Return a new job's state, marked as a flow and as `held`, which keeps the watermark from ever making it QUEUED."""
     graph = decode_graph(spec.graph)
     return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=graph.width, flow_size=len(graph.tasks)))
 
@@ -69,7 +69,7 @@ def begin_if_due(context: ApplyContext, state: JobState) -> JobState:
 
 
 def pass_slot_on(context: ApplyContext, state: JobState) -> None:
-    """Start the first parked flow of a schedule, now that one of its flows has ended or has been postponed."""
+    """Free the `max_concurrency` slot of a flow that has ended or was postponed, and start its schedule's first waiting flow."""
     if (slots := slots_of(context, state)) is not None:
         slots.release(state)
         if (first := slots.unpark_first()) is not None:
@@ -102,7 +102,7 @@ def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
 def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -> JobState:
     """Cancel a flow that has started.
 
-    Waiting tasks become CANCELLED and running tasks CANCEL_REQUESTED. The flow ends with the last of them.
+    Waiting tasks become CANCELLED and running tasks CANCEL_REQUESTED. The flow ends when its last task does.
     """
     flow = Flow(context, state)
     # Delete the flow's row for now. Otherwise each cancelled task would notify the flow, which reads and writes all of it.
@@ -124,7 +124,10 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
 
 
 def next_status(task: FlowTask, before: set[int]) -> int:
-    """Return what a BLOCKED task becomes, given the statuses of the tasks that it comes after."""
+    """Return the next status of a task that waits for its dependencies, given the set of their statuses in `before`.
+
+    The result is STARTED if the task may run, BLOCKED if it must keep waiting, and otherwise UPSTREAM_FAILED or NOT_NEEDED.
+    """
     has_failure = not before <= NOT_FAILED
     if has_failure and not task.when_ended:
         return UPSTREAM_FAILED
@@ -136,7 +139,10 @@ def next_status(task: FlowTask, before: set[int]) -> int:
 
 
 class Flow:
-    """A flow, decoded while a command works on it. `tasks` is changed in place, and `advance` or `store` writes it."""
+    """A flow's graph and task states, decoded so that a command can change them.
+
+    Callers change `tasks` in place, and then call `advance` or `store` to write it.
+    """
 
     def __init__(self, context: ApplyContext, state: JobState) -> None:
         assert state.run is not None
@@ -167,9 +173,9 @@ class Flow:
             self.end("ended", CANCELLED if self.is_being_cancelled else DEAD)
 
     def decide(self, indexes: Iterable[int]) -> list[int]:
-        """Return the sorted indexes of the given tasks that may start.
+        """Return the sorted indexes of those given tasks whose dependencies now allow them to start.
 
-        Mark the tasks that can never run, and check their successors too.
+        A task that can never run becomes UPSTREAM_FAILED or NOT_NEEDED, and the tasks that depend on it are then checked too.
         """
         ready = set()
         left = deque(indexes)
@@ -192,7 +198,7 @@ class Flow:
     # Methods that change the flow's own job.
 
     def staged(self, stage: int) -> JobState:
-        """Return the next version of the flow's state, at one of the `FLOW_` stages, without storing it."""
+        """Return the flow's job state with the next version and the given stage, such as `FLOW_RUNS`. Nothing is stored."""
         state, now_ms = self.state, self._context.time_ms
         assert state.run is not None
         run, started_at_ms = replace(state.run, flow=stage), state.first_started_at_ms or now_ms
@@ -223,7 +229,11 @@ class Flow:
     # Methods that start the jobs of its tasks.
 
     def _start(self, index: int) -> JobState:
-        """Start a task. An idempotency key stands for one success, so a task reuses its previous job unless that job succeeded."""
+        """Start the task at `index`, and return the state of its job.
+
+        If the task ran before without succeeding, its previous job runs again, with the same idempotency key. After a success it gets a new
+        job, because one idempotency key must stand for only one success.
+        """
         context, task, last_id = self._context, self.graph.tasks[index], self.tasks[index].job_id
         context.wants_fire = True
         last = context.txn.state(last_id) if last_id else None

@@ -1,4 +1,4 @@
-"""The rule for creating a job that has a key: allow it, keep the existing job, or replace the waiting ones."""
+"""The rule for creating a job with a job key: if unfinished jobs have that key, add to them, keep them or replace the waiting ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,11 @@ _WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
 
 
 def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
-    """Create the job unless `keep` finds one. A rejected command changes nothing, so nothing is replaced without a replacement."""
+    """Create a job that has a job key, and apply `command.on_conflict` if unfinished jobs already have that key.
+
+    KEEP creates nothing, and the two REPLACE policies cancel the jobs that are waiting. A rejected command changes nothing, so no job is
+    cancelled without a replacement.
+    """
     existing = context.txn.state(command.job_id) if command.fingerprint else None
     if existing is not None and jobs.holds_idempotency_key(context, existing):
         return _replay(context, existing, command)
@@ -72,7 +76,10 @@ def _replay(context: ApplyContext, existing: JobState, command: CreateWithKey) -
 
 
 def _at_time_of(context: ApplyContext, state: JobState, replaced: JobState) -> JobState:
-    """Give a new job the time of one that it replaces. A time that has passed stays, so that the job keeps its place in the queue."""
+    """Return a new job's state with the due time of the job that it replaces.
+
+    The time is copied even if it has passed, so that the new job takes the old one's place in the queue.
+    """
     _, held = context.settle_due(replaced.fire_at_ms)
     context.wants_fire |= replaced.fire_at_ms <= context.stamp_ms
     return replace(state, run_at_ms=replaced.run_at_ms, fire_at_ms=replaced.fire_at_ms, held=held)

@@ -61,7 +61,7 @@ def create(context: ApplyContext, command: Create) -> Reply:
 
 
 def holds_idempotency_key(context: ApplyContext, existing: JobState) -> bool:
-    """Return whether this row is a job, or a tombstone that has not expired."""
+    """Return whether `existing` still reserves its idempotency key. A job always does, and a discarded job's tombstone until it expires."""
     return existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms
 
 
@@ -74,12 +74,12 @@ def first_state(context: ApplyContext, command: Create) -> JobState:
 
 
 def count_in_minute(context: ApplyContext, command: Create, state: JobState) -> Reply | None:
-    """Count a new job towards `max_due_per_minute`, or return the rejection if its minute is full."""
+    """Count a new job towards its tenant's `max_due_per_minute` quota. Return a rejection if that is used up, or None."""
     return count_due(context, command.tenant, state.fire_at_ms, command.minute_max) if command.minute_max else None
 
 
 def insert(context: ApplyContext, command: Create, state: JobState, tombstone: JobState | None) -> JobState:
-    """Store a new job, in the place of an expired tombstone that has not been purged yet if there is one."""
+    """Store a new job and return its state. `tombstone` is the expired record of a discarded job with the same id, which is deleted."""
     if tombstone is not None:
         context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
     if (spec := decode_spec(command.spec)).graph:
@@ -104,7 +104,7 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
 
 
 def update(context: ApplyContext, command: Update) -> Reply:
-    """Change a job whose visible status is SCHEDULED. Its rows move to new keys if its time or lane changes."""
+    """Change a job that clients see as SCHEDULED. Its rows move to new keys if its time or lane (precise or flexible) changes."""
     before = context.find(command.job_id, command.tenant)
     if before is None:
         return not_found(command.job_id)
@@ -220,7 +220,10 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
 
 
 def fire(context: ApplyContext, command: Fire) -> Reply:
-    """Advance the watermark, but never past the entry's stamp, and fire the held jobs that the command lists."""
+    """Advance the watermark, but never past the log entry's timestamp, and fire the jobs in `command.held`.
+
+    Those jobs are marked `held`, so the watermark alone does not fire them.
+    """
     group_state = context.group_state
     # A watermark past the stamp would fire jobs early on every replica (`never_early`).
     up_to_ms = min(command.up_to_ms, context.stamp_ms)

@@ -17,7 +17,7 @@ _PASSED_MAX: Final = 8
 
 
 class KeyIndex:
-    """The keys that one entry touches. Their rows stay decoded until `finish`."""
+    """One log entry's view of the index from job keys to their unfinished jobs. It buffers each key's summary row until `finish`."""
 
     def __init__(self, txn: Transaction) -> None:
         self._txn = txn
@@ -34,7 +34,7 @@ class KeyIndex:
         return row
 
     def newest_first(self, digest: bytes) -> Iterator[JobState]:
-        """Yield the unfinished jobs of a key. Do not change any of them while iterating."""
+        """Yield the unfinished jobs of the job key with this digest, newest first. Do not change any of them while iterating."""
         job_id = self.row(digest).newest
         while job_id:
             state = self._txn.state(job_id)
@@ -65,7 +65,7 @@ class KeyIndex:
                 self._add(digest, section, position)
 
     def finish(self) -> None:
-        """Write the rows of the keys that changed. Call this once, at the end of the entry."""
+        """Write the summary rows of the job keys that changed. Call this once, at the end of the log entry."""
         txn = self._txn
         for digest, section in self._lost_first:
             row, prefix = self._rows[digest], job_keys.section_prefix(txn.group, digest, section)
@@ -114,7 +114,10 @@ class KeyIndex:
             row.newest = b""
 
     def _join(self, row: KeyRow, neighbours: Links, *, after_older: bytes, before_newer: bytes) -> None:
-        """Point both neighbours of a job at the jobs that are next to them from now on."""
+        """Update the neighbours' links when a job is inserted into, or removed from, its job key's doubly linked list.
+
+        `after_older` is the id that now follows the older neighbour, and `before_newer` the id that now precedes the newer one.
+        """
         if neighbours.older:
             self._put_links(neighbours.older, Links(self._links(neighbours.older).older, after_older))
         if neighbours.newer:

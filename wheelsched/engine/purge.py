@@ -18,7 +18,10 @@ _RANGE_ROWS_MIN: Final = 8
 
 
 def purge(context: ApplyContext, command: Purge) -> Reply:
-    """Examine the next `limit` finished jobs, and delete those that ended before `before_ms` and need not be kept any longer."""
+    """Examine up to `command.limit` finished jobs, and delete those that ended before `command.before_ms`.
+
+    A job stays while its idempotency key must be remembered. The reply's `cursor` says where to continue, and is empty at the end.
+    """
     assert command.limit > 0
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, command.status)
     start = prefix + command.after + b"\0" if command.after else prefix

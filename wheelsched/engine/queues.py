@@ -1,4 +1,4 @@
-"""The meta group's handlers for queue settings, for releasing the hold after a restore, and for standalone audit rows."""
+"""The meta group's handlers for queue settings, for starting dispatch after a restore, and for standalone audit rows."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
 
 
 def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
-    """Let a cluster that was restored on hold start dispatching. The reply is marked `replayed` if there was no hold."""
+    """Let a restored cluster that is on hold (dispatching no jobs) start dispatching. The reply is `replayed` if it was not on hold."""
     if context.txn.get(keys.META, keys.HOLD_KEY) is None:
         return Reply(replayed=True)
     context.txn.delete(keys.META, keys.HOLD_KEY)

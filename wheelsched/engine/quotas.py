@@ -24,9 +24,9 @@ def minute_of(at_ms: int) -> int:
 
 
 def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
-    """Count a job that is created in, or moved to, the minute of `fire_at_ms`.
+    """Count a job towards the tenant's quota of `most` jobs due in the minute of `fire_at_ms`, and return None.
 
-    If that minute already has `most` jobs, return a rejection whose detail is the minute.
+    If that minute is already full, return a rejection whose detail is the minute. Call this when a job is created or moved.
     """
     prefix, minute = _prefix(context, tenant), minute_of(fire_at_ms)
     key = prefix + keys.time_prefix(minute)

@@ -73,7 +73,10 @@ def create_token(context: ApplyContext, command: CreateToken) -> Reply:
 
 
 def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
-    """Create a token with the old token's name, scopes and queues. The old token expires after the overlap, unless it expires sooner."""
+    """Replace an API token with a new one that has the same name, scopes and queues.
+
+    The old token stays valid for `command.overlap_ms`, unless it expires sooner.
+    """
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)

@@ -29,9 +29,11 @@ class StateReader(RowReader, Protocol):
 class Transaction:
     """The buffered writes of one log entry. Reads see these writes.
 
-    The caller passes `ranges` (range deletions) and then `writes` to `Store.write`. Queue counts and schedule courses stay decoded until
-    `finish`, because several commands of an entry often touch the same ones, and job states are in the job cache. Read those three through
-    `counts`, `course` and `state`, never through `get`.
+    The caller passes `ranges` (range deletions) and then `writes` to `Store.write`.
+
+    Three kinds of row must be read through their own methods, never through `get`. Queue counts (`counts`) and schedules' progress
+    (`course`) stay decoded until `finish`, because several commands of an entry often touch the same ones. Job states (`state`) are in the
+    job cache.
     """
 
     __slots__ = (
@@ -55,7 +57,7 @@ class Transaction:
         kept_counts: dict[tuple[str, str], QueueCounts] | None = None,
         job_cache: JobCache | None = None,
     ) -> None:
-        """Start an empty transaction. `kept_counts` and `job_cache` are caches that outlive it, and it keeps them up to date."""
+        """Start an empty transaction. It reads and updates two caches that outlive it: `kept_counts`, of queue counts, and `job_cache`."""
         self.group = group
         self.job_cache = job_cache or JobCache()
         self._reader = reader
@@ -172,7 +174,7 @@ class Transaction:
         return counts
 
     def course(self, tenant: str, name: str) -> Course | None:
-        """Return a schedule's `Course`, or None if it does not exist. After changing it in place, pass it to `put_course`."""
+        """Return a schedule's progress row, or None if it does not exist. After changing it in place, pass it to `put_course`."""
         schedule = (tenant, name)
         if schedule in self._courses:
             return self._courses[schedule]
@@ -181,7 +183,7 @@ class Transaction:
         return course
 
     def put_course(self, tenant: str, name: str, course: Course | None) -> None:
-        """Mark a schedule's `Course` to be written by `finish`, or to be deleted if `course` is None."""
+        """Mark a schedule's progress row to be written by `finish`, or to be deleted if `course` is None."""
         self._courses[tenant, name] = course
         self._changed_courses[tenant, name] = None
 
@@ -195,7 +197,8 @@ class Transaction:
         return [key for key, _ in rows if own.get(key, b"") is not None and not self._is_cleared(family, key)]
 
     def finish(self) -> None:
-        """Encode the counts and courses into `writes`. Call this once, before passing `writes` to the store."""
+        """Encode the buffered queue counts and schedule progress rows into `writes`. Call this once, before passing `writes` to the store.
+        """
         group = self.group
         counts_rows = self.writes[keys.COUNTS]
         for (tenant, queue), counts in self._counts.items():

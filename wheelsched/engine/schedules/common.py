@@ -33,7 +33,7 @@ def load_course(context: ApplyContext, definition: Definition) -> Course:
 
 
 def load_at_version(context: ApplyContext, tenant: str, name: str, version: int) -> tuple[Definition | None, Course | None]:
-    """Return a schedule's definition and course, or `(None, None)` if it does not exist at this version."""
+    """Return a schedule's definition and progress, or `(None, None)` if it does not exist at this version."""
     definition = load_definition(context, tenant, name)
     if definition is None or definition.version != version:
         return None, None
@@ -41,7 +41,10 @@ def load_at_version(context: ApplyContext, tenant: str, name: str, version: int)
 
 
 def schedule_of_run(context: ApplyContext, state: JobState) -> tuple[Definition | None, Course | None]:
-    """Return the definition and course of a run's schedule, or `(None, None)` if it was deleted, even if its name was reused."""
+    """Return the definition and progress of the schedule that created this job.
+
+    Return `(None, None)` if that schedule was deleted, even if a new one has its name.
+    """
     run = state.run
     assert run is not None
     definition = load_definition(context, state.tenant, run.schedule)
@@ -63,7 +66,10 @@ def schedule_not_found(name: str) -> Reply:
 
 
 def is_already_created(context: ApplyContext, schedule_id: bytes, following: NextRun, *, besides: bytes = b"") -> bool:
-    """Return whether the occurrence already has a job other than `besides`, after a backfill or because the clock was set back."""
+    """Return whether the schedule's occurrence `following` already has a job, ignoring the job with the id `besides`.
+
+    That can happen after a backfill, or if the clock was set back.
+    """
     is_other = following.at_ms != -1 and occurrence_id(schedule_id, following.at_ms) != besides
     return is_other and has_job(context, schedule_id, following.at_ms)
 

@@ -90,7 +90,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
 
 
 def _wake_parked_flows(context: ApplyContext, definition: Definition) -> None:
-    """Let flows start if the schedule's limit was raised or is gone."""
+    """Wake flows that wait for the schedule's `max_concurrency`, in case the limit was raised or removed."""
     FlowSlots(context, definition.tenant, definition.name, definition.schedule_id).wake()
 
 
@@ -116,7 +116,7 @@ def _create_again(existing: Definition, wanted: Definition) -> Reply:
 
 
 def _store(context: ApplyContext, definition: Definition, course: Course, following: NextRun) -> None:
-    """Write the definition and, unless the schedule is paused, insert its next occurrence."""
+    """Write a schedule's definition and progress and, unless it is paused, create the job for its next occurrence, `following`."""
     course.version = definition.version
     course.zone = definition.zone
     course.skip_count = 0  # start a new `SkipRow`, because later skips may belong to another pattern
@@ -145,7 +145,7 @@ def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
 
 
 def forget_schedule(context: ApplyContext, definition: Definition) -> None:
-    """Delete a schedule's rows and withdraw its next occurrence, even if that is already due. Its other runs continue."""
+    """Delete a schedule's rows and the job for its next occurrence, even if that is already due. Its other runs continue."""
     txn, group, tenant, name = context.txn, context.group, definition.tenant, definition.name
     withdraw_next(context, load_course(context, definition))
     txn.delete(keys.SCHEDULES, keys.definition_key(group, tenant, name))
@@ -157,7 +157,7 @@ def forget_schedule(context: ApplyContext, definition: Definition) -> None:
 
 
 def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
-    """Pause a schedule and withdraw its next occurrence, or resume it and record the occurrences that the pause skipped."""
+    """Pause or resume a schedule. Pausing deletes the job for its next occurrence, and resuming records the occurrences skipped."""
     definition = load_definition(context, command.tenant, command.name)
     if definition is None:
         return schedule_not_found(command.name)
@@ -184,16 +184,20 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
 
 
 def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> None:
-    """Mark all occurrences up to now as decided, except the one at `waiting_ms` (-1: none), which is still waiting for its start.
+    """Advance `course.decided_ms` to now, so that earlier occurrences are not later treated as missed.
 
-    The mark never moves back, so occurrences that were run or cancelled ahead of time stay decided.
+    Stop short of `waiting_ms`, the time of an occurrence that is still waiting to start (-1 for none). The value never moves back, so
+    occurrences that were run or cancelled ahead of time do not come up again.
     """
     until_ms = context.stamp_ms if waiting_ms == -1 else min(context.stamp_ms, waiting_ms - 1)
     course.decided_ms = max(course.decided_ms, until_ms)
 
 
 def rezone(context: ApplyContext, command: Rezone) -> Reply:
-    """Move the next occurrence to its time under new time zone data. Only newer data is proposed, so nodes cannot undo each other."""
+    """Move a schedule's next occurrence to its time under new time zone data.
+
+    Leaders propose this only for data that is newer than the schedule's, so nodes with different data cannot undo each other's change.
+    """
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None or course.next_at_ms != command.at_ms or definition.paused:
         return Reply(OUTDATED)

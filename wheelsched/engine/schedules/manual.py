@@ -62,7 +62,10 @@ def start_run(context: ApplyContext, command: StartRun) -> Reply:
 
 
 def run_held(context: ApplyContext, command: RunNow, before: JobState) -> Reply:
-    """Handle `:run` for a held run by starting it now. If it was the schedule's next occurrence, insert its successor."""
+    """Apply `RunNow` to a schedule's run that has not fired yet: start it now if the overlap policy allows.
+
+    If the run was the schedule's next occurrence, also create the job for the occurrence after it.
+    """
     run = before.run
     assert run is not None
     if before.attempt:
@@ -109,9 +112,9 @@ def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: 
 
 
 def move(context: ApplyContext, before: JobState, successor: Successor | None) -> Run | None:
-    """Prepare a run for a move to another time, at which its overlap will be checked.
+    """Prepare a schedule's run to be moved to another time. The overlap policy is applied when that time comes.
 
-    Return its new `Run`, or None if the command is outdated.
+    Return the job's new `Run`, or None if `successor` (the following occurrence) was computed from an outdated state of the schedule.
     """
     run = before.run
     assert run is not None
@@ -126,9 +129,10 @@ def move(context: ApplyContext, before: JobState, successor: Successor | None) -
 
 
 def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
-    """Detach a held run from its schedule before it is cancelled or moved. Return False if the command is outdated.
+    """Remove a waiting run from its schedule's progress, before the run is cancelled or moved. Do nothing for other jobs.
 
-    If the run was the schedule's next occurrence, `successor` takes its place.
+    If the run was the schedule's next occurrence, `successor` takes its place. Return False, and change nothing, if `successor` was
+    computed from an outdated state of the schedule.
     """
     run = before.run
     if run is None or run.phase not in (NEXT, BUFFERED):

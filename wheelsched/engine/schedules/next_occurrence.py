@@ -12,7 +12,10 @@ from wheelsched.model.schedules import Course, Definition, NextRun, Run, Success
 
 
 def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextRun, *, earliest_ms: int = 0) -> None:
-    """Create the job for the schedule's next occurrence, if there is one. The schedule must not have such a job already."""
+    """Create the job for the schedule's next occurrence, `following`, unless none is left. The job is due no earlier than `earliest_ms`.
+
+    The schedule must not have such a job already.
+    """
     assert course.next_at_ms == -1
     context.txn.put_course(definition.tenant, definition.name, course)
     if following.zone_version:
@@ -31,10 +34,10 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
 
 
 def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
-    """Create the job for the occurrence that follows `before`.
+    """Create the job for the occurrence `following`, which comes after the run `before`.
 
-    If windows overlap, the successor's time in its window may have passed while `before` was waiting. That must not count as lateness, so
-    the successor is due no earlier than `before` was. If `before` itself was processed late, that delay still counts.
+    If the start windows of the two overlap, the time chosen for the new job may have passed while `before` was waiting. That must not count
+    as lateness, so the new job is due no earlier than `before` was. If `before` itself was processed late, that delay still counts.
     """
     earliest_ms = min(before.fire_at_ms, context.stamp_ms) if context.group_state.format >= 2 else 0
     insert_next(context, definition, course, following, earliest_ms=earliest_ms)
@@ -43,7 +46,10 @@ def insert_successor(context: ApplyContext, definition: Definition, course: Cour
 def is_valid_successor(
     context: ApplyContext, definition: Definition | None, course: Course | None, before: JobState, successor: Successor | None
 ) -> bool:
-    """Return whether the successor that a command carries was computed from the schedule's current state."""
+    """Return whether `before` is the schedule's next occurrence, and `successor` is still the right occurrence to follow it.
+
+    The leader computes `successor` before it proposes a command, and the schedule may have changed since.
+    """
     return (
         successor is not None
         and definition is not None
@@ -56,7 +62,7 @@ def is_valid_successor(
 
 
 def take_next(context: ApplyContext, course: Course) -> JobState:
-    """Remove the next occurrence from the course, and return the state of its job."""
+    """Clear the next occurrence in the schedule's progress (`course`), and return the state of its job. The job itself is unchanged."""
     before = load_run(context, course.next_job)
     invariant(before.run is not None and before.run.phase == NEXT, "one_next_occurrence", at_ms=course.next_at_ms)
     course.next_at_ms, course.next_fire_at_ms, course.next_job = -1, -1, b""

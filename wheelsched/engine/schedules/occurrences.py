@@ -76,7 +76,7 @@ def backfill(context: ApplyContext, command: Backfill) -> Reply:
 
 
 def backfill_room(definition: Definition, course: Course, wanted: int) -> int:
-    """Return how many of `wanted` runs a backfill would create now. `offer_run` would skip the rest."""
+    """Return how many of `wanted` runs a backfill would create now. The overlap policy or shadow mode would skip the rest."""
     if definition.shadow:
         return 0
     if definition.overlap == FORBID:

@@ -46,7 +46,10 @@ _BATCHED_FLOW_WIDTH_MAX: Final = 8
 
 
 def offer_set(context: ApplyContext, before: JobState) -> None:
-    """Apply the overlap policy to a run in the phase SET that has come due. A redriven run starts regardless of the policy."""
+    """Apply the overlap policy to a run that a user set to a specific time (`Phase.SET`), now that it is due.
+
+    A redriven run starts regardless of the policy.
+    """
     run = before.run
     assert run is not None
     definition, course = schedule_of_run(context, before)
@@ -71,7 +74,12 @@ def offer_run(
 ) -> JobState | None:
     """Start, buffer or skip a due run according to the overlap policy. Return its state, or None if it was skipped.
 
-    `before` is the run's job, if it has one already. The rules are specified in tests/vectors/README.md, under "Offering".
+    To buffer a run is to make it wait for the earlier run to end. The rules are specified in tests/vectors/README.md, under "Offering".
+
+    `before`: the run's job, if it has one already.
+    `at_ms`: the time of the occurrence.
+    `nominal`: the intended local time if a clock change skipped it, or empty.
+    `from_ms`: for a backfill, the start of the interval that the run covers.
     """
     if definition.shadow and cause != MANUAL:
         skip_occurrence(context, definition, course, before, at_ms, int(Reason.SHADOW), record=cause != BACKFILL)
@@ -130,7 +138,10 @@ def reject_manual_run(context: ApplyContext, definition: Definition, course: Cou
 
 
 def admit_manual_run(context: ApplyContext, definition: Definition, course: Course) -> int:
-    """Return the phase of a manual run that `reject_manual_run` has allowed. Under `replace`, first end the earlier runs."""
+    """Return the `Phase` of a manual run, which says whether it must wait and whether its schedule tracks it.
+
+    Call this only if `reject_manual_run` has allowed the run. Under the policy `replace`, it also ends the earlier runs.
+    """
     if definition.overlap == ALLOW:
         return FREE
     if definition.overlap == REPLACE:
@@ -139,7 +150,10 @@ def admit_manual_run(context: ApplyContext, definition: Definition, course: Cour
 
 
 def run_ended(context: ApplyContext, state: JobState) -> None:
-    """Stop counting a run that has finished or was postponed before firing, and start the buffered run if nothing else is running."""
+    """Remove a run that has finished, or was postponed before firing, from its schedule's unfinished runs.
+
+    If that was the last of them, start the run that was waiting for it under the policy `buffer_one`, if there is one.
+    """
     run = state.run
     assert run is not None
     if run.flow:
@@ -174,7 +188,10 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
 
 
 def count_again(context: ApplyContext, state: JobState) -> int:
-    """Return the phase of a run that starts regardless of overlap, and add it to `Course.runs` if the policy tracks runs."""
+    """Add a run that bypasses the overlap policy, such as a redriven one, to its schedule's unfinished runs. Return its `Phase`.
+
+    The phase is COUNTED if the run was added. It is FREE if the schedule is gone, allows overlap or already tracks too many runs.
+    """
     definition, course = schedule_of_run(context, state)
     if definition is None or course is None or definition.overlap == ALLOW or _counts_too_many(context, course):
         return FREE
@@ -188,7 +205,7 @@ def _counts_too_many(context: ApplyContext, course: Course) -> bool:
 
 
 def adopt_runs(context: ApplyContext, course: Course) -> None:
-    """Start tracking the unfinished runs that fired while the policy was `allow`."""
+    """Add a schedule's recent unfinished runs to `course.runs` when its overlap policy changes from `allow`, which does not track them."""
     for key in context.txn.newest(keys.SCHEDULES, keys.runs_prefix(context.group, course.schedule_id), _ADOPTED_MAX):
         _, job_id = keys.parse_run_key(key)
         state = context.txn.state(job_id)
@@ -262,7 +279,7 @@ def _cancel_later(context: ApplyContext, command: Cancel) -> None:
 
 
 def forget_pending_cancel(context: ApplyContext, job_id: bytes) -> None:
-    """Delete the row of `_cancel_later`, if there is one: the cancellation is being applied, whatever its outcome."""
+    """Delete the row that records a deferred cancellation of this job, if any. Call this when a `Cancel` is applied, even if it fails."""
     key = keys.pending_cancel_key(context.group, job_id)
     if context.group_state.format >= 2 and context.txn.get(keys.SCHEDULES, key) is not None:
         context.txn.delete(keys.SCHEDULES, key)

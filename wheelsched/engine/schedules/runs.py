@@ -18,14 +18,18 @@ from wheelsched.model.schedules import Course, Definition, Run
 
 
 def uncovered_from_ms(course: Course, at_ms: int) -> int:
-    """Return the start of the interval for an occurrence at `at_ms`. The interval is empty if a later occurrence was run early."""
+    """Return the start of the time interval that the run for the occurrence `at_ms` covers: normally the end of the previous run's.
+
+    If a later occurrence was run early, return `at_ms`, which makes the interval empty.
+    """
     return min(course.covered_ms if course.covered_ms >= 0 else course.first_from_ms, at_ms)
 
 
 def assign_interval(course: Course, run: Run) -> Run:
-    """Give a run the interval that no earlier run has covered, and advance `course.covered_ms`.
+    """Return `run` with the time interval that it covers, which reaches from the end of the previous run's to its own occurrence.
 
-    A backfilled run keeps its own interval, and advances `covered_ms` only if that leaves no gap.
+    This advances `course.covered_ms` to the interval's end. A backfilled run keeps its own interval, and advances `covered_ms` only if that
+    leaves no gap.
     """
     from_ms = uncovered_from_ms(course, run.scheduled_for_ms)
     if run.cause != BACKFILL:
@@ -36,7 +40,7 @@ def assign_interval(course: Course, run: Run) -> Run:
 
 
 def note_started(course: Course, state: JobState) -> None:
-    """Record in the course that a run has started or has been buffered."""
+    """Record in the schedule's progress (`course`) that a run has started, or is waiting for an earlier run to end."""
     run = state.run
     assert run is not None
     if run.phase == BUFFERED:
@@ -56,7 +60,10 @@ def create_run(
     *,
     fingerprint: bytes = b"",
 ) -> JobState:
-    """Create a run's job from the schedule's template. The job is held unless it starts now."""
+    """Create and store a run's job from the schedule's template. If `payload` is None, the template's payload is used.
+
+    Unless the run starts now, the job is marked `held`, so that the watermark does not fire it.
+    """
     invariant(context.txn.state(job_id) is None, "one_job_per_occurrence", schedule=definition.name, at_ms=run.scheduled_for_ms)
     spec = decode_spec(definition.spec)
     payload = definition.payload if payload is None else payload
@@ -82,7 +89,10 @@ def create_run(
 
 
 def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) -> JobState:
-    """Start or buffer a held run. An on-time run keeps its `fire_at`, whereas a caught-up or previously buffered run is due now."""
+    """Fire a schedule's waiting run or, if `phase` is BUFFERED, make it wait for an earlier run to end. Return its new state.
+
+    An on-time run keeps its `fire_at`. A run that was missed, or that waited for an earlier run, becomes due now.
+    """
     run = replace(run, phase=phase)
     if phase == BUFFERED:
         after = replace(before, run=run)

@@ -29,9 +29,10 @@ _WHY: Final = {
 def skip_occurrence(
     context: ApplyContext, definition: Definition, course: Course, before: JobState | None, at_ms: int, reason: int, *, record: bool = True
 ) -> None:
-    """Skip one occurrence. If it has a job, the job becomes SKIPPED (or is withdrawn, in shadow mode).
+    """Skip one occurrence of a schedule. `before` is its job, or None if it has none.
 
-    Otherwise the occurrence is recorded in a `SkipRow`, unless `record` is False.
+    A job becomes SKIPPED. An occurrence without a job is recorded in a `SkipRow`, unless `record` is False. In shadow mode, in which a
+    schedule only records what it would have run, the job is deleted and the occurrence is treated as having none.
     """
     if before is not None and reason != Reason.SHADOW:
         skip_job(context, before, reason)
@@ -59,10 +60,10 @@ def record_skipped(
     *,
     alone: bool = False,
 ) -> None:
-    """Record skipped occurrences that have no job. Extend the previous `SkipRow` if it has the same reason and no run lies in between.
+    """Record `count` skipped occurrences that have no job, from `first_ms` to `last_ms`, in a `SkipRow`.
 
-    `alone` gives the occurrence a row of its own and leaves the previous row open. It is for a run that was moved, which arrives out of
-    order.
+    The previous row is extended if it has the same reason and no run lies in between. With `alone`, a separate row is written, and later
+    skips still extend the previous one. That is for a run that a user moved, which is skipped out of order.
     """
     if not alone and course.skip_count and course.skip_reason == reason and course.last_at_ms < course.skip_from_ms <= first_ms:
         row = SkipRow(course.skip_from_ms, last_ms, course.skip_count + count, reason)
