@@ -1,4 +1,4 @@
-"""Parse JSON that people write: numbers keep their digits, no repeated key goes unnoticed, and errors name their line.
+"""Parse JSON that people write: numbers keep their digits, repeated keys are detected, and errors give their line number.
 
 `core/yaml_documents.py` returns the same types for YAML.
 """
@@ -19,7 +19,7 @@ _SPACE: Final = re.compile("[ \t\r\n\ufeff]*")
 
 @dataclass(frozen=True, slots=True)
 class RepeatedKey:
-    """A key that occurs again in one object. `differs` says whether the values differ. Lines are known only in YAML."""
+    """A key that occurs more than once in one object. `differs` says whether the values differ. Line numbers are set only for YAML."""
 
     key: str
     differs: bool
@@ -32,7 +32,7 @@ class RepeatedKey:
 
 
 class ParsedObject(dict[str, Any]):
-    """An object of a document. Of a repeated key it holds the last value.
+    """A parsed JSON or YAML object that also remembers its repeated keys. For a repeated key, the last value wins.
 
     In YAML, `line` is where the object starts, `lines` has the line of each key, and `written` has each scalar value as it was typed.
     """
@@ -81,10 +81,10 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_object, **exact.HOOKS)
 
 
 def load_json(text: str, *, first_line: int = 1, allow_repeats: bool = False, unpack: bool = False) -> Iterator[tuple[int, Any]]:
-    """Yield (line, value) for each JSON document in a text, which may hold one, one per line, or several in a row.
+    """Yield (line number, value) for each JSON document in `text`, which may hold one, one per line, or several in a row.
 
-    Raise `InputError` for anything else. A repeated key is an error too, unless the caller takes care of it (`repeated_keys`).
-    With `unpack`, a document that is an array yields each of its items, with the item's own line.
+    Raise `InputError` for invalid JSON, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them). With
+    `unpack`, a document that is an array yields each of its items, with the item's own line number.
     """
     line, start, end = first_line, 0, 0
     while (at := _skip_space(text, end)) < len(text):
@@ -108,7 +108,7 @@ def load_json(text: str, *, first_line: int = 1, allow_repeats: bool = False, un
 
 
 def _items(text: str, start: int, line: int, items: list[Any]) -> Iterator[tuple[int, Any]]:
-    """Yield (line, item) for a valid array that begins at `start`."""
+    """Yield (line number, item) for the parsed `items` of the JSON array that begins at index `start` of `text`."""
     end = start
     for item in items:
         at = _skip_space(text, _skip_space(text, end) + 1)  # past the bracket or comma
@@ -123,7 +123,7 @@ def _skip_space(text: str, at: int) -> int:
 
 
 def load_one_json(text: str, *, first_line: int = 1, allow_repeats: bool = False) -> Any:
-    """Return the only JSON document of a text; see `load_json`."""
+    """Parse `text` as `load_json` does, and return its one document. Raise `InputError` if it has none or several."""
     values: list[Any] = []
     for line, value in load_json(text, first_line=first_line, allow_repeats=allow_repeats):
         if values:

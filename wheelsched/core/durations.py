@@ -23,7 +23,7 @@ _PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(?: *([^\W\d_]+) *|\Z)")
 
 
 def parse_duration(text: str) -> float:
-    """Return a duration in seconds. Raise `ValueError` with a message that reads well after the text.
+    """Parse a duration such as `2h30m` into seconds. Raise `ValueError` with a message to append to the input: "is not a duration…".
 
     A number without a unit is seconds if it stands alone or follows minutes (`1m30`). After any other unit, as in `1h30`, it is rejected.
     """

@@ -35,8 +35,8 @@ def new_job_id(now_ms: int, rng: Rng) -> bytes:
 class PartitionPicker:
     """A generator of job ids that puts jobs created together in the same partition, like Kafka's sticky partitioner (KIP-480).
 
-    Such jobs share one log entry when they are created, and usually when they are claimed and completed. This matters because the overhead
-    of an entry equals the cost of ten jobs.
+    Such jobs share one log entry when they are created, and usually when they are claimed and completed. This matters because an entry's
+    fixed overhead costs as much as ten jobs.
     """
 
     MOST = ENTRY_COMMANDS_MAX
@@ -72,12 +72,15 @@ def keyed_call_id(tenant: str, path: str, key: str) -> bytes:
 
 
 def key_digest(tenant: str, queue: str, job_key: str) -> bytes:
-    """Return the 16 bytes that stand for a job key. Their partition is that of all jobs with this key."""
+    """Return a 16-byte hash of a job key within its tenant and queue. The hash also determines the partition of all jobs with this key."""
     return hashlib.blake2b(f"{tenant}\0{queue}\0{job_key}".encode(), digest_size=ID_BYTES, person=b"ws-job-key").digest()
 
 
 def job_id_for_key(digest: bytes, idempotency_key: str, random_id: bytes) -> bytes:
-    """Return an id in a job key's partition: derived from both keys if there is an idempotency key, or else from `random_id`."""
+    """Return the id of a new job that has a job key, in the partition of that key's `digest`.
+
+    With an idempotency key, the id is a hash of both keys. Otherwise it is `random_id` with its partition replaced.
+    """
     job_id = random_id
     if idempotency_key:
         job_id = hashlib.blake2b(digest + idempotency_key.encode(), digest_size=ID_BYTES, person=b"ws-both-keys").digest()
@@ -119,10 +122,10 @@ def moved_to_group(job_id: bytes, group: int, group_count: int) -> bytes:
 
 
 def flow_task_id(flow_id: bytes, serial: int, number: int) -> bytes:
-    """Return the id of a flow's job number `number`, in the flow's partition.
+    """Return the id of the `number`-th job that a flow creates for its tasks. The id is in the flow's partition.
 
-    After a flow is purged, its idempotency key can produce the same flow id while old task jobs still exist. `serial` keeps the ids
-    distinct.
+    After a flow is purged, its idempotency key can produce the same flow id while old task jobs still exist. The flow's serial number,
+    `serial`, keeps the ids distinct.
     """
     digest = hashlib.blake2b(flow_id + struct.pack(">QQ", serial, number), digest_size=ID_BYTES, person=b"ws-flow-task").digest()
     return _in_partition(int.from_bytes(digest, "big"), partition_of(flow_id))
@@ -133,7 +136,7 @@ def _in_partition(number: int, partition: int) -> bytes:
 
 
 def spread_hash(job_id: bytes) -> int:
-    """Return a stable 64-bit hash of an id, independent of its partition. It positions a flexible job within its window."""
+    """Return a stable 64-bit hash of a job id, independent of its partition. It spreads jobs evenly over their start windows."""
     return int.from_bytes(hashlib.blake2b(job_id, digest_size=8, person=b"ws-spread").digest(), "big")
 
 
@@ -143,26 +146,29 @@ def partition_of(job_id: bytes) -> int:
 
 
 def serial_of(order: int, job_id: bytes) -> int:
-    """Return a job's serial number: its creation order in the high 54 bits, and its partition in the low 10.
+    """Return a job's serial number: `order`, a counter of job creation, in the high 54 bits, and the job's partition in the low 10.
 
-    Serials are unique in a cluster, because a group never repeats an order and a partition belongs to one group. So (fire_at, serial)
+    Serials are unique in a cluster, because a group never uses an `order` twice and a partition belongs to one group. So (fire_at, serial)
     identifies a job's row (`model/keys.py`), and jobs due at the same instant sort by creation.
     """
     return order << 10 | partition_of(job_id)
 
 
 def order_of(serial: int) -> int:
-    """Return the creation order contained in a serial number."""
+    """Return the creation counter in a job's serial number, which is the number without its partition bits."""
     return serial >> 10
 
 
 def order_at(now_ms: int) -> int:
-    """Return the first creation order of a millisecond. Each millisecond has 1,024, and a faster producer runs ahead of the clock."""
+    """Return the first value of the job creation counter for the millisecond `now_ms`.
+
+    Each millisecond has 1,024 values. If jobs are created faster than that, the counter runs ahead of the clock.
+    """
     return min(now_ms, _ORDER_MS_MAX) << 10
 
 
 class CreationOrder:
-    """A node's counter of creation order for new jobs. It follows the wall clock and always increases."""
+    """A node's counter that numbers new jobs in the order of their creation. It follows the wall clock and always increases."""
 
     __slots__ = ("_clock", "_next")
 

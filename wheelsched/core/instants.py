@@ -27,7 +27,7 @@ def parse_instant(text: str) -> int:
     """Parse an RFC 3339 timestamp (section 5.6), which must have an offset or `Z`, into Unix milliseconds.
 
     Fractions of a millisecond are rounded up, so that a job never starts before the requested instant. A leap second counts as the
-    following second. Raise `ValueError` with a message that reads well after the text.
+    following second. Raise `ValueError` with a message that is worded to follow the input, as in "<text> is not…".
     """
     match = _INSTANT.fullmatch(text)
     if match is None:
@@ -90,7 +90,7 @@ def parse_timestamp(text: str, local: Callable[[int], int] | None = None) -> int
 
 
 def to_rfc_3339(text: str) -> str:
-    """Return a timestamp that `parse_timestamp` accepts in the form that the API accepts."""
+    """Convert a timestamp in any form that `parse_timestamp` accepts to RFC 3339, which the API requires."""
     at_ms = parse_timestamp(text)
     if at_ms < 0:
         raise ValueError("is outside the years 1970 to 9999")
@@ -114,7 +114,7 @@ def _why_not_rfc_3339(text: str) -> str:
 
 
 def format_instant(ms: int) -> str:
-    """Format an instant as RFC 3339 in UTC, omitting zero milliseconds. Recent seconds are cached, and take 0.2 us."""
+    """Format Unix milliseconds as RFC 3339 in UTC, without a fraction if it is zero. A recently formatted second is cached (0.2 us)."""
     return _second_text(ms // 1000) + _MILLISECONDS[ms % 1000]
 
 
@@ -130,8 +130,8 @@ def _second_text(second: int) -> str:
 def to_ms(seconds: float) -> int:
     """Convert a non-negative duration to milliseconds, rounding up.
 
-    An excess below a millionth of a millisecond, or below two steps between doubles of this size, is floating-point error (as in 0.1 + 0.2)
-    and is ignored. `native/batches.pyx` must compute the same result.
+    Floating-point error, as in 0.1 + 0.2, does not round up: an excess is ignored if it is below a millionth of a millisecond, or below two
+    units in the last place. `native/batches.pyx` must compute the same result.
     """
     exact = seconds * 1000
     return math.ceil(exact - max(1e-6, exact * 2.0**-51))

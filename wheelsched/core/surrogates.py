@@ -28,7 +28,10 @@ _HALF: Final = re.compile(rb"\\u(?:(?=[dD][89abAB][0-9a-fA-F]{2}(?!%b))|(?=[dD][
 
 
 def hide_halves(body: bytes) -> bytes:
-    """Return `body`, at the same length, with its lone surrogates hidden from msgspec. This is linear, with no Python code per match."""
+    """Return the JSON `body` with the backslash of each lone surrogate escape replaced, so that msgspec does not reject it.
+
+    The length is unchanged. This takes linear time, and runs no Python code per match.
+    """
     if b"\\\\" not in body:
         return _HALF.sub(_HIDDEN + b"u", body)
     # Mask escaped backslashes first, because what follows one is plain text and not an escape.
@@ -41,7 +44,7 @@ def decode_with_halves(decode: Callable[[bytes], T], body: bytes) -> T:
 
 
 def _unhide(value: Any) -> Any:
-    """Restore the hidden backslashes in every `Raw` within `value`.
+    """Undo `hide_halves` in every `msgspec.Raw` within `value`, by restoring the backslashes of lone surrogate escapes.
 
     Even frozen structs are changed in place, as they are not yet shared.
     """

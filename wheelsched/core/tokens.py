@@ -20,7 +20,10 @@ def new_token() -> str:
 
 
 def secret_of(content: bytes) -> bytes:
-    """Return the secret in a file without the space around it. Text loses its byte order mark; random bytes stay as they are."""
+    """Return the secret in a file's `content`, without surrounding whitespace.
+
+    Printable ASCII that was saved with a byte order mark is returned as plain ASCII. Other content, such as random bytes, is not decoded.
+    """
     with suppress(InputError):
         text = decode(content).strip()
         if content.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and re.fullmatch(r"[ -~]+", text):

@@ -49,7 +49,7 @@ class InputError(ValueError):
 
     @property
     def message(self) -> str:
-        """The problem and its remedy, without the place."""
+        """The problem and its remedy, without the line and column."""
         return f"{self.what}; {self.remedy}" if self.remedy else self.what
 
 

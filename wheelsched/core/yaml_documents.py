@@ -45,7 +45,7 @@ _OLD_WORDS: Final = _WORDS | dict.fromkeys(_spellings("yes", "on"), True) | dict
 
 
 def json_scalar(text: str) -> Any:
-    """Read null, true, false and JSON's numbers as such, with every digit. Anything else is a string."""
+    """Convert an unquoted YAML scalar by JSON's rules: to null, true, false or a number with all its digits, or else to a string."""
     if text in _WORDS:
         return _WORDS[text]
     return exact.read(text) if _JSON_NUMBER.fullmatch(text) else text
@@ -64,10 +64,10 @@ def kubernetes_scalar(text: str) -> Any:
 def load_yaml(
     text: str, *, scalars: ScalarRules = json_scalar, tags: TagReader | None = None, allow_repeats: bool = False
 ) -> list[tuple[int, Any]]:
-    """Return (line, value) for each YAML document; an empty one is None. Objects are `ParsedObject`s, which know their lines.
+    """Return (line number, value) for each YAML document. An empty document is None, and objects are `ParsedObject`s with line numbers.
 
-    Raise `InputError` for invalid YAML, for a custom tag unless `tags` reads it, and for a repeated key unless the caller takes care of
-    it (`repeated_keys`).
+    `scalars` converts unquoted scalars, and `tags` converts values with a custom tag. Raise `InputError` for invalid YAML, for a custom tag
+    that `tags` does not read, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them).
     """
     documents = []
     for node in compose(text):
@@ -88,7 +88,10 @@ def is_null(node: yaml.Node) -> bool:
 
 
 def compose(text: str, *, on_event: Callable[[yaml.Event], None] | None = None) -> list[yaml.Node]:
-    """Return the root node of each document. A node's `tag` is empty unless one was written. `on_event` sees every parser event."""
+    """Parse YAML into a tree of nodes per document, and return the roots.
+
+    A node's `tag` is empty unless the text gives one. `on_event` is called with every parser event.
+    """
     composer = _Composer()
     for event in _parse(normalise(text)):
         if on_event is not None:
@@ -159,7 +162,7 @@ class _Subtree:
 
 
 class _Composer:
-    """Build nodes from events, and bound what aliases expand to. PyYAML's composer has no such bound, and allows cycles."""
+    """Builds YAML nodes from parser events, and limits how far aliases may expand. PyYAML's composer has no limit, and allows cycles."""
 
     def __init__(self) -> None:
         self.roots: list[yaml.Node] = []

@@ -1,4 +1,4 @@
-"""Keeps a row's bytes as a release wrote them while the fields appended since are unused.
+"""Leaves newly appended fields out of an encoded row while they have their defaults, so that old and new releases write the same bytes.
 
 msgspec writes every field of a struct, so an appended field would change every row, and replicas of two releases would differ. Rows
 are therefore written without the trailing fields that are newer than format 1 and have their defaults. The API accepts other values
@@ -11,9 +11,10 @@ import msgspec
 
 
 def used_fields(row: msgspec.Struct, last_released: str) -> tuple[object, ...]:
-    """Return the values to encode: all up to the field `last_released`, and later ones up to the last that differs from its default.
+    """Return the row's field values for encoding, without the trailing ones that are new and still have their defaults.
 
-    An appended field needs an immutable default, such as a number, a string or a tuple.
+    `last_released` names the last field that is always written. The fields after it are the new ones, and each needs an immutable default,
+    such as a number, a string or a tuple.
     """
     values, defaults = msgspec.structs.astuple(row), row.__struct_defaults__
     released_count, unused_count = row.__struct_fields__.index(last_released) + 1, 0

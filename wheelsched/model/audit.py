@@ -60,7 +60,10 @@ def audit_prefix(group: int) -> bytes:
 
 
 def place(at_ms: int, number: int = _LAST) -> bytes:
-    """Return the suffix of an audit key, which sorts newest first. Without `number`, return the first position at or before `at_ms`."""
+    """Return the end of an audit row's key, which makes rows sort newest first. `number` separates requests in the same millisecond.
+
+    Without `number`, the result is where a scan for the rows at or before `at_ms` starts.
+    """
     return _PLACE.pack(_LAST - at_ms, _LAST - number)
 
 

@@ -41,10 +41,13 @@ def named_by(spec: bytes) -> dict[str, str]:
 
 
 def naming_key(group: int, ref: str, owner: bytes = b"") -> bytes:
-    """Return the key of the empty `meta` row which records that the job or schedule with the id `owner` references the blob."""
+    """Return the key of the row which records that `owner`, a job or schedule id, references the blob `ref`. The row has no value."""
     return keys.group_prefix(group) + b"b" + ref.encode() + owner
 
 
 def cannot_be_named(ref: str) -> str:
-    """Return the error message for an unusable reference. It is the same for an expired, unknown or other tenant's blob."""
+    """Return the error message for a blob reference that cannot be used.
+
+    The message is the same whether the blob is expired, is unknown or belongs to another tenant.
+    """
     return f"payload_ref {ref} is unknown or more than 24 hours old; upload the payload with POST /v1/blobs"

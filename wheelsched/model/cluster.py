@@ -83,9 +83,9 @@ class GroupChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A group's replicas as of its last completed change, and its `preferred` leader.
+    """The meta group's record of which nodes hold a group's replicas, and which node should lead it (`preferred`).
 
-    The group's own Raft configuration is authoritative.
+    It shows the last completed membership change. The group's own Raft configuration is authoritative.
     """
 
     group: int

@@ -120,7 +120,7 @@ def is_safe_to_repeat(command: Any) -> bool:
 
 
 def may_be_due(command: Any, stamp_ms: int) -> bool:
-    """Return whether the command can leave a job that is due at `stamp_ms`, so that a `Fire` should follow it in the same entry.
+    """Return whether the command may make a job due by `stamp_ms`, the log entry's timestamp. If so, a `Fire` should follow in that entry.
 
     A false positive costs a few bytes. A false negative only delays the job until its timer fires in the next sweep.
     """

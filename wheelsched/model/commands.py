@@ -24,8 +24,8 @@ class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class Create(Command, frozen=True, tag="c"):
     """Create a job.
 
-    If `run_at_ms` is -1, the job is due `delay_ms` after the entry's stamp. `fingerprint` is a hash of the request body, and is set only if
-    the job's id was derived from an Idempotency-Key.
+    If `run_at_ms` is -1, the job is due `delay_ms` after the log entry's timestamp. `fingerprint` is a hash of the request body, and is set
+    only if the job's id was derived from an Idempotency-Key.
     """
 
     job_id: bytes
@@ -50,7 +50,10 @@ class CreateFlow(Create, frozen=True, tag="flow"):
 
 
 class CreateWithKey(CreateFlow, frozen=True, tag="key"):
-    """Create a job or a flow that has a key (from format 2 on). The id is in the key's partition."""
+    """Create a job or a flow that has a job key. `on_conflict` says what happens if unfinished jobs already have that key.
+
+    The job's id is in the key's partition, so that all jobs of a key are in one group. This command needs format 2.
+    """
 
     job_key: str = ""
     on_conflict: int = 0  # job_keys.OnConflict
@@ -171,7 +174,7 @@ class Release(Command, frozen=True, tag="r"):
 
 
 class Redrive(Command, frozen=True, tag="v"):
-    """Run a DEAD job again, `delay_ms` after the entry's stamp. If `queue` is set, the job must be in that queue."""
+    """Run a DEAD job again, `delay_ms` after the log entry's timestamp. If `queue` is set, the job must be in that queue."""
 
     job_id: bytes
     tenant: str
@@ -182,7 +185,7 @@ class Redrive(Command, frozen=True, tag="v"):
 
 
 class Discard(Command, frozen=True, tag="w"):
-    """Delete a DEAD job and its history."""
+    """Delete a DEAD job and its history. If `finished` is set, any finished job may be deleted."""
 
     job_id: bytes
     tenant: str
@@ -270,7 +273,10 @@ class DropSchedule(Command, frozen=True, tag="D"):
 
 
 class PauseSchedule(Command, frozen=True, tag="P"):
-    """Pause or resume a schedule. To resume, `next` is the first future occurrence and `left_out` describes those skipped meanwhile."""
+    """Pause or resume a schedule.
+
+    When resuming, `next` is the first future occurrence, and `left_out` is the range of occurrences that the pause skipped.
+    """
 
     tenant: str
     name: str
@@ -283,9 +289,12 @@ class PauseSchedule(Command, frozen=True, tag="P"):
 
 
 class Occur(Command, frozen=True, tag="O"):
-    """Process a schedule's due occurrence `at_ms`: start `runs` subject to overlap, record `left_out`, and insert `next`.
+    """Process a schedule's occurrence that came due at `at_ms`, along with any that were missed since.
 
-    If `at_ms` is not among `runs`, it is skipped for `reason`. `missed` means that it came due while the cluster could not fire it.
+    `runs`: the occurrences to start, subject to the overlap policy. If `at_ms` is not among them, it is skipped for `reason`.
+    `left_out`: ranges of other occurrences to record as skipped.
+    `next`: the schedule's new next occurrence, for which a job is created.
+    `missed`: the occurrence came due while the cluster could not fire it.
     """
 
     tenant: str
@@ -301,7 +310,7 @@ class Occur(Command, frozen=True, tag="O"):
 
 
 class Rezone(Command, frozen=True, tag="Z"):
-    """Record a new version of the time zone data, and move the next occurrence from `at_ms` to `next` if the two differ."""
+    """Update a schedule for new time zone data: record the data's version, and move the next occurrence from `at_ms` to `next`."""
 
     tenant: str
     name: str
@@ -311,7 +320,10 @@ class Rezone(Command, frozen=True, tag="Z"):
 
 
 class StartRun(Command, frozen=True, tag="M"):
-    """Start a manual run of a schedule, at `run_at_ms` or `delay_ms` after the entry's stamp. `fingerprint` is as in `Create`."""
+    """Start a manual run of a schedule at `run_at_ms` or, if that is -1, `delay_ms` after the log entry's timestamp.
+
+    `fingerprint` is a hash of the request body, and is set only if the request had an Idempotency-Key.
+    """
 
     job_id: bytes
     tenant: str
@@ -328,7 +340,10 @@ class StartRun(Command, frozen=True, tag="M"):
 
 
 class Backfill(Command, frozen=True, tag="B"):
-    """Create a run for each of up to 100 occurrences that has no job yet. Each is given as (time, interval start, `Run.nominal`)."""
+    """Create a schedule's runs for up to 100 given occurrences, except those that already have a job.
+
+    Each of `instants` is (the occurrence's time, the start of the interval that it covers, its local time if a clock change skipped it).
+    """
 
     tenant: str
     name: str
@@ -349,14 +364,17 @@ class ChangeMembers(Command, frozen=True, tag="A"):
 
 
 class RaiseFormat(Command, frozen=True, tag="format"):
-    """Switch the group to a newer format. In the meta group, `if_version` is the version of the members that all offered this format."""
+    """Switch the group to a newer format of stored data.
+
+    In the meta group, `if_version` is the membership version at which every member was seen to support this format.
+    """
 
     format: int
     if_version: int = 0
 
 
 class ReleaseHold(Command, frozen=True, tag="H"):
-    """Let a cluster that was restored on hold start dispatching (meta group)."""
+    """Let a restored cluster that is on hold (dispatching no jobs) start dispatching (meta group)."""
 
     author: Author = NOBODY
 
@@ -381,15 +399,16 @@ class TrimFeed(Command, frozen=True, tag="trim"):
 
 
 class NameFeed(Command, frozen=True, tag="feed"):
-    """Set the feed's identity, which cursors carry, unless it already has one (meta group)."""
+    """Set the event feed's random id, unless it already has one (meta group). Cursors contain the id, to show which feed they belong to."""
 
     identity: bytes
 
 
 class TellTrouble(Command, frozen=True, tag="trouble"):
-    """Record that a queue's trouble has started or, if `trouble.until_ms` is set, has ended.
+    """Record that a problem was detected in a queue or, if `trouble.until_ms` is set, that the problem has ended.
 
-    It goes to the group that the queue's name maps to. `is_event` is False if nobody is listening any more, so that no event is written.
+    The command goes to the group that the queue's name maps to. It writes an event unless `is_event` is False, which means that nobody is
+    listening any more.
     """
 
     tenant: str
@@ -415,7 +434,10 @@ class DropSink(Command, frozen=True, tag="-sink"):
 
 
 class NoteSinkProgress(Command, frozen=True, tag="sent"):
-    """Store a sink's position in this group, from which the next leader resumes. `progress` is None if the sink was deleted."""
+    """Store how far an event sink has delivered this group's events, so that the next leader resumes there.
+
+    `progress` is None if the sink was deleted.
+    """
 
     tenant: str
     name: str
@@ -479,7 +501,7 @@ class RevokeToken(Command, frozen=True, tag="revoke"):
 
 
 class RecordChange(Command, frozen=True, tag="note"):
-    """Write the audit row for a request that makes its change through many commands, or through none (meta group)."""
+    """Write an audit row on its own (meta group). It is for a request that makes its change through many commands, or through none."""
 
     author: Author
     tenant: str
@@ -545,6 +567,8 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     """The result of applying one command.
 
     `refusal` is an error code from `core/errors.py`, or empty if the command took effect now or earlier.
+
+    `replayed` is set if the command changed nothing because its work was already done, as with a retry.
     """
 
     refusal: str = ""
@@ -577,7 +601,7 @@ def encode_entry(entry: EntryPayload) -> bytes:
 
 
 def entry_format(payload: bytes) -> int:
-    """Return the `version` of an encoded entry without decoding its commands."""
+    """Return the format number (`EntryPayload.version`) of an encoded log entry, without decoding its commands."""
     return payload[1]  # a msgpack integer below 128, behind the one byte that opens the array
 
 

@@ -18,8 +18,8 @@ from wheelsched.model.rows import JobState
 class JobsChanged(msgspec.Struct, frozen=True, gc=False):
     """One or more jobs changed for the same cause. `befores` is empty if they were created, and `afters` if they were deleted.
 
-    Specs and payloads are not included; read them from the rows. Only the compiled fast path fills `tallies`, which summarises jobs that
-    made the same transition as (tenant, queue, status before, status after, priority, lane, count, bytes added).
+    Specs and payloads are not included; read them from the rows. Only the compiled fast path fills `tallies`. Each tally sums up the jobs
+    that made one transition: (tenant, queue, status before, status after, priority, lane, count, bytes added).
     """
 
     cause: str  # a cause from `states.MOVES`, or one that is not a transition, such as "create", "extend" or "purge"
@@ -64,7 +64,7 @@ class OccurrencesSkipped(msgspec.Struct, frozen=True, gc=False):
 
 
 class CaughtUp(msgspec.Struct, frozen=True, gc=False):
-    """A run was created for a missed occurrence."""
+    """A schedule created a run for an occurrence that it had missed, for example during an outage."""
 
 
 class CancelLeft(msgspec.Struct, frozen=True, gc=False):
@@ -77,7 +77,7 @@ class CancelLeft(msgspec.Struct, frozen=True, gc=False):
 
 
 class HoldReleased(msgspec.Struct, frozen=True, gc=False):
-    """The hold on a restored cluster was released in the meta group, so dispatching can start."""
+    """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
 
 class FormatRaised(msgspec.Struct, frozen=True, gc=False):
@@ -98,7 +98,7 @@ class TokenChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class TroubleTold(msgspec.Struct, frozen=True, gc=False):
-    """An event about a queue's trouble was added to the tenant's feed. No `JobsChanged` announces such an event."""
+    """An event about a problem in a queue was added to the tenant's feed. It needs its own effect, because no job changed."""
 
     tenant: str
 

@@ -47,10 +47,10 @@ class TroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class FeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A batch of job events, or a single event about `trouble`.
+    """A row of the event feed: either a batch of job events, or one event about a problem in a queue (`trouble`).
 
-    Each element of `states` is one event: the job as a change left it. `records` adds details by index. Creates, claims and plain successes
-    have no record, because the state says everything.
+    Each element of `states` is one event, and holds the job's state after the change. `records` maps an index in `states` to the history
+    row with that event's details. Creates, claims and plain successes have none, because the state says everything.
     """
 
     states: list[JobState]
@@ -66,9 +66,10 @@ class EventFilter(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SinkRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The definition of an event sink.
+    """The definition of an event sink, a destination to which the cluster delivers a tenant's events.
 
-    `target` is a `StoredTarget` as JSON, and `starts` is each group's feed position when it was created.
+    `target`: the destination, a `StoredTarget` as JSON.
+    `starts`: for each group, its position in the event feed when the sink was created.
     """
 
     target: bytes
@@ -78,7 +79,10 @@ class SinkRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SinkProgress(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A sink's position in one group's feed. `missed_until_ms` is the time up to which events were trimmed undelivered, or 0."""
+    """How far an event sink has delivered one group's events.
+
+    If old events were deleted before the sink delivered them, `missed_until_ms` is the time at which that gap ends. Otherwise it is 0.
+    """
 
     position: Position
     missed_until_ms: int = 0
@@ -93,7 +97,10 @@ decode_trouble: Final = msgspec.msgpack.Decoder(TroubleRow).decode
 
 @lru_cache(maxsize=8_192)
 def key_of(group: int, letter: bytes, *names: str) -> bytes:
-    """Return the key of a feed or sink row. With fewer names than the full key has, return the prefix of all matching keys."""
+    """Return the key of an event feed or sink row. `letter` is the kind of row, such as `EVENTS`, and `names` starts with the tenant.
+
+    With fewer names than the full key has, return the prefix of all matching keys.
+    """
     return group_prefix(group) + letter + b"".join(name.encode() + b"\0" for name in names)
 
 

@@ -104,7 +104,11 @@ def decode_flow(row: bytes) -> FlowRow:
 
 
 def flow_row(flow: JobState, graph: Graph, stored: bytes | None) -> FlowRow:
-    """Decode a flow's row, or build one if none is stored because the flow has not started or was cancelled or skipped first."""
+    """Return the progress of a flow's tasks, decoded from the row `stored`.
+
+    A flow that never started has no row. Its tasks are then all BLOCKED if it is still waiting, or CANCELLED if it was cancelled or
+    skipped.
+    """
     if stored is not None:
         return decode_flow(stored)
     return FlowRow([TaskState(BLOCKED if flow.status == Status.SCHEDULED else int(Status.CANCELLED))] * len(graph.tasks))
@@ -115,7 +119,7 @@ def is_flow(state: JobState) -> bool:
 
 
 def awaits_slot(state: JobState) -> bool:
-    """Return whether a job is a flow that is parked, or that was cleared and has yet to start again."""
+    """Return whether a job is a flow that waits for its schedule's `max_concurrency`, or that ran before and waits to run again."""
     if state.run is None or state.status != Status.SCHEDULED:
         return False
     return state.run.flow == FLOW_PARKED or (state.run.flow == FLOW_IDLE and state.first_started_at_ms > 0)

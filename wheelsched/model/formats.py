@@ -1,4 +1,4 @@
-"""Format numbers. A format is everything that decides a replica's bytes: commands, rows, keys, and what the rules make of a command.
+"""Numbers the formats of stored data. A format covers all that decides a replica's bytes: commands, rows, keys and the engine's rules.
 
 Each group has a format (`GroupState.format`), and only a `RaiseFormat` in the group's own log changes it, so all replicas switch at the
 same entry. A rule or an encoder that differs between formats must ask the group's format and nothing else. The golden logs in
@@ -21,5 +21,5 @@ NEWEST_FORMAT: Final = 2
 
 
 def offered_format(settings: Settings) -> int:
-    """Return the newest format that this node agrees to use."""
+    """Return the newest format of stored data that this node supports, capped by the setting `cluster.format_max`."""
     return min(settings.cluster.format_max or NEWEST_FORMAT, NEWEST_FORMAT)

@@ -20,10 +20,13 @@ def is_short_lived(fingerprint: bytes) -> bool:
 
 
 def is_same_request(fingerprint: bytes, other: bytes) -> bool:
-    """Compare two fingerprints without their marks, because the cluster may switch formats between a request and its retry."""
+    """Return whether two fingerprints (hashes of a request body) match, ignoring any trailing `SHORT_LIVED_MARK`.
+
+    The mark is added only from format 2 on, and the cluster may switch formats between a request and its retry.
+    """
     return fingerprint[:_DIGEST_BYTES] == other[:_DIGEST_BYTES]
 
 
 def kept_until_ms(job: JobState) -> int:
-    """Return the time before which a finished job or a tombstone is not purged, whatever its queue's retention."""
+    """Return until when a finished or discarded job must be kept for its idempotency key, whatever its queue's retention."""
     return job.created_at_ms + KEEP_RETRY_KEYED_MS if is_short_lived(job.fingerprint) else job.keep_until_ms

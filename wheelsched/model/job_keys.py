@@ -24,7 +24,7 @@ from wheelsched.model.states import Status
 
 
 class OnConflict(IntEnum):
-    """What a create does if an unfinished job already has its key."""
+    """What creating a job does if an unfinished job already has the same job key."""
 
     ALLOW = 0
     KEEP = 1
@@ -39,7 +39,7 @@ SECTION_COUNT: Final = 7
 
 
 class KeyRow(msgspec.Struct, array_like=True, gc=False):
-    """The summary of one key's unfinished jobs."""
+    """The summary of the unfinished jobs that share one job key: the newest, how many are leased, and where their index entries start."""
 
     newest: bytes = b""  # job id
     leased: int = 0
@@ -52,14 +52,18 @@ class KeyRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class Links(msgspec.Struct, array_like=True, gc=False):
-    """The ids of a job's neighbours among the unfinished jobs of its key, in order of creation. Empty if there is none."""
+    """A job's links in the doubly linked list of unfinished jobs with its job key, in creation order. Each is a job id, or empty."""
 
     older: bytes = b""
     newer: bytes = b""
 
 
 def entries_of(state: JobState | None) -> dict[int, bytes]:
-    """Return a job's position in each section that it belongs to."""
+    """Return the entries that a job should have in its job key's index, as {section: sort key}. A finished job or None has none.
+
+    A section is a sorted list of the key's jobs. One has all unfinished jobs. For each priority, one has the jobs that wait for a first
+    attempt, and one those that wait for a retry.
+    """
     if state is None or state.status > Status.CANCEL_REQUESTED:
         return {}
     place = place_of(state)
@@ -92,10 +96,10 @@ def encode(row: KeyRow | Links) -> bytes:
 
 
 def decode_key_row(row: bytes | None) -> KeyRow:
-    """Decode a key's row. A key without a row has no jobs."""
+    """Decode the summary row of a job key. If `row` is None, return the summary of a key without jobs."""
     return KeyRow() if row is None else _decode_key_row(row_body(row))
 
 
 def decode_links(row: bytes | None) -> Links:
-    """Decode a job's links. A job without a row has no neighbours."""
+    """Decode a job's links to the next older and newer jobs with its job key. If `row` is None, the job has no such neighbours."""
     return Links() if row is None else _decode_links(row_body(row))

@@ -50,12 +50,12 @@ def job_key(group: int, lane: int, fire_at_ms: int, serial: int, job_id: bytes) 
 
 
 def job_seek(group: int, lane: int, fire_at_ms: int, serial: int) -> bytes:
-    """Return the key prefix that finds the job row of a timer, which does not know the job's id."""
+    """Return a job row's key without its final job id. A timer does not hold the id, so it finds its job by this prefix."""
     return _JOBS_SEEK.pack(group, lane, fire_at_ms, serial)
 
 
 def job_range(group: int, lane: int, from_ms: int) -> bytes:
-    """Return the lowest possible job key in a lane at or after `from_ms`."""
+    """Return the key at which to start scanning for jobs that fire at or after `from_ms`, in one lane (precise or flexible)."""
     return _JOBS_RANGE.pack(group, lane, from_ms)
 
 
@@ -151,12 +151,12 @@ def course_key(group: int, tenant: str, name: str) -> bytes:
 
 
 def courses_prefix(group: int, tenant: str | None = None) -> bytes:
-    """Return the prefix of a tenant's `Course` rows, or of all tenants' if `tenant` is None."""
+    """Return the key prefix of a tenant's schedule progress rows (`Course`), or of all tenants' if `tenant` is None."""
     return _GROUP.pack(group) + b"c" + (b"" if tenant is None else tenant.encode() + b"\0")
 
 
 def parse_schedule_key(key: bytes) -> tuple[str, str]:
-    """Return the `(tenant, name)` of a definition's or a course's key."""
+    """Return the `(tenant, name)` in the key of a schedule's definition row or progress row."""
     tenant, name = key[3:].split(b"\0")
     return tenant.decode(), name.decode()
 
@@ -164,7 +164,7 @@ def parse_schedule_key(key: bytes) -> tuple[str, str]:
 def run_key(group: int, schedule_id: bytes, fire_at_ms: int, instant_ms: int, job_id: bytes) -> bytes:
     """Return the key that lists a run under its schedule.
 
-    Runs sort by `fire_at`, then by occurrence time (a catch-up fires many at once).
+    Runs sort by `fire_at_ms`, then by their occurrence's time `instant_ms`, because a catch-up fires many missed occurrences at once.
     """
     return _RUN.pack(group, b"r", schedule_id, fire_at_ms, instant_ms, job_id)
 
@@ -180,9 +180,9 @@ def parse_run_key(key: bytes) -> tuple[int, bytes]:
 
 
 def skip_key(group: int, schedule_id: bytes, from_ms: int, version: int = 0) -> bytes:
-    """Return the key of a `SkipRow`.
+    """Return the key of a `SkipRow`, which records a schedule's skipped occurrences starting at `from_ms`.
 
-    It includes the definition's version, because two versions can skip the same time if the clock goes back.
+    The key includes the schedule's `version`, because two versions can skip the same time if the clock goes back.
     """
     return _SKIP.pack(group, b"k", schedule_id, from_ms, version)
 

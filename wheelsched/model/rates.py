@@ -28,5 +28,5 @@ def encode_last_start(at_ms: int) -> bytes:
 
 
 def latest_start_ms(rows: Iterable[bytes | None]) -> int:
-    """Return the latest time in these rows, or 0 if none exists."""
+    """Return when a rate-limited queue last started a job, given its encoded last-start rows. Return 0 if all of them are None."""
     return max((int.from_bytes(row[1:9], "big") for row in rows if row is not None), default=0)

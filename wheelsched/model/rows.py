@@ -41,17 +41,20 @@ CALLBACK_INDEX_BASE: Final = 6
 
 
 def timer_flags(queue_number: int, priority: int, kind: int, callback: bool = False) -> int:
-    """Pack the flags of a timer record. `queue_number` is the 26-bit number that this process has given to the job's queue."""
+    """Pack a job's queue, priority, kind of timer (a `KIND_` constant) and callback bit into the 32-bit flags of a timer record.
+
+    `queue_number` is the 26-bit number that this process has given to the job's queue.
+    """
     return queue_number << 5 | priority << 3 | kind | (CALLBACK if callback else 0)
 
 
 def ready_index_of_flags(flags: int) -> int:
-    """Return the index of the ready queue for a timer record with these flags."""
+    """Return which of its queue's ready queues a job belongs in, given its timer's flags. It depends on priority and the callback bit."""
     return (flags >> 3 & 3) + (CALLBACK_INDEX_BASE if flags >= CALLBACK else 0)
 
 
 def ready_index_of(state: JobState) -> int:
-    """Return the index of the ready queue for a QUEUED job."""
+    """Return which of its queue's ready queues a QUEUED job belongs in. Each priority has one, and callbacks have their own set."""
     return state.priority + (CALLBACK_INDEX_BASE if state.callback else 0)
 
 
@@ -128,7 +131,10 @@ class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A row of a job's history, for a transition that the state and done rows do not show, such as a failed attempt or an update."""
+    """One transition in a job's history, such as a failed attempt, an update or a cancellation.
+
+    It is written only for transitions that cannot be reconstructed from the job's state row or `DoneRow`.
+    """
 
     at_ms: int
     cause: str  # a cause from `states.MOVES`
@@ -148,7 +154,7 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def actor_shown(self) -> str:
-        """Return the actor that events report for this transition."""
+        """Return who made this transition, as events report it: the scheduler for an expiry or a skip, or else the client or worker."""
         by_time = self.outcome in (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT) or self.cause in ("skip", "start_deadline")
         return SCHEDULER if by_time else self.actor or self.worker
 
@@ -158,7 +164,7 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DoneRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Everything about a finished job, in one row. `job` is its former job row."""
+    """Everything about a finished job, in one row. `job` is the encoded spec and payload row that it had while unfinished."""
 
     state: JobState
     job: bytes
@@ -174,7 +180,7 @@ class QueueCounts(msgspec.Struct, array_like=True, gc=False):
 
 
 class GroupState(msgspec.Struct, array_like=True, gc=False):
-    """A group's own state (the row `A`), which is written in the same batch as the rows of each applied entry."""
+    """A group's own state, such as its applied index, watermark and counters. It is written atomically with each applied entry's rows."""
 
     applied_index: int = 0
     applied_term: int = 0
@@ -376,7 +382,7 @@ decode_spec: Final = _Specs().__getitem__
 
 
 def job_key_of(group: int, state: JobState) -> bytes:
-    """Return the key of an unfinished job's row. Finished jobs are stored under `done_key_of`."""
+    """Return the store key of an unfinished job's row. Finished jobs are stored under `done_key_of`."""
     return keys.job_key(group, state.lane, state.fire_at_ms, state.serial, state.job_id)
 
 
@@ -407,7 +413,7 @@ def decode_index(row: bytes) -> tuple[int, int, int]:
 
 
 def idempotency_instant_ms(state: JobState) -> int:
-    """Return the time in the idempotency key that workers get. It is the job's first `fire_at`, even after retries and redrives."""
+    """Return the time that is part of the idempotency key given to workers: the job's first `fire_at`, even after retries and redrives."""
     return state.key_at_ms or state.fire_at_ms
 
 
@@ -433,7 +439,10 @@ def due_at_ms(job: JobState) -> int:
 
 
 def status_of(job: JobState, watermark_ms: int) -> Status:
-    """Return the job's visible status. A waiting job is QUEUED once the watermark reaches its due time, unless it is held."""
+    """Return the job's status as clients see it, which can differ from the stored one.
+
+    A waiting job is QUEUED once the watermark reaches its due time, unless it is marked `held`, in which case a command must fire it.
+    """
     status = job.status
     # Every claim runs this, so it compares plain integers (SCHEDULED is 0, RETRYING is 3), which cost a tenth of enum members.
     if (status == 0 or status == 3) and not job.held and due_at_ms(job) <= watermark_ms:

@@ -33,7 +33,10 @@ class Missed(IntEnum):
 
 
 class Phase(IntEnum):
-    """The stage of a run within its schedule. Runs in the first three phases are held, so the watermark does not fire them."""
+    """Where a schedule's run stands: waiting (NEXT, SET, BUFFERED) or fired (FREE, COUNTED).
+
+    A waiting run is marked `held`: the watermark does not fire it, so that a command can apply the overlap policy first.
+    """
 
     NEXT = 1  # the schedule's one next occurrence; a command that removes it must carry its successor
     SET = 2  # moved or manually scheduled to a specific time, at which overlap is checked
@@ -138,7 +141,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Course(msgspec.Struct, array_like=True, gc=False):
-    """A schedule's progress: its next occurrence, its unfinished runs and what it has skipped.
+    """A schedule's progress: its next occurrence, its unfinished runs and what it has skipped. The code calls this its "course".
 
     Every occurrence up to `decided_ms` has run, was skipped, or is waiting as a job of its own.
     """
@@ -186,7 +189,10 @@ class NextRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Successor(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The occurrence that follows `at_ms` in one version of a definition. A command that removes the occurrence `at_ms` carries it."""
+    """The occurrence (`next`) that follows the one at `at_ms`, as computed from one `version` of a schedule.
+
+    A command that runs, moves or cancels a schedule's next occurrence carries this, so that the engine can create the following one.
+    """
 
     version: int
     at_ms: int
@@ -201,7 +207,8 @@ def same_definition(one: Definition, other: Definition) -> bool:
 def same_timing(one: Definition, other: Definition) -> bool:
     """Return whether two definitions have the same pattern of occurrences.
 
-    Jitter, windows and skipped days are ignored, so that editing them does not lose an occurrence that is waiting for its jitter.
+    Jitter, windows and skipped days are ignored. Otherwise, editing them would lose an occurrence whose time has passed but whose start is
+    still delayed by jitter.
     """
     return all(getattr(one, name) == getattr(other, name) for name in _TIMING)
 

@@ -28,7 +28,7 @@ class Status(IntEnum):
 
 
 class Lane(IntEnum):
-    """A job's timing class. Due jobs in the precise lane are queued and claimed before those in the flexible lane."""
+    """Whether a job has an exact start time (precise) or a start window (flexible). Due precise jobs are queued and claimed first."""
 
     PRECISE = 0
     FLEXIBLE = 1
