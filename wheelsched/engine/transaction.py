@@ -197,8 +197,7 @@ class Transaction:
         return [key for key, _ in rows if own.get(key, b"") is not None and not self._is_cleared(family, key)]
 
     def finish(self) -> None:
-        """Encode the buffered queue counts and schedule progress rows into `writes`. Call this once, before passing `writes` to the store.
-        """
+        """Encode the buffered queue counts and schedule progress rows into `writes`. Call this once, before the store gets `writes`."""
         group = self.group
         counts_rows = self.writes[keys.COUNTS]
         for (tenant, queue), counts in self._counts.items():
