@@ -235,7 +235,10 @@ def release(session: Session) -> int:
 
 
 def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster, str], bool]) -> int:
-    """With `watch`, print a line at each change until `is_done`. With `--json`, print the cluster's final state."""
+    """Report on a membership change of `node`. With `watch`, poll the cluster and print its progress until `is_done` returns True.
+
+    With `--json`, print only the cluster's last state. Return the exit code.
+    """
     if not watch:
         if session.output.as_json:
             session.output.document(session.remote.get("/v1/cluster"))
@@ -272,7 +275,7 @@ def _progress(found: Cluster, node: str) -> str:
 
 
 def _named(found: Cluster, node: str) -> list[dict[str, Any]]:
-    """Return the members with this name, including the earlier generations that it replaces (`n3/1`)."""
+    """Return the cluster's members that have the name `node`, including former nodes of that name, whose ids look like `n3/1`."""
     return [row for row in found["nodes"] if row["id"].partition("/")[0] == node]
 
 
@@ -283,7 +286,7 @@ def _is_quiet(groups: Iterable[dict[str, Any]]) -> bool:
 def _has_joined(found: Cluster, node: str) -> bool:
     """Return whether a node is active and holds its share of replicas.
 
-    Replicas move only while all nodes are up, so the share is not awaited if one is down.
+    If any active node is down, the share is not required, because replicas move only while all nodes are up.
     """
     rows = _named(found, node)
     if [row["state"] for row in rows] != ["active"] or not _is_quiet(found["groups"]):

@@ -43,7 +43,10 @@ def completion(output: Output, shell: str) -> None:
 
 
 def offer_names(command: click.Command, *, within: str | None = None) -> None:
-    """Let each parameter that names a queue or a schedule be completed from the node."""
+    """Enable shell completion of queue and schedule names for the parameters of `command` and of its subcommands.
+
+    `within` is the name of the parent command. Under `schedules`, a parameter called `name` or `names` means a schedule.
+    """
     for parameter in command.params:
         if parameter.name in ("queue", "queues"):
             parameter.type = _Name("queues")

@@ -48,7 +48,7 @@ def check(output: Output, file: Path) -> None:
 
 
 def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for each path that passes as a setting, but would stop the node while it starts."""
+    """Yield (setting name, message) for each configured file or directory that cannot be used, and so would stop the node at startup."""
     from wheelsched.cluster.transport.setup import read_secret, read_tls  # slow to import
     from wheelsched.cron import ZoneData
 

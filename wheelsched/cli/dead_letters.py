@@ -121,7 +121,11 @@ def _patient(session: Session) -> BlockingDeadLetters:
 def _change(
     session: Session, change: Callable[..., int], queue: str, done: str, job_ids: tuple[str, ...], everything: bool, choice: dict[str, Any]
 ) -> int:
-    """Redrive or discard dead letters. The request has an idempotency key, so a retry, automatic or manual, continues where it stopped."""
+    """Redrive or discard dead letters by calling the SDK method `change`, print how many were changed, and return the exit code.
+
+    The request has an idempotency key, so a retry, automatic or manual, continues where the request stopped.
+    `done` is the word for the result in the output, `everything` is `--all`, and `choice` has `--error-contains`, `--limit` and `--key`.
+    """
     if job_ids and (everything or choice["error_contains"] or choice["limit"]):
         raise click.UsageError("give job ids or --all, not both")
     if not job_ids and not everything:

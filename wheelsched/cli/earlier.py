@@ -29,7 +29,7 @@ class GroupWithAliases(click.Group):
 
 
 def top_level_command(root: click.Group, ctx: click.Context, name: str) -> click.Command | None:
-    """Return the top-level command that used to have this name, if there was one."""
+    """Return the command for a top-level name from the first release (`dlq` or `bench`), or None for any other name."""
     if name == "dlq":
         dead_letters = root.get_command(ctx, "dead-letters")
         assert isinstance(dead_letters, click.Group)
@@ -38,7 +38,10 @@ def top_level_command(root: click.Group, ctx: click.Context, name: str) -> click
 
 
 def _dlq(current: Mapping[str, click.Command]) -> click.Group:
-    """Build `dead-letters` with the rules of `dlq`: unknown job ids are not an error, and `discard --all --json` does not ask."""
+    """Build `dlq`, the former name of `dead-letters`, from the `current` subcommands.
+
+    It keeps its old behaviour: unknown job ids are not an error, and `discard --all --json` does not ask for confirmation.
+    """
 
     def changing(command: click.Command) -> click.Command:
         def callback(**options: Any) -> int:
@@ -59,7 +62,10 @@ def _dlq(current: Mapping[str, click.Command]) -> click.Group:
 
 
 def with_release_flag(restore: Callable[..., int]) -> Callable[..., int]:
-    """Let `restore --release` stand for `cluster release`. It takes no PATH or --config, so these are checked here instead of by Click."""
+    """Add the hidden `--release` flag to the `restore` command. It is the former way to run `cluster release`.
+
+    PATH and `--config` are required only without that flag, so they are checked here instead of by Click.
+    """
 
     @click.option("--release", is_flag=True, hidden=True, help="Run `wheelsched cluster release` instead.")
     @click.option("--url", envvar=URL_VARIABLE, default=DEFAULT_URL, hidden=True, help="With --release: the node's address.")

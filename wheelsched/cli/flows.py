@@ -41,7 +41,10 @@ class _YamlValue(JsonValue):
 
 
 def _with_numbers(options: dict[str, Any]) -> dict[str, Any]:
-    """Convert `1_800`, `.5` and `+3` in the options that must be numbers. YAML allows these spellings, and JSON does not."""
+    """Return `options` with strings such as `1_800`, `.5` and `+3` converted to numbers, in the options that must be numeric.
+
+    YAML allows these spellings of numbers, and JSON does not.
+    """
     found = dict(options)
     for name, value in options.items():
         if name in ("retry", "timing") and isinstance(value, dict):
@@ -120,12 +123,18 @@ def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes
 
 
 def _was_not_needed(task: Mapping[str, Any]) -> bool:
-    """Return whether a task was skipped because nothing failed, rather than because its job missed a deadline."""
+    """Return whether a task that runs only after a failure was skipped because nothing failed.
+
+    A task can also be SKIPPED because its job missed a deadline; that does not count.
+    """
     return task["status"] == "SKIPPED" and "finished_at" not in task
 
 
 def _again(tasks: Tasks, names: Sequence[str], *, following: bool) -> list[str]:
-    """Return the finished tasks that `jobs clear` would run again."""
+    """Return the names of the finished tasks that `jobs clear` would run again.
+
+    `names` are the tasks that the user chose; if empty, those that did not succeed. `following` adds the tasks that depend on `names`.
+    """
     if not tasks.keys() >= set(names):
         return []
     ended = [name for name, task in tasks.items() if task["status"] in (*FINAL, "UPSTREAM_FAILED") and not _was_not_needed(task)]

@@ -108,7 +108,10 @@ def _create_many(session: Session, source: IO[bytes], key: str | None) -> int:
 
 
 def _with_key(text: bytes, job: dict[str, Any], key: str) -> bytes:
-    """Add an idempotency key to a line that has none, so that neither a retry nor a repeated command creates the job twice."""
+    """Return a job's JSON `text` with `key` added as its idempotency key, unless it has one. `job` is the parsed form of `text`.
+
+    The key ensures that neither a retry nor a repeated command creates the job twice.
+    """
     if "idempotency_key" in job:
         return text
     return b'{"idempotency_key":%b%b%b' % (json.dumps(key).encode(), b"," if job else b"", text[1:])

@@ -35,9 +35,9 @@ _NOT_JSON_LINES: Final = re.compile(rb"(?:\xef\xbb\xbf|\s|#[^\r\n]*+)*+(?:\[|(?=
 
 
 def once(session: Session, call: Callable[..., object], *args: Any, key: str | None, **options: Any) -> Any:
-    """Send a create request with an idempotency key, and return the response.
+    """Call the SDK method `call` with an idempotency key, and return the JSON response. If `key` is None, a random key is used.
 
-    If the outcome is unknown, tell the user the key for a safe retry.
+    If the outcome is unknown, the error tells the user the key for a safe retry.
     """
     key = key or uuid.uuid4().hex
     try:
@@ -126,8 +126,11 @@ def send(
     resume_hint: str,
     on_done: Callable[[P, Result], None] = lambda _place, _result: None,
 ) -> Sent[P]:
-    """Send JSON items in batches to `path`, which must be safe to retry.
+    """Send JSON items in batches to the endpoint `path`, which must be safe to retry. Return how many succeeded and which were rejected.
 
+    `member` is the request field that lists the items.
+    `items` are (label, JSON) pairs. The label, such as a line number, identifies the item in the result.
+    `doing` is the text of the progress bar, and `on_done` is called for each item that succeeds.
     If sending stops midway, the error message uses `done` to describe the finished items, and `resume_hint` to say how to continue.
     """
     sent: Sent[P] = Sent()
@@ -164,7 +167,10 @@ def _batches(items: Iterable[tuple[P, bytes]]) -> Iterator[list[tuple[P, bytes]]
 
 
 def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, bytes]]) -> Iterator[tuple[P, Result]]:
-    """Send a batch and yield (item, result) in order. A temporary error that outlasts the retries is raised after the other results."""
+    """Send a batch of (label, JSON) items, and yield (label, result) for each, in order.
+
+    If an item still has a temporary error after the retries, raise that error after yielding the other results.
+    """
     try:
         results = remote.send_batch(path, member, [item for _, item in batch])
     except (InvalidRequest, PayloadTooLarge) as error:
@@ -249,7 +255,10 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
 
 
 def report_lines(session: Session, sent: Sent[int], done: str, **more: str) -> None:
-    """Report how many lines succeeded, described by `done`, and which were rejected. Then raise `sent.stopped` if it is set."""
+    """Print how many lines of an input file succeeded and which were rejected. Then raise the error that stopped the sending, if any.
+
+    `done` is the text that follows the count of successes. `more` has extra fields for the `--json` output.
+    """
     if session.output.as_json:
         refused = [{"line": line, "problem": problem} for line, problem in sent.refused]
         session.output.document({done.rpartition(" ")[2]: sent.done, "refused": refused, **more})

@@ -51,7 +51,7 @@ class Duration(ParamType[float]):
 
 
 class Timestamp(ParamType[str]):
-    """A time with an offset, converted to RFC 3339. `words` are passed on unchanged."""
+    """A parameter for a time with a UTC offset, converted to RFC 3339. The given `words`, such as `now`, are accepted unchanged."""
 
     name = "time"
 

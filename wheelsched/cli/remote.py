@@ -78,7 +78,7 @@ class Result(msgspec.Struct):
     problem: dict[str, Any] = {}
 
     def value(self) -> Result | WheelschedError:
-        """Return the error if it is temporary, so that the item is retried. Otherwise return this result."""
+        """Return the item's error if it is temporary, so that the SDK retries the item. Otherwise return this `Result` itself."""
         error = None if self.status < 300 else item_error(self.status, self.problem)
         return error if isinstance(error, TEMPORARY_ERRORS) else self
 
@@ -137,7 +137,10 @@ class Remote:
         return (item for page in self.pages(call, *args, key=key, limit=limit, **options) for item in page[key])
 
     def pages(self, call: Callable[..., object], *args: Any, key: str, limit: int | None, **options: Any) -> Iterator[dict[str, Any]]:
-        """Yield the pages of a listing method of `client`, until they have held `limit` items under `key`."""
+        """Call the SDK's listing method `call` repeatedly, following its cursor, and yield each page as JSON.
+
+        `key` is the field of a page that lists its items. Stop after `limit` items in total, or at the last page.
+        """
         cursor: str | None = None
         left = limit
         while left is None or left > 0:
@@ -164,7 +167,10 @@ class Remote:
         return self._read(self.client.request(method, path, data, query=params, headers=headers))
 
     def send_batch(self, path: str, member: str, items: Sequence[bytes]) -> list[Result | WheelschedError]:
-        """Send a batch and return each item's result, or its error if retries did not help. Raise if the whole request fails."""
+        """Send JSON `items` to `path` as the list field `member`. Return each item's result, or its error if retries did not help.
+
+        Raise if the whole request fails.
+        """
         return finished(self._calls.send_batch(path, member, items, Result))
 
     def _read(self, answer: bytes) -> Any:

@@ -116,7 +116,10 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
 
 
 def run_node(load: Callable[[], Settings], output: Output, *, without: tuple[str, ...] = ()) -> int:
-    """Run a node until a signal stops it, and return the exit code. `load` reads the settings, at startup and on each SIGHUP."""
+    """Run a node until a signal stops it, and return the exit code.
+
+    `load` reads the settings, at startup and on each SIGHUP. `without` names nodes not to wait for on a cluster's first start.
+    """
     settings = load()
     allow_open_files()
     setup_logs(level=settings.logging.level, format=settings.logging.format)

@@ -108,7 +108,7 @@ def wait_ready(node: DemoNode, log: Path) -> None:
 
 
 def wait_for_workers(urls: Sequence[str], count: int, folder: Path) -> None:
-    """Return when each worker has a long poll open: until then lateness would measure how fast Python starts."""
+    """Wait until `count` long polls are open on the nodes, one per worker, so that job lateness does not include worker start-up."""
     give_up_s = time.monotonic() + START_S
     clients = [Client(url) for url in urls]
     while sum(client.status()["waiters"] for client in clients) < count:

@@ -26,7 +26,7 @@ _BAR: Final = 44
 
 @dataclass(frozen=True, slots=True)
 class DemoRun:
-    """A record that a handler started. The worker writes it, so it is independent of the node that is being checked."""
+    """A record of one start of a job's handler. The worker writes it, so it is independent of the node that is being checked."""
 
     job_id: str
     attempt: int

@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 @dataclass
 class ImportOutcome:
-    """The result of applying a plan.
+    """What `import --apply` did to each schedule.
 
     `taken` lists schedules that existed with another origin, such as manual creation, and were overwritten.
-    `live` lists running schedules that a shadow import left unchanged.
+    `live` lists running schedules that were left unchanged because of `--shadow`, which only records what would have run.
     `gone` lists schedules that are no longer in the source but were not deleted, and `deleted` those that were.
-    `kept` lists schedules that may be missing from the plan only because of a problem.
+    `kept` lists schedules that were not deleted because they may still be in the source, in an entry that could not be imported.
     """
 
     applied: list[dict[str, Any]] = field(default_factory=list)
@@ -77,7 +77,11 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
 
 
 def _existing_schedules(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
-    """Fetch the existing schedules that have a planned name, are numbered repeats of a planned command, or came from the same source."""
+    """Fetch the existing schedules that importing `plan` could overwrite or delete, by name.
+
+    These have a name that is in the plan, were imported from the same source, or have a planned name plus a number. A command gets such a
+    numbered name if it appears more than once in a crontab.
+    """
     planned = {schedule.name for schedule in plan.schedules}
     found: dict[str, dict[str, Any]] = {}
     with session.output.progress() as bar:
@@ -108,7 +112,11 @@ def _is_of(plan: Plan, schedule: Mapping[str, Any]) -> bool:
 
 
 def _delete_obsolete(session: Session, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool) -> None:
-    """Delete schedules that would run a source entry twice and, with `prune`, all those that the source no longer has."""
+    """Delete existing schedules that duplicate a newly imported one and, with `prune`, those that the source no longer has.
+
+    `there` has the existing schedules by name. With `shadow`, only shadow schedules, which run nothing, may be deleted. The results are
+    recorded in `outcome`.
+    """
     planned = {schedule.name for schedule in plan.schedules}
     put = {schedule["name"] for schedule in outcome.applied}
     with_problem = {name for problem in plan.problems for name in problem.names}

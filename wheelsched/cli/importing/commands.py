@@ -78,7 +78,7 @@ def _prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
 
 
 def _plan_options(command: F) -> F:
-    """Add FILE and the common import options. The command receives them as `text` and `wanted`."""
+    """Add the FILE argument and the common import options. The command receives them as `file` and `wanted` (`_ImportOptions`)."""
 
     @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
     @click.option("--queue", callback=_name, help="Send all jobs to this queue.")

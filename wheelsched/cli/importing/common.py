@@ -14,7 +14,10 @@ from wheelsched.core.userfiles import FILE_BYTES_MAX, InputError, read_text
 
 
 def read_file(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:
-    """Return the text of a file, or of stdin for `-`. Readers must reject stray bytes in what they use; see `core/userfiles.py`."""
+    """Return the text of a file, or of stdin for `-`.
+
+    Bytes that are not valid UTF-8 become lone surrogates, so the caller must pass the parts that it uses to `check_encoding`.
+    """
     try:
         return read_text(sys.stdin.buffer if str(file) == "-" else file, bytes_max=bytes_max)
     except InputError as error:

@@ -107,7 +107,10 @@ def diff(
 
 
 def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[Stretch]]:
-    """Fetch what the node recorded for each schedule since `from_ms`: shadow runs, and runs that have a job."""
+    """Fetch each schedule's runs back to at least `from_ms`, as ranges of consecutive runs, by schedule name.
+
+    This includes both the runs that fired a job and those that shadow mode only recorded.
+    """
     from wheelsched.cron.importers import Stretch
 
     found: dict[str, list[Stretch]] = {}
