@@ -21,7 +21,11 @@ _CYCLES: Final = ("hour", "day", "month", "year", "week")
 
 
 def warnings(expression: CronExpression, zone: Zone, now_ms: int) -> tuple[str, ...]:
-    """Return warnings: no run at all, minute 0, a misleading step or zone, and clock changes in the coming year that affect a run."""
+    """Return sentences that warn a schedule's author about surprising behaviour.
+
+    They cover an expression that never runs, one that runs at the crowded minute 0, a step larger than its field, a misleading zone name,
+    and clock changes in the coming year that affect a run.
+    """
     found: list[str] = []
     if next_after(expression, zone, now_ms) is None:
         found.append(f"it never runs: DST in {zone.name} skips every matching time (it would run without * in the minute and hour)")
@@ -70,7 +74,10 @@ def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> It
 
 
 def _goes_on_evenly(expression: CronExpression, shift_minutes: int) -> bool:
-    """Return whether a DST shift leaves the spacing of runs unchanged, as a whole-hour shift does for an interval that runs every hour."""
+    """Return whether the runs stay evenly spaced when DST shifts the clock by `shift_minutes`, so that no warning is needed.
+
+    This is true if the shift is whole hours, and the expression follows elapsed time (`RunKind.INTERVAL`) and matches every hour.
+    """
     return expression.kind is RunKind.INTERVAL and expression.hours == _HOURS_ALL and shift_minutes % 60 == 0
 
 

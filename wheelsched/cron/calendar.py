@@ -48,12 +48,12 @@ def days_before_year(year: int) -> int:
 
 
 def mask_index(length: int, first_weekday: int) -> int:
-    """Return the index in `CronExpression.days` for months that have `length` days and start on `first_weekday`."""
+    """Return the index of the day mask in `CronExpression.days` for a month that has `length` days and starts on `first_weekday`."""
     return (length - 28) * 7 + first_weekday
 
 
 def text_of(reading: int) -> str:
-    """Format a reading like `2026-03-08 02:30`."""
+    """Format a local time, given in minutes since 1970-01-01 00:00 local, like `2026-03-08 02:30`."""
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     hour, minute = divmod(minute_of_day, 60)
     return f"{date.fromordinal(day + EPOCH_ORDINAL).isoformat()} {hour:02}:{minute:02}"

@@ -12,7 +12,7 @@ def next_every(every_ms: int, anchor_ms: int, after_ms: int) -> int:
 
 
 def last_every(every_ms: int, anchor_ms: int, before_ms: int) -> int | None:
-    """Return the last run strictly before `before_ms`, or None if `before_ms` is not after the anchor."""
+    """Return the last run strictly before `before_ms`, or None if there is none. The first run is at `anchor_ms`."""
     assert every_ms > 0
     if before_ms <= anchor_ms:
         return None

@@ -29,7 +29,11 @@ _LENGTHS_OF: Final = {month: (28, 29) if month == 2 else (30,) if month in (4, 6
 
 
 class RunKind(Enum):
-    """How an expression behaves at a DST change. It is `INTERVAL` if the minute or hour field begins with `*`."""
+    """How a cron expression behaves when DST skips or repeats a local time.
+
+    `INTERVAL` follows elapsed time: a skipped time does not run, and a repeated time runs twice. It applies if the minute or hour field
+    begins with `*`. Any other expression is `FIXED_TIME`: a skipped time runs right after the jump, and a repeated time runs once.
+    """
 
     INTERVAL = "interval"
     FIXED_TIME = "fixed-time"
@@ -39,9 +43,10 @@ class RunKind(Enum):
 class CronExpression:
     """A parsed cron expression, created by `parse`.
 
-    `minutes` and `hours` have bit n set if the value n matches.
-    `days[mask_index(length, first_weekday)]` has bit n set if day n of such a month matches both day fields combined.
-    `resolved` is the five fields for display, with macros expanded and H replaced.
+    `minutes` and `hours` are bit masks, with bit n set if the value n matches.
+    `days` has one mask for each combination of a month's length and first weekday, indexed by `mask_index`. Bit n is set if the schedule
+    runs on day n of such a month, taking both the day of month and the day of week into account.
+    `resolved` is the five fields for display, with macros expanded and each `H` replaced by the value hashed from the schedule's name.
     """
 
     text: str
@@ -58,9 +63,10 @@ class CronExpression:
 
 
 def parse(text: str, *, name: str | None = None) -> CronExpression:
-    """Parse an expression in linear time. `name` is the schedule's name, which is needed only for H.
+    """Parse a cron expression, in linear time.
 
-    Raise `InvalidSchedule` with the field, value, allowed range and column, and what to write instead.
+    `name` is the schedule's name. It is needed only for an `H` field, whose value is hashed from the name to spread the load. Raise
+    `InvalidSchedule` with the field, value, allowed range and column, and what to write instead.
     """
     if len(text) > EXPRESSION_LENGTH_MAX:
         fault(f"the expression has {len(text)} characters, the maximum is {EXPRESSION_LENGTH_MAX}", EXPRESSION_LENGTH_MAX + 1)
@@ -173,7 +179,10 @@ def _check_count(tokens: list[tuple[str, int]]) -> None:
 
 
 def _too_many(words: list[str]) -> str:
-    """Explain more than five words: spaces in a list, a command, or a dialect with seconds or years."""
+    """Return the error message for an expression of more than five words.
+
+    The message names the likely cause: spaces in a list, a command after the fields, or a cron dialect with seconds or years.
+    """
     joined = re.sub(r" ?, ?", ",", " ".join(words))
     if len(joined.split()) == 5:
         return f"a list must not contain spaces; write '{joined}'"

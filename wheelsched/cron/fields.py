@@ -32,7 +32,8 @@ _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 class Field:
     """The definition of one of the five cron fields.
 
-    Its values range from `low` to `high`. `*` and `N/S` stop at `star_high`, and a bare `H` stops at `hash_high`.
+    Its values range from `low` to `high`. `*` and an open-ended step such as `1/2` stop at `star_high`, which leaves out weekday 7, a
+    second number for Sunday. A bare `H` (a value hashed from the schedule's name) stops at `hash_high`, so that every month has its day.
     """
 
     name: str
@@ -64,7 +65,10 @@ class Rule(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DayRule:
-    """A day that depends on the month, such as its last Friday. `number` is the n or w of the rule's syntax, and `nth` is the k."""
+    """A day that depends on the month, such as its last Friday.
+
+    `number` is the n in `L-n` and `nW`, or the weekday w in `wL` and `w#k`. `nth` is the k in `w#k`, the month's k-th such weekday.
+    """
 
     rule: Rule
     number: int = 0
@@ -97,10 +101,10 @@ class DayRule:
 
 @dataclass(frozen=True, slots=True)
 class FieldSet:
-    """The values that one parsed field matches.
+    """The values that one parsed cron field matches.
 
-    Bit n of `mask` is set for the value n, with weekday 7 stored as 0. `rules` match additional days. `resolved` is the text with H
-    replaced.
+    Bit n of `mask` is set for the value n, with weekday 7 stored as 0. `rules` add days that depend on the month, such as its last Friday.
+    `resolved` is the field's text, with `H` replaced by the value hashed from the schedule's name.
     """
 
     written: str
@@ -115,7 +119,10 @@ class FieldSet:
 
 
 def day_masks(days: FieldSet, weekdays: FieldSet) -> tuple[int, ...]:
-    """Return a bit mask of the matching days for each of the 28 kinds of month (`calendar.mask_index`), including empty masks."""
+    """Combine the day-of-month and day-of-week fields into bit masks of the matching days of a month.
+
+    There are 28 masks, one for each month length and first weekday, in the order of `calendar.mask_index`. A mask may be empty.
+    """
     both = days.begins_with_star or weekdays.begins_with_star
     return _day_masks(days.mask, days.rules, weekdays.mask, weekdays.rules, both)
 
@@ -138,7 +145,10 @@ def _day_masks(days: int, day_rules: tuple[DayRule, ...], weekdays: int, weekday
 
 
 def parse_field(field: Field, text: str, column: int, name: str | None) -> FieldSet:
-    """Parse one field. H is hashed from `name`. Raise `InvalidSchedule` with the field, value, allowed range and column."""
+    """Parse one cron field, whose `text` starts at `column` of the expression.
+
+    The value of an `H` is hashed from `name`, the schedule's name. Raise `InvalidSchedule` with the field, value, allowed range and column.
+    """
     if text.startswith("H") and (hashed := _HASHED.fullmatch(text)):
         resolved, mask = _hashed(field, hashed, column, name)
         return FieldSet(text, resolved, column, mask)
@@ -229,7 +239,10 @@ def _not_a_value(field: Field, text: str, item: str) -> str:
 
 
 def _advice(field: Field, text: str, item: str) -> str:
-    """Guess what was meant, and suggest what to write instead. `text` and `item` must be in upper case."""
+    """Return advice on what to write instead of the invalid value `text`, by guessing what was meant.
+
+    `item` is the comma-separated item that contains `text`. Both must be in upper case.
+    """
     if "?" in item:
         return "'?' is Quartz syntax: write *"
     if "~" in item:
@@ -268,7 +281,7 @@ def _rule_advice(field: Field, item: str) -> str:
 
 
 def _day_rule(field: Field, item: str, column: int) -> DayRule | None:
-    """Parse an item that uses L, W or #. Return None for any other item."""
+    """Parse an item such as `L`, `15W` or `MON#2`, whose day depends on the month. Return None for any other item."""
     if field is DAY and (found := _DAY_RULES.fullmatch(item)):
         if found["last_weekday"]:
             return DayRule(Rule.LAST_WEEKDAY)
@@ -292,7 +305,10 @@ def _within(field: Field, item: str, value: int, low: int, high: int, column: in
 
 
 def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -> tuple[str, int]:
-    """Resolve an H field to its plain text and its mask. The digest has 128 bits, so taking a remainder adds no noticeable bias."""
+    """Choose the values of an `H` field by hashing the schedule's `name`. Return them as plain cron text and as a bit mask.
+
+    The digest has 128 bits, so taking a remainder adds no noticeable bias.
+    """
     item = found.group()
     if name is None:
         fault(f"{field.name} {quoted(item)} is hashed from the schedule's name, which is missing; provide a name", column)

@@ -18,7 +18,10 @@ _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
 def parse_day(text: str) -> int:
-    """Return the day of a date such as `2027-12-25`. Raise ValueError, with a message that can follow the text, if it is not one."""
+    """Convert a date such as `2027-12-25` to days since 1970-01-01.
+
+    Raise `ValueError` if the date is invalid. The message starts with "is not", so that the caller can put the text in front.
+    """
     with suppress(ValueError):
         if _DATE.fullmatch(text):
             return date.fromisoformat(text).toordinal() - _EPOCH
@@ -30,12 +33,12 @@ def format_day(day: int) -> str:
 
 
 def day_of(at_ms: int, zone: Zone | None) -> int:
-    """Return the day that a zone's calendar shows at an instant. None stands for UTC."""
+    """Return the local date in `zone` at `at_ms`, as days since 1970-01-01. A `zone` of None means UTC."""
     return (at_ms + _offset_ms(at_ms, zone)) // DAY_MS
 
 
 def spans_of(day: int, zone: Zone | None) -> Iterator[tuple[int, int]]:
-    """Yield the intervals [from, to) in which a zone's calendar shows a day, one for each UTC offset that it has on that day.
+    """Yield the ranges [from_ms, to_ms) during which the local date in `zone` is `day`, one for each UTC offset on that day.
 
     They need not be adjacent, because a clock may be set back across midnight. A day that the zone skipped has none.
     """

@@ -102,15 +102,18 @@ def between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) ->
 def nominal_reading(expression: CronExpression, zone: Zone, at_ms: int) -> str:
     """Return the local time that the run at `at_ms` was scheduled for, such as `2026-03-08 02:30`, even if DST skipped that time.
 
-    If several skipped times were merged into one run, return the first, unless the actual local time matches too. For example, `0 2,3 * *
-    *` is reported as 03:00 on that day.
+    If several skipped times were merged into one run, return the first, unless the actual local time matches too. For example,
+    `0 2,3 * * *` is reported as 03:00 on the day that skips 02:00.
     """
     jumped = jumped_reading(expression, zone, at_ms)
     return text_of((at_ms // 1000 + zone.offset_s(at_ms // 1000)) // 60 if jumped is None else jumped)
 
 
 def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | None:
-    """Return the skipped reading that the run at `at_ms` replaces, or None if the run's actual local time matches."""
+    """If the run at `at_ms` makes up for a local time that DST skipped, return that time, in local minutes since 1970.
+
+    Return None if the run's actual local time matches the expression.
+    """
     at_s = at_ms // 1000
     reading = (at_s + zone.offset_s(at_s)) // 60
     if expression.kind is RunKind.INTERVAL or next_reading(expression, reading) == reading:
@@ -121,7 +124,10 @@ def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | 
 
 
 def reading_beyond(zone: Zone, at_s: int) -> int:
-    """Return the lowest reading that a fixed-time schedule maps to an instant after `at_s`."""
+    """Return the earliest local time, in minutes since 1970, that the zone's clock has not yet shown or jumped past at `at_s`.
+
+    A fixed-time schedule, which runs once for each matching local time, searches for its next run from there.
+    """
     index = bisect_right(zone.starts_s, at_s) - 1
     # Skip every reading that the clock has shown or jumped past. During a repeated hour, that is the whole hour.
     reading_s = at_s + zone.offsets_s[index] + 1
@@ -131,14 +137,20 @@ def reading_beyond(zone: Zone, at_s: int) -> int:
 
 
 def instant_of(zone: Zone, reading: int) -> int:
-    """Return the first instant at which the clock shows `reading`, or the end of the gap if it is skipped."""
+    """Convert a local time, in minutes since 1970, to Unix seconds.
+
+    If DST repeats that time, return its first occurrence. If DST skips it, return the instant of the jump.
+    """
     reading_s = reading * 60
     index = bisect_right(zone.shown_s, reading_s)
     return max(reading_s - zone.offsets_s[index], zone.starts_s[index])
 
 
 def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int | None:
-    """Return an interval schedule's next run. The zone repeats every 400 years, so a whole cycle without a run means there is none."""
+    """Return the first run after `after_s` of an expression that follows elapsed time (`RunKind.INTERVAL`), or None.
+
+    The calendar and the zone repeat every 400 years, so a whole cycle without a run means that there is none.
+    """
     end_s = zone.cycle_from_s + CYCLE_S
     found_s = _first_shown(expression, zone, after_s + 1, end_s)
     if found_s is None:
@@ -148,7 +160,7 @@ def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int 
 
 
 def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int) -> int | None:
-    """Return the first instant in [from_s, to_s) at which the clock shows a matching reading."""
+    """Return the first Unix second in [from_s, to_s) whose local time matches the expression, or None."""
     index = bisect_right(zone.starts_s, from_s) - 1
     empty_from_s, found_s = 1, 0  # readings in [empty_from_s, found_s) are known not to match; initially empty
     while from_s < to_s:
@@ -165,7 +177,10 @@ def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int)
 
 
 def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int | None:
-    """Return an interval schedule's last run up to `until_s`, searching one 400-year cycle at a time. The first almost always has it."""
+    """Return the last run at or before `until_s` of an expression that follows elapsed time (`RunKind.INTERVAL`), or None.
+
+    The search goes back one 400-year calendar cycle at a time, and almost always ends in the first.
+    """
     folded_s = zone.fold(until_s)
     while True:
         from_s = zone.cycle_from_s if folded_s else 0
@@ -179,7 +194,7 @@ def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int 
 
 
 def _last_shown(expression: CronExpression, zone: Zone, from_s: int, until_s: int) -> int | None:
-    """Return the last instant in [from_s, until_s] at which the clock shows a matching reading."""
+    """Return the last Unix second in [from_s, until_s] whose local time matches the expression, or None."""
     index = bisect_right(zone.starts_s, until_s) - 1
     found_s, empty_until_s = 1, 0  # readings in (found_s, empty_until_s] are known not to match; initially empty
     while until_s >= from_s:

@@ -1,6 +1,7 @@
-"""Find and count the wall-clock readings that match a cron expression, regardless of time zones.
+"""Find and count the local times that match a cron expression, regardless of time zones.
 
-`calendar.py` defines a reading. These functions are on a hot path, so they inline `mask_index` and `weekday`.
+A *reading* is a local wall-clock time, in minutes since 1970-01-01 00:00 local. These functions are on a hot path, so they inline
+`mask_index` and `weekday` from `calendar.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from wheelsched.cron.expression import CronExpression
 
 
 def next_reading(expression: CronExpression, reading: int) -> int:
-    """Return the first matching reading at or after `reading`. This takes 12 steps per year searched, for at most `YEARS_MAX` years."""
+    """Return the first matching local time at or after `reading`. Both are in minutes since 1970-01-01 00:00 local.
+
+    This takes 12 steps per year searched, for at most `YEARS_MAX` years.
+    """
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     today = date.fromordinal(day + EPOCH_ORDINAL)
     year, month, day_of_month = today.year, today.month, today.day
@@ -43,7 +47,10 @@ def next_reading(expression: CronExpression, reading: int) -> int:
 
 
 def previous_reading(expression: CronExpression, reading: int) -> int:
-    """Return the last matching reading at or before `reading`. The cost is that of `next_reading`."""
+    """Return the last matching local time at or before `reading`. Both are in minutes since 1970-01-01 00:00 local.
+
+    The cost is that of `next_reading`.
+    """
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     today = date.fromordinal(day + EPOCH_ORDINAL)
     year, month, day_of_month = today.year, today.month, today.day
@@ -64,7 +71,7 @@ def previous_reading(expression: CronExpression, reading: int) -> int:
 
 
 def count_readings(expression: CronExpression, low: int, high: int) -> int:
-    """Count the matching readings in [low, high). If `high` is below `low`, the count is negative.
+    """Count the matching local times in [low, high), given in minutes since 1970. If `high` is below `low`, the count is negative.
 
     Counts of adjacent ranges therefore add up even if the clock was set back between them. The cost is linear in the years covered.
     """

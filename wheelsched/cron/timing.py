@@ -31,8 +31,9 @@ def jitter_of(name: str, jitter_ms: int) -> int:
 class Timing:
     """The instants at which a schedule runs, without jitter. Create one with `of_cron`, `of_interval` or `none`.
 
-    Runs satisfy `start_at_ms <= run < end_at_ms`, and none is before 1970. As a bound, -1 means unbounded, and as a result it means no run.
-    `skip_days` lists, in order, the days without runs (`holidays.py`), in the schedule's zone or else in UTC.
+    Runs satisfy `start_at_ms <= run < end_at_ms`, and none is before 1970. A bound of -1 means no bound. A method that looks for a run
+    returns -1 if there is none.
+    `skip_days` are the sorted dates without runs, such as holidays, as days since 1970-01-01 in the schedule's zone or else in UTC.
     """
 
     expression: CronExpression | None
@@ -95,7 +96,10 @@ class Timing:
         return -1 if at_ms is None or at_ms < self._first_ms() else at_ms
 
     def stretch_from(self, at_ms: int) -> int:
-        """Return the start of the data interval of the run at `at_ms`: the previous occurrence, even if that is before `start_at_ms`."""
+        """Return the time of the occurrence before the run at `at_ms`, even if that is before `start_at_ms`.
+
+        This is the start of the run's data interval: the period whose data the run is meant to process.
+        """
         at_ms = self._match_before(at_ms)
         while self.skip_days and at_ms and (span := self._skipped_span(at_ms)) is not None:
             at_ms = self._match_before(span[0] if self.expression else at_ms - (at_ms - span[0]) // self.every_ms * self.every_ms)
@@ -147,7 +151,10 @@ class Timing:
         return "" if reading is None else text_of(reading).replace(" ", "T")
 
     def _skipped_span(self, at_ms: int) -> tuple[int, int] | None:
-        """Return the interval of a skipped day that contains an instant, or None if there is none or the instant is -1."""
+        """If `at_ms` falls on one of `skip_days`, return the range [from_ms, to_ms) of that day that contains it.
+
+        Return None on any other day, or if `at_ms` is -1.
+        """
         day = day_of(at_ms, self.zone)
         index = bisect_left(self.skip_days, day)
         if at_ms < 0 or self.skip_days[index : index + 1] != (day,):

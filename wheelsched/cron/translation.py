@@ -37,10 +37,13 @@ class Translation:
 
 
 def translate(text: str, *, seconds: SecondsField | None = None) -> Translation:
-    """Translate a zone prefix, `@every`, a zero seconds field, `?`, ranges that wrap around, and croniter's `L5`.
+    """Rewrite a schedule from another cron dialect in our syntax.
 
-    `seconds` is where the source's dialect has its optional seconds field. A year of `*` may follow as a seventh field. Anything that
-    has no exact equivalent is left as it is, for `parse` to reject. Raise `InvalidSchedule` for a bad `@every` or nonzero seconds.
+    This handles a `TZ=` prefix, `@every`, a seconds field of 0, `?`, ranges that wrap around, and croniter's `L5` (the last Friday).
+    Anything that has no exact equivalent is left as it is, for `parse` to reject.
+
+    `seconds` is where the source's dialect has its optional seconds field. A year of `*` may follow as a seventh field. Raise
+    `InvalidSchedule` for a bad `@every` or nonzero seconds.
     """
     zone, rest = split_zone(text)
     if every := _EVERY.fullmatch(rest):
@@ -65,7 +68,10 @@ def split_zone(text: str) -> tuple[str | None, str]:
 
 
 def _every_s(text: str) -> float:
-    """Follow robfig/cron, where `@every` comes from: a unit is required, and the interval is whole seconds, at least one."""
+    """Convert the duration of an `@every`, such as `1h30m`, to seconds.
+
+    The rules are those of robfig/cron, where `@every` comes from: a unit is required, and the result is whole seconds, at least one.
+    """
     try:
         duration_s = parse_duration(text)
         if not text[-1].isalpha():
@@ -98,7 +104,10 @@ def _number(field: Field, text: str) -> int | None:
 
 
 def _unwrap(field: Field, item: str) -> str | None:
-    """Return the values of a range that passes the end of its field, or None for any other item. A step continues across the end."""
+    """Rewrite a range that wraps around, such as the hours `22-2`, as a list: `22,23,0-2`. Return None for any other item.
+
+    A step keeps counting across the end of the field.
+    """
     match = _RANGE.fullmatch(item)
     if match is None:
         return None
@@ -120,7 +129,11 @@ def _unwrap(field: Field, item: str) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class ExtendedReading:
-    """One way to understand six or seven fields. `cron` is its five fields, and `lost` is what they cannot express, if anything."""
+    """One interpretation of a cron expression that has six or seven fields, according to one dialect.
+
+    `cron` is the result in our five fields, and `dropped` names the fields that were removed. `lost` describes what five fields cannot
+    express, such as nonzero seconds, and is empty if the translation is exact.
+    """
 
     dialect: str
     dropped: str
@@ -132,7 +145,10 @@ class ExtendedReading:
 
 
 def extended_readings(parts: Sequence[str]) -> list[ExtendedReading]:
-    """Return each meaning that six or seven fields have in a well-known dialect. More than one means that they are ambiguous."""
+    """Return each distinct interpretation that the well-known cron dialects give to an expression of six or seven fields.
+
+    More than one result means that the expression is ambiguous.
+    """
     readings: dict[tuple[str, str], ExtendedReading] = {}
     for dialect, dropped, fields, second, year in _layouts(list(parts)):
         translated = [translate_field(field, text)[0] for field, text in zip(FIELDS, fields, strict=True)]
@@ -146,7 +162,10 @@ def extended_readings(parts: Sequence[str]) -> list[ExtendedReading]:
 
 
 def _layouts(parts: list[str]) -> Iterator[tuple[str, str, list[str], str, str]]:
-    """Yield (dialect, its extra fields in words, five fields, seconds, year) for each dialect that has this many fields."""
+    """Yield how each cron dialect with this many fields would divide `parts`.
+
+    Each result is (dialect name, description of the extra fields, the five standard fields, seconds field, year field).
+    """
     first, year = "the seconds (the first field)", "the year (the last field)"
     if len(parts) == 7:
         yield "supercronic", f"{first} and {year}", parts[1:6], parts[0], parts[6]
@@ -180,6 +199,6 @@ def _are_valid(texts: Sequence[str], fields: Sequence[Field]) -> bool:
 
 
 def looks_like_field(word: str) -> bool:
-    """Return whether a word consists of what time fields consist of, whether or not its values are in range."""
+    """Return whether a word has only the characters and names that cron fields use. Its values may still be out of range."""
     rest = re.sub("|".join(name for field in FIELDS for name in field.names), "0", word.upper())
     return re.fullmatch(r"[0-9*?LWH][-0-9*?,/#~LWH()]*", rest) is not None and word not in ("w", "l", "h", "wl", "lh")

@@ -1,4 +1,7 @@
-"""Describe a schedule in English. The package's `__init__` does not import this, because cron-descriptor takes 0.1 s to load."""
+"""Describe a schedule in English.
+
+The package's `__init__` does not import this module, because the cron-descriptor library takes 0.1 s to load.
+"""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ _NAME_LENGTH_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """A change of UTC offset: at `at_ms` the clock jumps from `reading_before` to `reading_after` (minutes, see `calendar.py`)."""
+    """A change of UTC offset: at `at_ms` the clock jumps from `reading_before` to `reading_after`, both local minutes since 1970."""
 
     at_ms: int
     reading_before: int
@@ -66,7 +66,10 @@ class Zone:
     cycle_from_s: int
 
     def fold(self, at_s: int) -> int:
-        """Return the multiple of `CYCLE_S` to subtract from an instant to bring it into the years that the tuples cover."""
+        """Return the seconds to subtract from `at_s` to bring it into the years for which this zone stores offsets.
+
+        The calendar and the zone repeat every 400 years (`CYCLE_S`), so the result is a multiple of that, and usually 0.
+        """
         return max(0, (at_s - self.cycle_from_s) // CYCLE_S) * CYCLE_S
 
     def offset_s(self, at_s: int) -> int:
@@ -226,7 +229,10 @@ def _zone_advice(name: str, names: frozenset[str]) -> str:
 
 
 def _meant_zone(name: str, names: frozenset[str]) -> str | None:
-    """Return the zone that a name misspells. Abbreviations and offsets get no guess: one character off, they mean another time."""
+    """Guess which of `names` the misspelt zone `name` stands for. Return None unless there is exactly one candidate.
+
+    Abbreviations and offsets are not corrected, because changing one character there gives a different time.
+    """
     typed = name.strip().lower().replace(" ", "_")
     folded = {known.lower(): known for known in names}
     if typed in folded:
