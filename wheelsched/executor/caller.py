@@ -43,9 +43,11 @@ _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
 
 @dataclass(slots=True)
 class _Progress:
-    """How far one request has got, which is used to classify a failure.
+    """How far one HTTP request has got, which is used to classify a failure.
 
-    `refused` is an address that was not allowed, and `is_dialled` says whether an allowed one was tried. `status` is the response's status.
+    `refused` is an IP address that the host resolved to but that may not be called.
+    `is_dialled` says whether a connection to an allowed address was tried.
+    `status` is the response's HTTP status, once it has arrived.
     """
 
     tenant: str
@@ -347,7 +349,10 @@ def _classify_error(error: Exception, job: OutgoingCall, status: int | None) -> 
 
 
 def _is_silent(error: aiohttp.ClientError) -> bool:
-    """Return whether the connection closed before any byte of a response arrived. After a reset this is unknown, and counts as True."""
+    """Return whether the connection closed before any byte of a response arrived.
+
+    Also return True after a connection reset, although it is then unknown whether anything arrived.
+    """
     # If some headers were read, aiohttp puts them in `message` instead of a string.
     return isinstance(getattr(error, "message", ""), str)
 

@@ -58,7 +58,11 @@ INTERNAL_ERROR: Final = NoResponse("internal", "the executor failed unexpectedly
 
 
 class CallReport(Completion, frozen=True):
-    """The completion of a callback attempt. `endpoint` says how the target's circuit breaker counts it, and None means not at all."""
+    """The outcome of a callback attempt, as the executor reports it to the node.
+
+    `endpoint` says what the attempt showed about the target's health, for its circuit breaker. If it is None, the breaker ignores the
+    attempt.
+    """
 
     http_status: int | None = None
     endpoint: Endpoint | None = None
@@ -76,11 +80,12 @@ class CallReport(Completion, frozen=True):
 
 
 def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
-    """Return the completion for the attempt with lease `token`.
+    """Decide from the HTTP response, or the lack of one, whether a callback succeeded, may be retried or failed for good.
 
+    `token` is the attempt's lease token, which goes into the returned report.
     `retry_on` lists additional 4xx statuses to retry.
     `now_s` is the Unix time, needed if Retry-After holds a date.
-    `jitter` is a random number from 0 to 1.
+    `jitter` is a random number from 0 to 1, which lengthens a Retry-After delay by up to 10%.
     """
     if isinstance(response, NoResponse):
         return _no_response_report(token, response)

@@ -49,7 +49,10 @@ class _Call:
 
 
 class Executor:
-    """A worker that claims and sends callbacks from `run` until `stop`. The node chooses the jobs, and this class limits how many."""
+    """A worker that claims callback jobs from its node and sends their HTTP requests. `run` does so until `stop` is called.
+
+    The node chooses the jobs. This class limits how many are in flight.
+    """
 
     def __init__(self, settings: ExecutorSettings, client: AsyncClient, caller: CallbackSender) -> None:
         self._settings = settings
@@ -169,7 +172,10 @@ class Executor:
         return [InvalidRequest("the executor could not send the report")] * len(completions)
 
     def is_held(self, token: str) -> bool:
-        """Return False, so that the reporter eventually gives up on an unacknowledged report. The lease then expires by itself."""
+        """Always return False, which tells the `Reporter` that the lease of `token` may have been lost.
+
+        The reporter therefore stops retrying an unacknowledged report after a while, and the lease then expires by itself.
+        """
         return False
 
     def on_reported(self, completion: Completion, answer: Answer | None) -> None:

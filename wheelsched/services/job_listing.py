@@ -1,4 +1,4 @@
-"""Finds candidate jobs for a filter in the groups that this node leads: all of them unordered, or the first by (fire_at, creation).
+"""Finds the jobs that may match a filter in the groups that this node leads: all in any order, or the first few in listing order.
 
 Each status has its own source. Finished jobs are in the `done` column family, in one key range per group, queue and status. Queued jobs
 are in `index` up to the watermark, and scheduled jobs above it. Leased, retrying and held jobs are tracked in memory.
@@ -6,6 +6,8 @@ are in `index` up to the watermark, and scheduled jobs above it. Leased, retryin
 The ranges are not merge-sorted, because a thousand queues have 32,000 of them. They are read one after another, and the best sort keys
 so far narrow the span for the rest, so most ranges cost one seek. Unfinished jobs are read first, so a job that finishes during the scan
 is still found in `done`.
+
+Listing order is by `fire_at`, and then by creation. A held job is one that the watermark does not fire; a command must release it.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class Span:
 
     @classmethod
     def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> Span:
-        """Return the span of a listing that remains after `cursor`."""
+        """Return the range of sort keys that a listing has yet to read: the filter's time range, without the part up to `cursor`."""
         start, end = keys.time_prefix(wanted.from_ms), keys.time_prefix(wanted.to_ms)
         if cursor is None:
             return cls(start, end)
@@ -88,7 +90,11 @@ class JobScanner:
         return sorted(best, reverse=wanted.descending)[:count]
 
     async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
-        """Yield batches of all candidates within `span`. The caller may narrow `span` between batches."""
+        """Yield batches of (sort key, row if the job is finished) for all jobs in `span` that may match the filter, in no particular order.
+
+        The caller may narrow `span` between batches. If the filter has labels, about one in `one_in` of the rows without the label is
+        yielded anyway, so that a caller that limits the candidates also limits the rows read.
+        """
         if wanted.job_key:
             for rows in self._of_key(wanted, groups, span):
                 yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
@@ -116,7 +122,7 @@ class JobScanner:
                         await asyncio.sleep(0)
 
     def _of_key(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> Iterator[Rows]:
-        """Yield the index entries of a key's unfinished jobs."""
+        """Yield batches of index entries for the unfinished jobs that have the filter's job key (`wanted.job_key`)."""
         digest = key_digest(wanted.tenant, wanted.queue, wanted.job_key)
         group = group_of(digest, self._group_count)
         row = job_keys.decode_key_row(self._store.get(keys.SCHEDULES, job_keys.key_row_key(group, digest)))
@@ -201,7 +207,10 @@ class JobScanner:
                         yield keys.DONE, prefix + letter, span.start, span.end
 
     async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueState]:
-        """Return the filter's queues that have a non-zero count on this node in any of `cells`."""
+        """Return the queues that match the filter and have jobs of certain statuses on this node.
+
+        `cells` names the statuses, as slices of a queue's list of job counts by status and priority.
+        """
         known = self._dispatcher.queues
         queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))
         return [queue async for some in in_slices(queues, 1_000) for queue in some if any(any(queue.cells[part]) for part in cells)]

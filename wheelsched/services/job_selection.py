@@ -54,14 +54,15 @@ class JobSelector:
         leaders.serve(LOOK_UP, self._look_up_here)
 
     async def marks(self) -> list[Mark]:
-        """Return the current mark of every group, indexed by group."""
+        """Return the current log position (`Mark`) of every group, indexed by group. A bulk change records these when it begins."""
         parts = await self._leaders.ask_all(MARKS, lambda groups: (groups,))
         return [mark for _, mark in sorted(item for part in parts for item in part.items())]
 
     async def choose(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None, limit: int) -> tuple[list[bytes], bytes | None]:
-        """Return the ids of the next selected jobs in `fire_at` order, and the next cursor (None at the end).
+        """Return the ids of the next jobs of a bulk change in `fire_at` order, and the next cursor (None at the end).
 
-        Fewer than `limit` ids are returned if matches are sparse.
+        A job is chosen if it matches `wanted` now and also did at `marks`, the log positions at which the change began. Fewer than `limit`
+        ids are returned if matches are sparse.
         """
         sort_keys: list[bytes] = []
 
@@ -116,7 +117,10 @@ class JobSelector:
         return count, True
 
     def _matched_at(self, mark: Mark, state: JobState, wanted: JobFilter) -> bool:
-        """Return whether a job that matches now also existed at the mark, had a wanted status then, and has not been edited since."""
+        """Return whether a job that matches the filter now also matched at `mark`, the log position at which the bulk change began.
+
+        The job must have existed then with a wanted status, and must not have been updated, run early or redriven since.
+        """
         order, event_count, watermark_ms, fencing = mark
         if order_of(state.serial) > order or not _could_be(wanted.statuses, state, watermark_ms, fencing):
             return False
@@ -139,9 +143,10 @@ class JobSelector:
 
 
 def _could_be(statuses: frozenset[Status], state: JobState, watermark_ms: int, fencing: int) -> bool:
-    """Return whether a job may have had one of `statuses` at a mark.
+    """Return whether a job may have had one of `statuses` when a bulk change began.
 
-    Becoming due and being claimed write no history row, so they are inferred from the mark's watermark and fencing token.
+    `watermark_ms` and `fencing` are the group's watermark and latest fencing token at that time. Becoming due and being claimed write no
+    history row, so they are inferred from these two.
     """
     if state.status == Status.SUCCEEDED and state.fencing > fencing:
         return False  # a success writes no history row either, and this job was claimed after the mark

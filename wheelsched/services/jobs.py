@@ -74,7 +74,7 @@ class JobService:
     # Reading one job.
 
     async def read(self, tenant: str, job_id: bytes) -> JobRecord | None:
-        """Return a job after a read barrier, or None if it is missing, discarded or another tenant's.
+        """Return a job with every acknowledged write applied, or None if it is missing, discarded or another tenant's.
 
         Raises `NotLeader` if this node does not lead the job's group.
         """
@@ -82,7 +82,10 @@ class JobService:
         return self.read_here(tenant, job_id)
 
     def read_here(self, tenant: str, job_id: bytes) -> JobRecord | None:
-        """Return a job as `read` does, but without a read barrier. The caller must know that this node leads the job's group."""
+        """Return a job from this node's rows, without first confirming with a majority that this node still leads, as `read` does.
+
+        The caller must know that this node leads the job's group.
+        """
         state = self.state_here(tenant, job_id)
         record = None if state is None else self.record_of(state)
         return replace(record, tasks=self._tasks(record)) if record is not None and record.spec.graph else record
@@ -141,7 +144,10 @@ class JobService:
         return JobRecord(state, status, decode_spec(spec), payload, self._last_error(group, state), b"", progress)
 
     def flow_spec_here(self, task: JobState) -> JobSpec | None:
-        """Return the spec of a task's flow from this node's rows, or None if it lacks the group, lags behind, or has purged the flow."""
+        """Return the spec of the flow that `task` belongs to, from this node's rows.
+
+        Return None if this node has no replica of the group, its replica lags behind, or the flow has been purged.
+        """
         assert task.run is not None
         group = group_of(task.run.flow_run, self._group_count)
         task_row, flow_state = self._store.multiget(
@@ -192,10 +198,10 @@ class JobService:
     # Changing one job.
 
     async def change(self, command: Cancel | RunNow | Update) -> Reply:
-        """Cancel, update or immediately run a job, and return the state machine's reply.
+        """Cancel, update or immediately run a job, and return the state machine's reply. This node must lead the job's group.
 
-        If that removes a schedule's next occurrence, the state machine rejects the command as `OUTDATED` unless it carries the
-        occurrence that follows. This method then computes that successor and proposes again. This node must lead the job's group.
+        If the job is a schedule's next occurrence, the change may remove it, and the schedule then needs the occurrence after it. The state
+        machine cannot compute that, so it rejects the command as `OUTDATED`. This method then adds that occurrence and proposes again.
         """
         group = group_of(command.job_id, self._group_count)
         reply = await self._leaders.propose_led(group, command)
@@ -207,7 +213,7 @@ class JobService:
         raise schedule_busy()
 
     def _successor(self, group: int, state: JobState | None) -> Successor | None:
-        """Compute the occurrence that follows the pending one of the job's schedule, or return None if there is none."""
+        """Compute the occurrence after next of the schedule that created this job. Return None if there is no schedule or no next one."""
         if state is None or state.run is None:
             return None
         timetable = self._dispatcher.timetable
@@ -255,8 +261,9 @@ class JobService:
         return JobPage(jobs, cursor)
 
     async def each(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[JobRecord | None]:
-        """Yield every matching job in no particular order, and None for each candidate that did not match, so callers can bound their
-        work.
+        """Yield every job in `span` that matches the filter, in no particular order.
+
+        None is yielded for each job that was examined but did not match, so that the caller can limit the work done.
         """
         index = 0
         async for rows in self.listing.walk(wanted, groups, span):
@@ -292,7 +299,7 @@ class JobService:
 
 
 def schedule_busy() -> Unavailable:
-    """Return the error for a command that lost `TRIES_MAX` races against other changes of its schedule."""
+    """Return the error for a command that was rejected `TRIES_MAX` times because its schedule kept changing concurrently."""
     return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 
@@ -301,7 +308,7 @@ def _is_of_schedule(wanted: JobFilter, state: JobState) -> bool:
 
 
 def _without_old_errors(rows: list[tuple[int, AttemptRow]]) -> list[tuple[int, AttemptRow]]:
-    """Replace the errors beyond the newest `HISTORY_ERROR_BYTES_MAX` with JSON null."""
+    """Limit the size of a job's history: keep the newest errors, up to `HISTORY_ERROR_BYTES_MAX` bytes, and set older ones to JSON null."""
     error_bytes = 0
     for place in reversed(range(len(rows))):
         version, row = rows[place]

@@ -126,9 +126,10 @@ class QueueService:
         return QueueSettings() if queue is None else queue.settings
 
     def is_private(self, tenant: str, name: str, spec: JobSpec | None = None) -> bool:
-        """Return whether a job of this queue is private.
+        """Return whether a job's data must be hidden from tokens without the `operate` scope, because its queue `name` is private.
 
-        A flow is also private if any of its tasks is, because it passes its payload to them and quotes their errors.
+        If `spec` is that of a flow, a private queue of any task also counts, because the flow passes its payload to its tasks and quotes
+        their errors.
         """
         tasks = decode_graph(spec.graph).tasks if spec is not None and spec.graph else ()
         return self.settings(tenant, name).private or any(self.settings(tenant, task.queue).private for task in tasks)
@@ -136,11 +137,15 @@ class QueueService:
     # Trouble.
 
     async def trouble(self, tenant: str) -> list[Trouble]:
-        """Return the trouble of a tenant's queues, worst first. Raise `Unavailable` if any group has no leader."""
+        """Return the problems of a tenant's queues, such as having no worker, worst first. Raise `Unavailable` if a group has no leader."""
         return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
 
     async def find_trouble(self, tenant: str, parts: Sequence[list[Load]]) -> list[Trouble]:
-        """Sum the loads that the nodes returned from `loads_here`, and return the resulting trouble in no particular order."""
+        """Return the problems of a tenant's queues, in no particular order.
+
+        `parts` has one list per node, from `loads_here`, with each queue's backlog and worker activity there. They are summed by queue
+        first.
+        """
         by_name = {load.name: load for load in parts[0]}
         async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
             for load in loads:

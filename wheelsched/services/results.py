@@ -1,4 +1,4 @@
-"""Waiting for a job to finish. The wait takes place at the leader of the job's group, which is woken by the entry that ends the job."""
+"""Waits for a job to finish. The wait happens on the leader of the job's group, and ends when that applies the job's final change."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ WAIT_FOR_END: Final[Rpc[None]] = Rpc("wait_for_end", tuple[str, bytes, int], Non
 
 
 class ResultWaiter:
-    """Lets any node wait for the end of any job. The nodes that receive the requests limit their number (`api/handlers/jobs.py`)."""
+    """Lets a request on any node wait until a job has finished.
+
+    This class does not limit the number of waiting requests. The node that receives them does (`api/handlers/jobs.py`).
+    """
 
     def __init__(self, jobs: JobService, leaders: LeaderRouter) -> None:
         self._jobs = jobs

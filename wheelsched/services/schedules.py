@@ -110,9 +110,10 @@ class ScheduleService:
     # Definitions.
 
     def preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
-        """Validate a submitted definition and return its next runs.
+        """Validate a submitted schedule definition and return its next `count` runs after `after_ms`.
 
-        A zone whose file is missing is invalid, unless the schedule already uses that zone: then the error is `Unavailable`.
+        If the time zone's file is missing, raise `InvalidSchedule`. If the stored schedule already uses that zone, the request is not at
+        fault, so raise `Unavailable` instead.
         """
         try:
             return self._preview(definition, after_ms=after_ms, count=count)
@@ -248,9 +249,10 @@ class ScheduleService:
         return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
-        """Return a preview that starts with the schedule's pending occurrence.
+        """Return the upcoming runs of a stored schedule, starting with the occurrence that it is waiting for (`course.next_at_ms`).
 
-        That differs from the next time on the calendar if an earlier occurrence was removed, or if the pending one is due right now.
+        That differs from the next time on the calendar if an earlier occurrence was removed, or if the awaited one is due right now. Only
+        the warnings are taken from `preview`.
         """
         rest = self._preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
         zone = self._timetable.zone(definition)
@@ -338,6 +340,9 @@ class ScheduleService:
         """Start a manual run of a schedule at `run_at_ms`, or after `delay_ms` if `run_at_ms` is -1.
 
         The reply may be a rejection: not-found, concurrency-limit, idempotency-key-reused or quota-exceeded.
+        `key` is the idempotency key, or empty. `fingerprint` identifies the request, to detect the reuse of a key for a different one.
+        `interval` is the (from, to) period that the run covers.
+        `minute_max` is the group's share of the tenant's `max_due_per_minute`, or 0 for no limit.
         """
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
         command = StartRun(
@@ -401,9 +406,10 @@ class ScheduleService:
 
     @staticmethod
     def _slice(timing: Timing, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
-        """Return the next batch of occurrences after `done_ms` as (time, start of its interval, nominal time).
+        """Return a backfill's next batch of occurrences, after `done_ms` and before `until_ms`.
 
-        An occurrence's interval starts at the previous occurrence.
+        Each is (time, start of its interval, intended local time). An occurrence's interval starts at the previous occurrence. The local
+        time is empty unless a DST change moved the run.
         """
         runs = [at_ms for at_ms in timing.upcoming(done_ms, _BACKFILL_SLICE) if at_ms < until_ms]
         if not runs:
@@ -438,7 +444,7 @@ class ScheduleService:
         return RunPage(jobs, self._skips(group, schedule_id, from_ms, to_ms), None if is_last else rows[-1][0][len(prefix) :])
 
     def _skips(self, group: int, schedule_id: bytes, from_ms: int, to_ms: int) -> list[SkipRow]:
-        """Return the skip records that begin in [from_ms, to_ms), newest first. A schedule keeps only a bounded number of them."""
+        """Return a schedule's records of skipped occurrences that begin in [from_ms, to_ms), newest first. It keeps a limited number."""
         start, end = keys.skip_key(group, schedule_id, from_ms), keys.skip_key(group, schedule_id, to_ms)
         return [decode_skip(row) for _, row in reversed(self._store.scan(keys.SCHEDULES, start, end, 2_000))]
 

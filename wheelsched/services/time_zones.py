@@ -37,7 +37,10 @@ log = structlog.get_logger()
 
 
 class TimeZoneService:
-    """Keeps this node's timetable, and the pending occurrences of the groups that it leads, in line with the installed data."""
+    """Keeps schedules correct when the installed time-zone data changes.
+
+    It reloads the data on this node, and recomputes the next occurrence of the affected schedules in the groups that this node leads.
+    """
 
     def __init__(
         self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, read: Callable[[], ZoneData], *, interval_s: float
@@ -61,7 +64,7 @@ class TimeZoneService:
 
     @property
     def is_followed(self) -> bool:
-        """Return whether every group that this node leads has been checked against the current data."""
+        """Return whether the schedules of every group that this node leads have been checked against the current time-zone data."""
         return not self._unseen and not self._lock.locked()
 
     def on_lead(self, group: int) -> None:
@@ -115,7 +118,7 @@ class TimeZoneService:
         log.info("zones_loaded", version=zones.version)
 
     async def _follow(self) -> ZonesReloaded:
-        """Scan the unchecked groups, and move each pending occurrence that was computed with different zone rules."""
+        """Recompute each schedule's next occurrence if its zone's rules have changed, in the led groups that have not been checked yet."""
         changed: dict[str, None] = {}
         moved = 0
         for group, forced in list(self._unseen.items()):

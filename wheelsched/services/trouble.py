@@ -1,4 +1,4 @@
-"""Diagnoses what is wrong with a queue. Queue responses, the overview and events all use these rules and codes.
+"""Diagnoses a queue's problems ("trouble"), such as having no worker. Queue responses, the overview and events all use these rules.
 
 The diagnosis is not stored. It is derived from the queue's `Load`, summed over all nodes, so every node reports the same.
 """
@@ -34,7 +34,7 @@ class Trouble(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return "warning" if self.code in _WARNINGS else "error"
 
     def rank(self) -> tuple[bool, int, str]:
-        """Return a sort key that puts errors before warnings, and older trouble first."""
+        """Return a sort key that puts errors before warnings, and older problems first."""
         return self.code in _WARNINGS, self.since_ms, self.queue
 
 
@@ -101,7 +101,7 @@ class Load(msgspec.Struct, array_like=True, gc=False):
 
 
 def trouble_of(load: Load, settings: QueueSettings, now_ms: int) -> list[Trouble]:
-    """Return a queue's trouble: why its jobs are waiting, if that needs attention, and whether jobs are dying."""
+    """Return a queue's problems, at most two: why its queued jobs are not starting, if that needs attention, and that jobs are dying."""
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause

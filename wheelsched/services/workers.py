@@ -1,5 +1,6 @@
-"""Lists the named workers that were seen recently. Each node knows the claims that it received and the leases of the groups that it
-leads.
+"""Lists the named workers that were seen recently.
+
+Each node knows the claims that it received and the leases of the groups that it leads.
 """
 
 from __future__ import annotations

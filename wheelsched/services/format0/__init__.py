@@ -1,4 +1,4 @@
-"""Convert data written by commit 84557fa (format 0), once, at a node's first start.
+"""Converts a data directory from format 0, the storage format of commit 84557fa. This happens once, when a node first starts on it.
 
 A release serves its own format and the one before it. Format 0 is older, so it cannot run beside today's nodes: the whole cluster is
 stopped, and every node converts its own directory.

@@ -114,7 +114,10 @@ def _build(old: RocksStore, path: Path, settings: StoreSettings) -> None:
 
 
 def convert_store(old: Store, new: Store) -> None:
-    """Convert everything in `old` into the empty store `new`. Each group's old log is applied to its end, where the new log starts."""
+    """Convert everything in the format 0 store `old` into the empty store `new`.
+
+    Each group's remaining log entries are applied during the conversion, and its new Raft log starts after the last of them.
+    """
     new.write({RAFT_META: {key: row for key, row in old.scan(RAFT_META, b"", b"", _META_ROWS_MAX) if key[:1] not in _REWRITTEN}})
     identity = LocalIdentity.load(old)
     assert identity is not None, "a store is only opened with its identity row"

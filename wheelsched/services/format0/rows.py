@@ -96,7 +96,7 @@ def _batches(store: Store, family: str, prefix: bytes) -> Iterator[Rows]:
 
 
 def _convert_jobs(old: Store, group: int, states: list[JobState], stored_bytes: Counter[bytes]) -> Puts:
-    """Return all rows of these jobs, and add their sizes to those of their queues."""
+    """Return the converted rows of these jobs, ready to write. Add each job's size to its queue's total in `stored_bytes`."""
     puts: Puts = {family: {} for family in (keys.STATE, keys.JOBS, keys.INDEX, keys.DONE, keys.SCHEDULES)}
     waiting = [state for state in states if state.status < Status.SUCCEEDED]
     finished = [state for state in states if state.status >= Status.SUCCEEDED]
@@ -128,7 +128,10 @@ def _convert_jobs(old: Store, group: int, states: list[JobState], stored_bytes: 
 
 
 def _read(old: Store, family: str, states: list[JobState], prefix_of: Callable[[JobState], bytes]) -> list[bytes]:
-    """Read one row for each job. Format 0 keys end in the due time, the id's random half, and its first half."""
+    """Read each job's row from one column family of the format 0 store. Raise `ValueError` if a row is missing.
+
+    A format 0 key is `prefix_of(state)`, the due time, the second (random) half of the job's id, and then the first half.
+    """
     wanted = [prefix_of(state) + keys.time_prefix(state.fire_at_ms) + state.job_id[8:] + state.job_id[:8] for state in states]
     rows = []
     for state, row in zip(states, old.multiget(family, wanted), strict=True):
@@ -147,7 +150,10 @@ def converted_serial(job_id: bytes) -> int:
 
 
 def convert_state(fields: list[Any]) -> JobState:
-    """Insert the serial before the run, and drop the run's last field, `capped`."""
+    """Build a `JobState` from the decoded fields of a format 0 state row.
+
+    Format 0 had no `serial` field, so one is derived from the job's id. The `run` field loses its last item, the obsolete `capped` flag.
+    """
     *shared, run = fields
     if len(shared) != _STATE_FIELDS:
         raise ValueError(f"a job's state has {len(fields)} fields instead of {_STATE_FIELDS + 1}")
@@ -155,7 +161,10 @@ def convert_state(fields: list[Any]) -> JobState:
 
 
 def convert_spec(spec: bytes) -> bytes:
-    """Encode a spec with today's fields, because schedules are compared by these bytes."""
+    """Re-encode a format 0 `JobSpec` with the current fields.
+
+    Schedules are compared by their encoded spec, so one in the old encoding would differ from an identical new one.
+    """
     return encode_spec(decode_spec(spec))
 
 
@@ -176,7 +185,7 @@ def convert_done(row: bytes) -> DoneRow:
 
 
 def convert_queue(row: bytes, paused_at_ms: int) -> bytes:
-    """Format 0 did not record when something was paused, so the caller supplies a time."""
+    """Convert a format 0 row of queue settings. A paused queue gets `paused_at_ms` as its pause time, which format 0 did not record."""
     *shared, paused = _fields(row)
     if len(shared) != _QUEUE_FIELDS:
         raise ValueError(f"a queue's settings have {len(shared) + 1} fields instead of {_QUEUE_FIELDS + 1}")

@@ -41,7 +41,11 @@ OnRequest = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
 class Conversion(msgspec.Struct, array_like=True, frozen=True):
-    """A node's positions in the groups in which it votes and, once they are decided, the raft id of each group's source."""
+    """One node's progress in agreeing on which replica of each group to keep after the conversion from format 0.
+
+    `positions` has the (term, index) of the node's last log entry in each group in which it votes.
+    `sources` has, for each group, the raft id of the node whose replica is kept. It is None until that has been decided.
+    """
 
     positions: dict[int, Position] = {}
     sources: dict[int, int] | None = None
@@ -52,7 +56,7 @@ def add_positions(puts: Puts, positions: dict[int, Position]) -> None:
 
 
 def answering_sources(store: Store, others: OnRequest) -> OnRequest:
-    """Return a handler that tells peers this node's positions and decision, and passes all other requests to `others`."""
+    """Return a request handler that answers peers' queries for this node's `Conversion`, and passes all other requests to `others`."""
 
     async def on_request(sender: int, method: str, body: bytes) -> bytes:
         if method != _METHOD:
@@ -63,7 +67,11 @@ def answering_sources(store: Store, others: OnRequest) -> OnRequest:
 
 
 def choose_sources(own_id: int, positions: Mapping[int, Mapping[int, Position]]) -> dict[int, int] | None:
-    """Return each group's source, given the positions of all members by raft id, or None if another node has to decide."""
+    """Choose the replica to keep for each group: the one with the most complete log. Return its node's raft id, by group.
+
+    `positions[raft id][group]` is the (term, index) of that replica's last log entry. Only the node chosen for the meta group may decide,
+    so return None if that is not `own_id`.
+    """
     sources = {}
     for group in {group for of_node in positions.values() for group in of_node}:
         best = max(of_node[group] for of_node in positions.values() if group in of_node)
@@ -75,7 +83,10 @@ def choose_sources(own_id: int, positions: Mapping[int, Mapping[int, Position]])
 
 
 async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], request: Request, clock: Clock) -> None:
-    """Wait for the decision if this node has converted data, and empty the replicas that lost. `peers` are names by raft id."""
+    """Wait until the nodes agree on which replica of each group to keep, then empty this node's replicas that were not chosen.
+
+    Do nothing if this node has no data converted from format 0, or already has the decision. `peers` maps raft ids to node names.
+    """
     row = store.get(RAFT_META, _KEY)
     if row is None or (own := msgspec.msgpack.decode(row, type=Conversion)).sources is not None:
         return

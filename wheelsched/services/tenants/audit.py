@@ -45,7 +45,7 @@ LIST_AUDIT: Final[Rpc[AuditPage]] = Rpc("list_audit", tuple[AuditFilter, list[in
 
 
 class AuditLog:
-    """Lists audit records, and writes those that no single command writes."""
+    """Lists audit records, and writes them for actions that do not map to one command. Otherwise the command writes its own record."""
 
     def __init__(self, store: Store, leaders: LeaderRouter) -> None:
         self._store = store
@@ -53,7 +53,7 @@ class AuditLog:
         leaders.serve(LIST_AUDIT, self._page_here)
 
     async def note(self, author: Author, tenant: str, thing: str) -> None:
-        """Write an audit record for an action that takes many commands, or none."""
+        """Write an audit record that `author` acted on `thing`. Use this for an action that is carried out by many commands, or by none."""
         await self._leaders.propose_meta(RecordChange(author, tenant, thing))
 
     async def page(self, wanted: AuditFilter, *, after: bytes, limit: int) -> AuditPage:

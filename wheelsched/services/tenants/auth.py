@@ -69,8 +69,9 @@ _OF_CLUSTER: Final = (Level.CLUSTER, Level.NODE)
 class AccessRequirement(Protocol):
     """What a route requires of its caller.
 
-    If `scope` is None, no token is needed. `heeds_queues` means that the handler enforces a token's list of queues; all other routes
-    reject tokens that have such a list.
+    If `scope` is None, no token is needed. A token with `lesser_scope` also reaches the handler, which allows it only some requests.
+    A token may be restricted to certain queues. `heeds_queues` means that the route's handler enforces that restriction; all other routes
+    reject such tokens.
     """
 
     @property
@@ -234,8 +235,8 @@ class AccessControl:
     async def catch_up(self) -> None:
         """Wait until this node has applied every change to the meta group that was acknowledged before this call.
 
-        Raises `Unavailable` if that cannot be confirmed. Callers that arrive during a round share the next one, because anyone can
-        trigger this by sending many invalid tokens.
+        Raises `Unavailable` if that cannot be confirmed. Only one check runs at a time, and all callers that arrive during it share the
+        next one. That limits the cost, because anyone can trigger a check by sending an invalid token.
         """
         wanted = self._begun + 1
         async with self._catching_up:
@@ -346,7 +347,7 @@ class AccessControl:
                 self.report_uses()
 
     def end_polls(self, scopes: Iterable[asyncio.Timeout]) -> None:
-        """Make these waiting claims time out now.
+        """End workers' long polls at once, by making their timeouts (`scopes`, which are keys of `polls`) expire now.
 
         Each is removed from `polls` so that it is interrupted only once, since releasing its undelivered jobs may take several loop
         iterations.

@@ -63,7 +63,10 @@ class _Bucket:
 
 
 class _TokenRequest:
-    """A batch of creates waiting for tokens from the leader's bucket. `wait_s` is None until the response arrives."""
+    """A request to create `count` jobs that is waiting for the rate limiter on the meta group's leader.
+
+    `wait_s` is the answer: 0 if the jobs are admitted, and otherwise the seconds to wait. It is None until the response arrives.
+    """
 
     __slots__ = ("count", "tenant", "wait_s")
 
@@ -105,7 +108,7 @@ class Quotas:
         leaders.serve(TAKE_CREATES, self._take_here)
 
     async def run(self) -> None:
-        """Own the tasks that refresh totals, until cancelled. Those tasks can outlive the requests that start them."""
+        """Keep a task group open, until cancelled, for refreshing tenants' job totals. A refresh can outlive the request that starts it."""
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 await asyncio.Event().wait()
@@ -168,7 +171,7 @@ class Quotas:
             _check_totals(tenant, replace(row, max_pending=-1), await self._totals(tenant))
 
     async def check_new_schedule(self, tenant: str) -> None:
-        """Raise `QuotaExceeded` if the tenant has no storage left, or has been stopped by a limit of 0."""
+        """Raise `QuotaExceeded` if the tenant may not create a schedule: its storage is full, or `creates_per_s` or `max_pending` is 0."""
         row = self._limits_of(tenant)
         if row is not None and 0 in (row.creates_per_s, row.max_pending):
             quota = "creates_per_s" if row.creates_per_s == 0 else "max_pending"
@@ -188,8 +191,9 @@ class Quotas:
         return [replace(create, minute_max=part) for create in creates] if part else creates
 
     def minute_is_full(self, tenant: str, minute: str) -> QuotaExceeded:
-        """Return the error for a create that a group rejected under `max_due_per_minute`. It has no retry time, as waiting does not
-        help.
+        """Return the error for a job that was rejected because the tenant already has `max_due_per_minute` jobs due in `minute`.
+
+        The error has no retry time, because waiting does not help.
         """
         most = (self._limits_of(tenant) or TenantRow()).max_due_per_minute
         return QuotaExceeded(
@@ -247,7 +251,10 @@ class Quotas:
         return waits_s
 
     def _take_share(self, tenant: str, count: int) -> float:
-        """Take from this node's own bucket, as if every node were creating as many jobs."""
+        """Apply the `creates_per_s` limit locally, without the leader. Return 0 if `count` jobs are admitted, or else the seconds to wait.
+
+        Each job is charged once per node of the cluster, so that this node admits only its even share of the rate.
+        """
         return self._take_from(tenant, count * (len(self._leaders.peers()) + 1))
 
     async def _take_here(self, creates: list[tuple[str, int]]) -> list[float]:

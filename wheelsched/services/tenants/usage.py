@@ -72,7 +72,10 @@ class Usage:
         return [math.ceil(sum(parts)) for parts in zip(*found.values(), strict=True)]
 
     async def _rates_here(self, tenants: Sequence[str]) -> list[float]:
-        """Estimate this node's create rates over a sliding second: the current second so far, plus a share of the previous one."""
+        """Estimate how many jobs each tenant created through this node in the last second.
+
+        Jobs are counted per whole second, so this adds the current second's count to a proportional part of the previous second's.
+        """
         missing = 1 - self._move_on()
         return [self._created[tenant] + self._created_before[tenant] * missing for tenant in tenants]
 
