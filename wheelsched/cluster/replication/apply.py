@@ -24,7 +24,7 @@ COUNTS_KEPT_MAX = 1_000
 
 
 class AppliedGroup:
-    """The applied state of one group on this node, with its state machine."""
+    """One group's state machine on this node, and the group state that results from the entries applied so far."""
 
     __slots__ = ("counts", "group", "machine", "state")
 
@@ -36,7 +36,7 @@ class AppliedGroup:
 
     @property
     def has_others(self) -> bool:
-        """Whether the group has other replicas to compare checksums with. At a given entry, all replicas get the same result."""
+        """Whether the group has other replicas to compare checksums with. All replicas agree on this at any given log index."""
         return True
 
 

@@ -65,7 +65,7 @@ class ApplyQueue:
         self.entries: deque[PendingEntry] = deque()
 
     def add(self, replica: Replica, entry: Entry) -> None:
-        """Queue a committed entry, and fail this node's proposals that can no longer be committed because of it."""
+        """Queue a committed entry for applying. Fail this node's proposals that it displaces, which can now never be committed."""
         own, lost = replica.take_waiting(entry.index, entry.term)
         if lost:
             self._inboxes.fail_in_log(lost, replica.not_leader())
@@ -142,7 +142,10 @@ class ApplyQueue:
         replica.noted_index = max(replica.noted_index, note.index)
 
     def _note_digest(self, replica: Replica) -> None:
-        """On the leader, propose the checksum of the last finished window, once. If Raft rejects it, retry after the next entry."""
+        """If this node is the leader, propose an entry with its latest checksum, for the other replicas to compare with theirs.
+
+        Each checksum is proposed once. If Raft rejects the proposal, it is retried after the next entry is applied.
+        """
         raft, index = replica.raft, replica.state.checked_index
         if raft.leadership is not None and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is Verdict.ACCEPTED:
             replica.noted_index = index

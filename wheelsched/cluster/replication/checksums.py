@@ -34,7 +34,7 @@ _REST = struct.Struct(">QQQQ")
 
 
 class ChecksumNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="g"):
-    """The payload of a leader's note: its checksum of the `window` entries that end at `index`."""
+    """A checksum that the leader appends to the log for followers to compare. It covers the `window` entries that end at `index`."""
 
     index: int
     window: int
@@ -50,7 +50,7 @@ _decode_note = msgspec.msgpack.Decoder(ChecksumNote).decode
 
 
 def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> int:
-    """Return `digest` extended with one entry's writes.
+    """Add one entry's row writes and range deletions to the running checksum `digest`, and return the new checksum.
 
     Column families are visited in a fixed order, and their rows in the order of the entry's commands, which is the same on all replicas.
     """
@@ -70,7 +70,10 @@ def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges
 
 
 def end_window(state: GroupState, window: int) -> None:
-    """Save the finished window's checksum in `state` and start a new window. The applied index must be divisible by `window`."""
+    """Save the running checksum in `state` for later comparison with the leader's, and start a new one.
+
+    Each checksum covers `window` entries, so call this only when the applied index is divisible by `window`.
+    """
     index = state.applied_index
     if state.digest_from == index - window:
         state.checked_index = index
@@ -81,12 +84,15 @@ def end_window(state: GroupState, window: int) -> None:
 
 
 def note_of(state: GroupState, window: int) -> bytes:
-    """Return the encoded note with this replica's checksum of the last finished window."""
+    """Return an encoded `ChecksumNote` with this replica's latest saved checksum, which covers `window` entries."""
     return _encode_note(ChecksumNote(state.checked_index, window, state.checked_digest))
 
 
 def read_note(payload: bytes) -> ChecksumNote | None:
-    """Decode the note in an entry without commands. Return None if it has none, or has one that only a later release understands."""
+    """Decode the `ChecksumNote` in the payload of an entry without commands.
+
+    Return None if the payload is empty, or is something that only a later release understands.
+    """
     try:
         return _decode_note(payload) if payload else None
     except msgspec.MsgspecError:
@@ -94,7 +100,7 @@ def read_note(payload: bytes) -> ChecksumNote | None:
 
 
 def compare(group: int, state: GroupState, note: ChecksumNote, window: int) -> None:
-    """Raise `ReplicasDiffer` if this replica saved a different checksum for the note's window."""
+    """Raise `ReplicasDiffer` if the leader's checksum in `note` differs from the one that this replica saved for the same entries."""
     if (state.checked_index, window) == (note.index, note.window) and state.checked_digest != note.digest:
         raise ReplicasDiffer(
             f"applied_agrees: the rows of group {group} differ from its leader's after entries {note.index - window + 1} to "

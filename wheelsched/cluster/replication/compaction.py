@@ -66,16 +66,17 @@ def is_worth_compacting(count: int, held_bytes: int, settings: ReplicaSettings) 
 
 
 def compacted_to(replica: Replica, settings: ReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int], peers: Peers) -> int:
-    """Return the index up to which entries may be dropped, or `start` (where the log begins now) to drop none.
+    """Return the index up to which the group's log may be dropped, or `start` (where the log begins now) to drop nothing.
 
-    The older half of the applied entries goes once there are many; the other half serves peers that lag a little. Entries that a
-    member still needs are kept for as long as all logs together have room (`LogCompactor.bound_logs`), because the alternative is a
+    Once the log is large, the older half of its applied entries is dropped. The newer half serves peers that lag a little. Entries that a
+    member still needs are kept while all logs together have room (`LogCompactor.bound_logs`), because that member would otherwise need a
     snapshot of the whole group:
 
-    - A leader keeps what a peer lacks, whether that peer answers or not, unless the log no longer reaches back to it.
-    - A follower does not know how far the others are. It keeps everything while a member is unreachable, as it may be the next leader.
-    - `sending` lists where snapshots in transit end (`SnapshotTransfers.wanted_from`). The log must continue from there, or snapshots
-      and compaction chase each other for ever (hashicorp/raft #212)."""
+    - A leader keeps the entries that a peer lacks, even if the peer is not responding, unless some of them are already gone.
+    - A follower does not know what the others lack. It keeps everything while a member is unreachable, as it may be the next leader.
+    - The entries after each index in `sending` are kept for the receivers of snapshots (`SnapshotTransfers.wanted_from`). Otherwise a
+      receiver could need one snapshot after another for ever (hashicorp/raft #212).
+    """
     count = replica.state.applied_index - start
     if not is_worth_compacting(count, held_bytes, settings):
         return start

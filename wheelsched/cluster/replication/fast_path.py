@@ -22,7 +22,10 @@ def with_groups(commands: Sequence[Any], group_count: int) -> list[tuple[int, An
 
 
 def by_group(commands: Sequence[tuple[int, Any]], create_kind: type[Any], complete_kind: type[Any]) -> Groups | None:
-    """Return, for each group, its commands, their positions, their total bytes and the earliest time at which one may make a job due.
+    """Sort (group, command) pairs by group in compiled code, so that each group's commands can be queued as one item.
+
+    Each group maps to its commands, their positions in `commands`, their total bytes, and the earliest time at which one of them may make a
+    job due. `create_kind` and `complete_kind` are the classes `Create` and `Complete`.
 
     Return None if compiled code is unavailable or any command is not a plain create or completion. The caller then queues them singly.
     """

@@ -28,7 +28,9 @@ log = structlog.get_logger()
 
 
 class LeadershipTracker:
-    """Decides whether this node may act for each group, and calls `on_lead` and `on_follow` when that changes.
+    """Decides for each group whether this node may act as its leader, and calls `on_lead` and `on_follow` when that changes.
+
+    Winning the election is not enough: the node must also have caught up with its log and hold the leader lease.
 
     `touch(replica)`: marks the replica's Raft core as having work.
     """
@@ -55,15 +57,21 @@ class LeadershipTracker:
 
     @property
     def is_answered_late(self) -> bool:
-        """Whether peers keep responding too late for this node to hold a lease. It then cannot act, yet no other node is elected."""
+        """Whether peers keep responding to heartbeats too late for this node to keep its leader leases.
+
+        This node then cannot act as leader, but its heartbeats still prevent the election of another node.
+        """
         return self._is_long_late and self._clock.mono_ms() - self._late_at_ms < LATE_FOR_MS
 
     def leads(self, replica: Replica) -> bool:
-        """Return whether this node may act for the group right now and `on_lead` has been called."""
+        """Return whether this node is acting as the group's leader: `on_lead` has been called, and `may_lead` is still true."""
         return replica.leading and self.may_lead(replica)
 
     def may_lead(self, replica: Replica) -> bool:
-        """Return whether this node is the leader, has applied all that it must, and holds a valid lease."""
+        """Return whether this node is the Raft leader, holds a valid leader lease, and has caught up with its log.
+
+        Caught up means that it has applied all entries from earlier terms, and all that it proposed under an earlier lease.
+        """
         leadership = replica.raft.leadership
         if leadership is None or leadership.lease_void:
             return False
@@ -72,7 +80,10 @@ class LeadershipTracker:
         return replica.is_alone() or self._clock.mono_ms() < replica.lease_until_ms
 
     def review(self, replica: Replica) -> None:
-        """Detect that a leadership or lease began or ended, and fail the requests that depended on one that ended."""
+        """Check whether this node has gained or lost the group's leadership or leader lease, and call `on_lead` or `on_follow` if so.
+
+        After a loss, also fail the pending commands and reads that depended on what was lost.
+        """
         raft = replica.raft
         if raft.leader:
             replica.timeouts.last_leader = raft.leader
@@ -106,7 +117,10 @@ class LeadershipTracker:
         (self._on_lead if leading else self._on_follow)(replica.group)
 
     def _note_lapse(self) -> None:
-        """Warn about frequent lapses. The groups stay here: every hand-over would give all running jobs a full lease again."""
+        """Record that a leader lease expired, and log a warning if that happens often.
+
+        The leadership is not transferred away, because every transfer would restart the leases of all running jobs.
+        """
         now_ms = self._clock.mono_ms()
         if self._lapses_at_ms and now_ms - self._lapses_at_ms[-1] < LATE_FOR_MS:
             return
@@ -123,14 +137,15 @@ class LeadershipTracker:
         replica.fail_change()
 
     def renew(self, replica: Replica, now_ms: int) -> None:
-        """Start the heartbeat round that renews the lease. It travels with the heartbeat that is due now."""
+        """Ask a majority to confirm the leadership, which renews the leader lease. The request is sent with the heartbeat due now."""
         if replica.raft.leadership is not None:
             self.ask(replica, ReadRound(replica.raft.term, now_ms))
 
     def count_lost(self, replica: Replica) -> None:
-        """Count one tick for a former leader that still waits for the outcome of its entries.
+        """Time out the entries that this node proposed before it lost the leadership, if their outcome is still unknown.
 
-        After two election timeouts they fail with `OutcomeUnknown`, because this node may be partitioned and never learn the outcome.
+        Call this on every tick. After two election timeouts the entries fail with `OutcomeUnknown`, because this node may be partitioned
+        and never learn whether they were committed.
         """
         if not replica.in_log or replica.led_term:
             replica.lost_ticks = 0
@@ -147,13 +162,13 @@ class LeadershipTracker:
         replica.raft.read_index(read)
 
     def ask_reads(self, replica: Replica) -> None:
-        """Start one heartbeat round for all reads that arrived since the last iteration."""
+        """Start one round of heartbeats (ReadIndex) to confirm the leadership for all reads that arrived since the last iteration."""
         if replica.reads and replica.raft.leadership is not None:
             waiting, replica.reads = replica.reads, []
             self.ask(replica, ReadRound(replica.raft.term, self._clock.mono_ms(), waiting))
 
     def on_read(self, replica: Replica, read: ReadRound, index: int) -> None:
-        """Handle a round that a majority has confirmed: extend the lease, and release its reads once `index` is applied."""
+        """Extend the leader lease now that a majority has confirmed a ReadIndex round. Its reads complete once `index` is applied."""
         replica.rounds.pop(read, None)
         if read.term == replica.raft.term and replica.raft.leadership is not None:
             replica.lease_until_ms = max(replica.lease_until_ms, read.at_ms + self._settings.lease_ms)
@@ -164,9 +179,10 @@ class LeadershipTracker:
         self.review(replica)
 
     def _note_round(self, asked_at_ms: int) -> None:
-        """Track whether rounds are confirmed late, meaning that a round's lease ends before the next round can be confirmed.
+        """Record whether the heartbeat round that started at `asked_at_ms` was confirmed late, for `is_answered_late`.
 
-        A run of late rounds is measured by their start times. After a stall of the event loop a few are very late, but the next are not.
+        A round is late if the leader lease that it grants ends before the next round can be confirmed. The length of a series of late
+        rounds is measured by their start times, so that one stall of the event loop, which makes a few rounds very late, does not count.
         """
         settings, now_ms = self._settings, self._clock.mono_ms()
         if now_ms - asked_at_ms <= settings.lease_ms - settings.raft.heartbeat_tick * settings.tick_ms:
@@ -191,8 +207,8 @@ class LeadershipTracker:
     def _end_transfer(self, replica: Replica) -> None:
         """Clean up after a leadership transfer has succeeded or timed out.
 
-        If this node is still the leader after telling the target to campaign, its lease is void for the rest of the term. It therefore
-        forces its own re-election, which takes one round and overrides the voters' promise not to elect a new leader.
+        A leader that has told the target to campaign cannot use its leader lease for the rest of the term. So if the transfer failed after
+        that point, this node forces its own re-election. That takes one round, and overrides the voters' promise not to elect a new leader.
         """
         replica.transferring = 0
         raft = replica.raft
@@ -203,7 +219,7 @@ class LeadershipTracker:
             self._touch(replica)
 
     def successor(self, replica: Replica) -> int:
-        """Return the most up-to-date of the other voters that responded recently, or 0 if there is none."""
+        """Return the best node to transfer the leadership to: the most up-to-date other voter that responded recently, or 0 if none."""
         leadership = replica.raft.leadership
         if leadership is None:
             return 0

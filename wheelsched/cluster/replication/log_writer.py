@@ -35,7 +35,9 @@ PASSES_MAX = 8
 
 
 class LogWriter:
-    """Persists the `Ready` batches of all groups on this node, with one write and one fsync shared between them.
+    """Writes the output of all Raft cores on this node to disk, with one write and one fsync shared between the groups.
+
+    A core's output is a `Ready`: the entries and state to save, the messages to send and the committed entries to apply.
 
     `dirty`: the replicas whose Raft core may have work, shared with `MultiRaft`.
     `wake`: set to make the loop of `MultiRaft` run again.
@@ -86,7 +88,7 @@ class LogWriter:
         self.proposed = 0  # number of the last write that holds entries proposed by this node
 
     def collect(self) -> None:
-        """Take the `Ready` of every dirty replica and handle them as one batch. Repeat while that produces more work."""
+        """Take the pending output (`Ready`) of all Raft cores and write it as one batch. Repeat while that causes more output."""
         for _ in range(PASSES_MAX):
             if not self._dirty:
                 return
@@ -97,7 +99,7 @@ class LogWriter:
                 self._handle(taken)
 
     def _handle(self, taken: Sequence[tuple[Replica, Ready]]) -> None:
-        """Write the batch, release what need not wait for the fsync, and hold back the rest."""
+        """Write the Raft cores' output in one batch. Pass on the parts that need no fsync now, and keep the rest until the fsync ends."""
         puts: Puts = {RAFT_LOG: {}, RAFT_META: {}}
         ranges: Ranges = []
         written = []
@@ -123,7 +125,10 @@ class LogWriter:
         self._outbox.flush()
 
     def _note_format(self, replica: Replica, ready: Ready, puts: Puts) -> None:
-        """Raise the data directory's format in the same batch that writes the first entry or snapshot of a newer format."""
+        """If `ready` has an entry or snapshot in a newer storage format than the data directory's, add the new format number to `puts`.
+
+        The number is thus written in the same batch as the first data that needs it.
+        """
         formats = [entry_format(entry.payload) for entry in ready.entries if entry.kind == EntryKind.COMMANDS]
         if ready.snapshot is not None and replica.incoming is not None:
             formats.append(replica.incoming.state.format)
@@ -132,7 +137,10 @@ class LogWriter:
             add_directory_format(self._store, puts, highest)
 
     def _put(self, replica: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
-        """Add the rows of a `Ready` that must be synced to the batch. A change of only the commit index is saved with the next entry."""
+        """Add the snapshot, entries and hard state of `ready` to the write batch (`puts` and `ranges`).
+
+        This is called only if `ready` needs an fsync. If only the commit index has changed, it is saved with the next entry instead.
+        """
         group = replica.group
         if ready.snapshot is not None:
             self._snapshots.put(replica, ready, puts, ranges)
@@ -166,12 +174,15 @@ class LogWriter:
         return started_ms is not None and self._clock.mono_ms() - started_ms >= self._settings.election_ms
 
     def request_sync(self) -> None:
-        """Give a number to everything that has been written so far, and ask for an fsync that covers it."""
+        """Ask for an fsync of everything written so far, and advance the counter `written`, which tells which writes an fsync covers."""
         self.written += 1
         self._sync_wanted.set()
 
     def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
-        """Hold each `Ready` until an fsync covers it. One that needs no fsync, and has no `Ready` ahead of it, completes at once."""
+        """Queue each written `Ready` until an fsync has made it durable, and request that fsync.
+
+        A `Ready` that needs no fsync is reported as durable at once, unless an earlier one of its group is still waiting.
+        """
         if any(ready.must_sync for _, ready in written):
             self.request_sync()
         for replica, ready in written:
@@ -195,13 +206,13 @@ class LogWriter:
             self._on_commit_ms(self._clock.mono_ms() - started_ms)
 
     async def sync_now(self) -> None:
-        """Run one fsync and release what it covers. This is for start-up, before `run` has been started."""
+        """Run one fsync, and report the writes before it as durable. This is for start-up, before `run` has been started."""
         number = self.written
         await self._store.sync()
         self._on_synced(number)
 
     def _on_synced(self, number: int) -> None:
-        """Complete, in order, every held `Ready` that an fsync of the writes up to `number` covers."""
+        """Handle a finished fsync: report each waiting `Ready` with a write number up to `number` as durable, in order."""
         self.synced = number
         for replica in self._replicas:
             pending = replica.pending
@@ -225,7 +236,10 @@ class LogWriter:
             self._review(replica)
 
     def copy_snapshots(self) -> None:
-        """Copy one slice of each large snapshot that is being installed. After the last slice, write the batch that activates it."""
+        """Copy the next slice of rows of each large snapshot that is being installed.
+
+        After a snapshot's last slice, write the batch that makes the snapshot the group's state.
+        """
         for replica in list(self._snapshots.installing):
             readies = self._snapshots.copy(replica)
             if not readies:

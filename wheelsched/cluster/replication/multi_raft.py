@@ -79,7 +79,7 @@ class MultiRaft:
 
     `on_effects(group, effects)`: called once for each entry applied while this node leads the group, before the entry's replies. For the
         meta group it is called on followers too.
-    `on_lead(group)`, `on_follow(group)`: called when this node starts and stops acting for the group.
+    `on_lead(group)`, `on_follow(group)`: called when this node starts and stops acting as the group's leader (see `leads`).
     `on_replaced(group)`: called when a snapshot has replaced the group's rows, or they were deleted because this node left the group.
     `on_commit_ms(ms)`: called with the duration of each fsync.
     `commands_max(group, inbox)`: returns how many of the waiting commands the group's next entry may take.
@@ -193,7 +193,7 @@ class MultiRaft:
             await self._iterate_and_sync()
 
     async def apply_alone(self) -> None:
-        """Apply everything that was proposed, before `run`. Only a single node can do this, because it needs no other vote."""
+        """Commit and apply everything proposed so far, at start-up before `run`. This works only on a single node, which needs no peer."""
         while not self._is_idle():
             await self._iterate_and_sync()
 
@@ -207,7 +207,7 @@ class MultiRaft:
         return self._replicas[group].state.watermark_ms
 
     def feed_head(self, group: int) -> tuple[int, int]:
-        """Return the position in the group's event feed that follows the last event applied on this node."""
+        """Return the end of the group's event feed as applied on this node: the position after the last event, as (time in ms, count)."""
         state = self._replicas[group].state
         return state.time_ms, state.event_count
 
@@ -235,7 +235,8 @@ class MultiRaft:
     def leads(self, group: int) -> bool:
         """Return whether this node is the group's leader, has caught up with its log and holds the leader lease.
 
-        The module's docstring gives the exact conditions.
+        Caught up means that it has applied all entries from earlier terms, and all that it proposed under an earlier lease. The lease holds
+        while a majority has heard from this node so recently that no other node can have been elected.
         """
         return self._leaderships.leads(self._replicas[group])
 
@@ -279,9 +280,9 @@ class MultiRaft:
     ) -> Batch:
         """Queue (group, command) pairs for the log, and return a batch whose future completes when all are applied.
 
-        `urgent`: accept the commands beyond the queue limit for new work. This is for ends of attempts, as rejecting them would add load.
-        `own`: accept the commands however full the queue is. This is for commands from this node's timers, which nobody would retry, and
-            whose number is bounded by the running jobs and the groups that fire.
+        `urgent`: use a higher queue limit than for new work. This is for commands that end attempts, as rejecting them would add load.
+        `own`: ignore the queue limit. This is for commands from this node's timers, which nobody would retry. Their number is bounded by
+            the number of running jobs and of groups.
         `each`: put a failed command's error in the place of its reply, instead of failing the whole batch.
 
         Raise `NotLeader` if this node does not lead one of the groups, or `Unavailable` if the queue is full; nothing is proposed then. The
@@ -614,7 +615,10 @@ class MultiRaft:
         self._on_replaced(replica.group)
 
     def _cut_entries(self) -> None:
-        """Propose one entry for each group with waiting commands, if the previous entries are durable or a full one is waiting."""
+        """Batch each group's queued commands into one log entry, and propose it.
+
+        While earlier proposals wait for their fsync, a group proposes only if it has enough commands to fill an entry.
+        """
         busy = self._inboxes.busy
         if not busy:
             return
@@ -642,7 +646,10 @@ class MultiRaft:
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
 
     def _review(self, replica: Replica) -> None:
-        """Check whether a leadership or leader lease began or ended. On a single node neither ends, so the check stops once it leads."""
+        """Check whether this node has gained or lost the group's leadership or leader lease.
+
+        A single node never loses either, so it skips the check once it leads.
+        """
         if not (self._is_alone and replica.leading):
             self._leaderships.review(replica)
 

@@ -20,7 +20,7 @@ class Peers(Protocol):
         ...
 
     def send_snapshot(self, node: int, group: int, snapshot_id: int, chunks: AsyncIterator[bytes]) -> asyncio.Future[bool]:
-        """Stream a snapshot to a node, apart from the messages. The future always completes, with whether the peer installed it."""
+        """Stream a snapshot to a node, separately from Raft messages. The future always completes, with True if the peer installed it."""
         ...
 
     def is_connected(self, node: int) -> bool:

@@ -31,7 +31,10 @@ class ProposalQueues:
         return not (self.count or self.in_log_count)
 
     def check_capacity(self, count: int, size: int, *, urgent: bool, own: bool) -> None:
-        """Raise `Unavailable` if `count` more commands of `size` bytes do not fit. See `MultiRaft.propose_many` for the flags."""
+        """Raise `Unavailable` if the queues have no room for `count` more commands with a total of `size` bytes.
+
+        `urgent` raises the limits, and `own` ignores them. `MultiRaft.propose_many` says which commands get these flags.
+        """
         factor = 4 if urgent else 1
         full = self.count + count > INBOX_COMMANDS_MAX * factor or self.bytes + size > INBOX_BYTES_MAX * factor
         if full and not own:
@@ -52,8 +55,8 @@ class ProposalQueues:
     def cut(self, replica: Replica, stamp_ms: int, may_fire: Callable[[Replica], bool], count_max: int) -> bool:
         """Batch the group's pending commands into one log entry of at most `count_max` commands, and propose it.
 
-        If a command could make a job due immediately and `may_fire` allows it, add a `Fire` to the same entry. Return False if Raft rejects
-        the entry; the commands then stay queued.
+        `stamp_ms` is the entry's timestamp. If a command could make a job due immediately and `may_fire` allows it, add a `Fire` to the
+        same entry. Return False if Raft rejects the entry; the commands then stay queued.
         """
         inbox = replica.inbox
         proposals, commands, size, fire = take_entry(inbox, stamp_ms, count_max)
@@ -78,11 +81,14 @@ class ProposalQueues:
         return True
 
     def fail(self, replica: Replica) -> None:
-        """Fail every command in the group's inbox with `NotLeader`."""
+        """Fail all of the group's commands that are not yet proposed with `NotLeader`."""
         self._drop(replica, replica.not_leader())
 
     def fail_by_lease(self, replica: Replica) -> None:
-        """Fail the queued commands that need the leader lease, because the in-memory state that they came from is being dropped."""
+        """Fail with `NotLeader` the queued commands that need the leader lease, after this node has lost that lease.
+
+        These commands were decided from the scheduler's in-memory state, which is now being dropped.
+        """
         waiting = replica.drop_inbox()
         dropped = [item for item in waiting if type(item) is Proposal and type(item.command) in NEEDS_LEASE]
         replica.inbox.extend(item for item in waiting if type(item) is not Proposal or type(item.command) not in NEEDS_LEASE)

@@ -21,7 +21,8 @@ RUN_COMMANDS_MIN = 4
 class Batch:
     """Collects the replies to commands that were proposed together. They share one future, as a future costs more than a command.
 
-    A command that is lost, or may be, fails the whole batch. With `each`, its error takes the place of its reply instead.
+    If one command is lost or has an unknown outcome, the whole batch fails. With `each`, that command gets its error as its reply instead,
+    and the others are unaffected.
     """
 
     __slots__ = ("each", "future", "missing", "replies")
@@ -41,7 +42,7 @@ class Batch:
             self.future.set_result(self.replies)  # type: ignore[arg-type]  # none is missing
 
     def settle_many(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
-        """Record the replies for several positions, which must be in ascending order."""
+        """Record the replies to the commands at these positions in the batch. The positions must be in ascending order."""
         own = self.replies
         if positions[-1] - positions[0] + 1 == len(replies):
             own[positions[0] : positions[-1] + 1] = replies
@@ -108,10 +109,10 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
 
 
 class AwaitedCommands(Protocol):
-    """One or more commands in a log entry, together with whoever waits for their replies."""
+    """The interface of `Proposal` and `ProposalRun`: proposed commands whose replies or errors must be delivered to their caller."""
 
     def answer(self, replies: Sequence[Reply], start: int, /) -> int:
-        """Deliver the replies that begin at `replies[start]`, and return the index of the next proposal's first reply."""
+        """Deliver these commands' replies, which begin at `start` among the entry's `replies`. Return the index after the last one used."""
         ...
 
     def lose(self, error: Exception, /) -> None:
@@ -127,7 +128,7 @@ class Proposal(msgspec.Struct, gc=False):
     position: int
 
     def answer(self, replies: Sequence[Reply], start: int) -> int:
-        """Deliver `replies[start]`, and return the index of the next proposal's first reply."""
+        """Deliver this command's reply, which is at `start` among the entry's `replies`. Return `start + 1`."""
         if self.batch is not None:
             self.batch.settle(self.position, replies[start])
         return start + 1
@@ -138,7 +139,7 @@ class Proposal(msgspec.Struct, gc=False):
 
 
 class ProposalRun(msgspec.Struct, gc=False):
-    """Several creates or completions from one batch for one group, queued as a single item.
+    """Several `Create` or `Complete` commands for one group that were proposed together. They are queued as one item, which is cheaper.
 
     `positions`: the position of each command's reply in `batch`.
     `due_from_ms`: the earliest entry timestamp at which one of the commands may make a job due.
@@ -151,7 +152,7 @@ class ProposalRun(msgspec.Struct, gc=False):
     due_from_ms: int
 
     def answer(self, replies: Sequence[Reply], start: int) -> int:
-        """Deliver the replies that begin at `replies[start]`, and return the index of the next proposal's first reply."""
+        """Deliver these commands' replies, which begin at `start` among the entry's `replies`. Return the index after the last one used."""
         end = start + len(self.commands)
         self.batch.settle_many(self.positions, replies[start:end])
         return end
@@ -178,9 +179,10 @@ class ProposalRun(msgspec.Struct, gc=False):
 def take_entry(
     inbox: deque[Proposal | ProposalRun], stamp_ms: int, count_max: int
 ) -> tuple[list[Proposal | ProposalRun], list[AnyCommand], int, bool]:
-    """Remove from the inbox as many commands as fit into one entry.
+    """Remove from a group's queue (`inbox`) as many commands as fit into one log entry, but at most `count_max`.
 
-    Return their proposals, the commands, their size in bytes, and whether any of them may make a job due.
+    Return their proposals, the commands, their size in bytes, and whether any of them may make a job due by `stamp_ms`, the entry's
+    timestamp.
     """
     proposals: list[Proposal | ProposalRun] = []
     commands: list[AnyCommand] = []
@@ -215,7 +217,10 @@ def take_entry(
 def _take_run(
     inbox: deque[Proposal | ProposalRun], first: ProposalRun, count_max: int, bytes_max: int, *, is_first: bool
 ) -> ProposalRun | None:
-    """Remove and return as much of the inbox's first run as fits, or None. An entry's first command is taken whatever its size."""
+    """Remove and return as many commands of `first`, the head of the queue, as fit both limits. Return None if none fits.
+
+    If the entry is still empty (`is_first`), one command is taken whatever its size.
+    """
     if len(first.commands) <= count_max and first.size <= bytes_max:
         inbox.popleft()
         return first
@@ -244,5 +249,8 @@ def command_bytes(command: AnyCommand) -> int:
 
 
 def bounded_by(fire: Fire, stamp_ms: int) -> Fire:
-    """Limit a `Fire` to its entry's timestamp. The clock may have stepped back, and the watermark must not pass that timestamp."""
+    """Return `fire`, changed if needed so that it fires no job due after `stamp_ms`, the timestamp of its log entry.
+
+    The clock may have stepped back since the command was built, and the watermark must never pass the entry's timestamp.
+    """
     return fire if fire.up_to_ms <= stamp_ms else Fire(stamp_ms, fire.held)

@@ -56,7 +56,9 @@ Send = Callable[[int, int, AnyMessage], None]
 
 
 class ReplicaRemoval:
-    """Sends and receives removal notices, and deletes this node's removed replicas, at most one per second.
+    """Tells nodes that they were removed from a group, and deletes this node's own removed replicas, at most one per second.
+
+    A removed node is told with a *removal notice*: an `InstallSnapshot` without data, whose configuration excludes that node.
 
     `send(node, group, message)`: queues a message for a peer.
     `on_removed(replica)`: called when the replica's rows have been deleted.
@@ -75,7 +77,10 @@ class ReplicaRemoval:
     # ---- messages
 
     def admit(self, replica: Replica, message: AnyMessage) -> AnyMessage | None:
-        """Return the message, possibly adjusted, for the Raft core to step, or None if it was handled here."""
+        """Filter an incoming Raft message. Return it, possibly adjusted, for the Raft core, or None if the core must not see it.
+
+        A removed node that asks for a pre-vote is told of its removal. If this node's own replica was deleted, it must not vote.
+        """
         if replica.left is not None:
             return self._admit_after_removal(replica, replica.left, message)
         if type(message) is PreVoteRequest:
@@ -104,7 +109,7 @@ class ReplicaRemoval:
         return message
 
     def _send_notice(self, replica: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
-        """Send a removal notice to the sender of a pre-vote request if `left` excludes it. Return whether one was sent."""
+        """Tell the sender of a pre-vote request that it was removed, if the configuration in `left` excludes it. Return True if so."""
         voters = left.configuration.voters
         if not voters or request.sender in left.configuration.members():
             return False
@@ -112,14 +117,17 @@ class ReplicaRemoval:
         return True
 
     def notify_removed(self, replica: Replica, before: Configuration, index: int, term: int) -> None:
-        """Send a removal notice to each node that a change just applied by the leader has removed. Delivery is not guaranteed."""
+        """Tell each node that was in the configuration `before`, but is no longer a member, that it was removed. Delivery may fail.
+
+        The leader calls this after it applies the membership change at `index` and `term`.
+        """
         after = replica.raft.configuration
         for node in before.members():
             if not after.is_joint and node not in after.members() and node != replica.raft.node_id:
                 self._send(node, replica.group, removal_notice(replica, RemovalRecord(index, term, after), node))
 
     def on_notice(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Record a removal notice from a peer, and learn the commit index that it proves."""
+        """Record a peer's notice that this node was removed from the group, and tell the Raft core that the notice's index is committed."""
         if replica.left is None:
             replica.removal_notice = RemovalRecord(message.index, message.snap_term, message.conf)
             replica.raft.learn_commit(message.index, message.snap_term)
@@ -127,7 +135,9 @@ class ReplicaRemoval:
     # ---- deletion
 
     def check_removals(self, replicas: Iterable[Replica], now_ms: int, is_busy: Callable[[Replica], bool]) -> None:
-        """Delete at most one replica whose removal was proven `leave_ms` ago, and ask peers about replicas that may be removed.
+        """Delete at most one replica of a group that this node was removed from, once the removal has been certain for `leave_ms`.
+
+        A learner that has not heard from a leader for a while also asks its peers whether it is still a member.
 
         Call this once a second, before taking work from the Raft cores. `is_busy(replica)` returns whether its rows are still in use.
         """
@@ -187,7 +197,10 @@ def is_removal_notice(message: InstallSnapshot) -> bool:
 
 
 def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
-    """Return the record of this node's removal if that is proven and no peer can depend on its log; otherwise None."""
+    """Return the record of this node's removal from the group if its replica is safe to delete, or else None.
+
+    Deleting is safe if the removal is known to be committed and no peer can still depend on this replica's log.
+    """
     raft = replica.raft
     if raft.leadership is not None or raft.is_installing:
         return None

@@ -23,7 +23,7 @@ from wheelsched.raft import Configuration, InstallSnapshot, Raft, Ready
 class BandedTimeouts:
     """Draws election timeouts from a separate range for each voter, to avoid split votes after a leader fails.
 
-    Every voter except the last leader gets its own band. Bands are two ticks apart, and none includes the shortest possible timeout.
+    Every voter except the last leader gets its own range. The ranges are two ticks apart, and none includes the shortest possible timeout.
     """
 
     _GAP = 2
@@ -87,7 +87,7 @@ class ConfigurationChange:
 class RemovalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Proof that a node was removed from a group: the log is committed up to `index`, and `configuration` then excludes the node.
 
-    It is stored as the row `L`, so new fields may only be appended.
+    It is stored on disk (the row `L`), so new fields may only be appended.
     """
 
     index: int
@@ -202,10 +202,10 @@ class Replica(AppliedGroup):
     # Entries.
 
     def take_waiting(self, index: int, term: int) -> tuple[ProposedEntry | None, list[ProposedEntry]]:
-        """Remove and return this node's proposals that the commit of (`index`, `term`) decides.
+        """Remove and return the entries proposed by this node whose outcome is known now that entry (`index`, `term`) is committed.
 
-        The first result is the committed entry, if this node proposed it. The second lists the entries that can never be committed now:
-        others at or before this index, and all of an older term, because terms never decrease along the log.
+        The first result is that entry, if this node proposed it, or else None. The second lists the entries that can never be committed
+        now: others at or before this index, and all of an older term, because terms never decrease along the log.
         """
         if not self.in_log:
             return None, []
@@ -221,7 +221,7 @@ class Replica(AppliedGroup):
         return waiting
 
     def settle_reads(self) -> None:
-        """Complete the confirmed reads whose index has been applied."""
+        """Wake the reads for which a majority has confirmed the leadership, and whose read index has now been applied."""
         awaiting, applied = self.awaiting_apply, self.state.applied_index
         while awaiting and awaiting[0][0] <= applied:
             for future in awaiting.popleft()[1]:
@@ -230,7 +230,7 @@ class Replica(AppliedGroup):
 
 
 def _has_lost(key: tuple[int, int], index: int, term: int) -> bool:
-    """Return whether the entry at `key` can never be committed, given that another entry was committed at `index` in `term`."""
+    """Return whether the entry at `key`, an (index, term) pair, can never be committed now that another was at `index` and `term`."""
     return key[0] <= index or key[1] < term
 
 

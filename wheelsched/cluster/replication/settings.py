@@ -14,7 +14,7 @@ from wheelsched.raft import Configuration, PeerState, RaftConfig
 class ReplicaSettings:
     """Timing, compaction and snapshot settings, shared by all replicas on a node.
 
-    `lease_reads`: a read barrier trusts the leader lease instead of asking a majority. Off, so that reads do not depend on clocks.
+    `lease_reads`: let reads trust the leader lease instead of asking a majority. It is off, so that reads do not depend on clocks.
     `voters_min`: a group drops below this many voters only if an operator forces it.
     `compact_entries`, `compact_bytes`: above either limit, the older half of the applied log is dropped.
     `keep_entries`, `keep_bytes`: the most log that one group keeps for a lagging or absent peer. By default only `log_bytes_max` applies.
@@ -71,7 +71,7 @@ class GroupStatus:
     """An immutable view of one group on this node.
 
     `leader`: None if no leader is known.
-    `leads`: whether this node may act for the group.
+    `leads`: whether this node is the leader, has caught up with its log and holds the leader lease.
     `peers`: empty unless this node is the leader.
     """
 

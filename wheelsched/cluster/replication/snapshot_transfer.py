@@ -92,11 +92,11 @@ class SnapshotTransfers:
         self._touch(replica)
 
     def sending_from(self, group: int) -> list[int]:
-        """Return the indexes of the group's outgoing snapshots. Their receivers will need the log after these indexes."""
+        """Return the log index at which each of the group's outgoing snapshots ends. Its receiver will need the entries after that."""
         return [index for (of_group, _), (index, _) in self._sending.items() if of_group == group]
 
     def on_shortened(self, group: int, up_to: int) -> None:
-        """Cancel outgoing snapshots that end before `up_to`, after the log was forcibly dropped up to there.
+        """Cancel the group's outgoing snapshots that end before index `up_to`, because the log was dropped up to there to save space.
 
         Their receivers could not continue from the log, so they need a newer snapshot.
         """
@@ -162,7 +162,10 @@ class SnapshotTransfers:
         return await asyncio.shield(installed)
 
     def settle_offer(self, replica: Replica) -> None:
-        """Finish a received snapshot if the core declined it, because the replica is as far already or the sender was deposed."""
+        """Discard a received snapshot if the Raft core, which has just been given its message, is not going to install it.
+
+        The core declines if the replica already has the snapshot's entries, or if the sender is no longer the leader.
+        """
         incoming = replica.incoming
         assert incoming is not None, "a snapshot is stepped once, with its rows at hand"
         if not replica.raft.is_installing:
@@ -181,9 +184,10 @@ class SnapshotTransfers:
     # ---- installing
 
     def begin(self, replica: Replica, ready: Ready, puts: Puts) -> bool:
-        """Start to install the snapshot in a `Ready`, and return whether it is too large for this iteration's batch.
+        """Start to install the snapshot in `ready` if it is too large for one write batch, and return True. Return False for a small one.
 
-        If it is, add the marker row `P` to `puts`. This `Ready` and later ones then wait until `copy` has finished.
+        For a large snapshot, add a marker row to `puts`, from which start-up can redo the installation after a crash. The group's writes,
+        including those of `ready`, then wait until `copy` has finished.
         """
         incoming, message = replica.incoming, ready.snapshot
         assert message is not None
@@ -202,7 +206,10 @@ class SnapshotTransfers:
         return True
 
     def copy(self, replica: Replica) -> list[Ready]:
-        """Copy one slice. After the last one, return the `Ready` batches to write now; the first of them activates the snapshot."""
+        """Copy the next slice of a large snapshot's rows into place. Return an empty list if more slices remain.
+
+        After the last slice, return the `Ready` batches that waited for the copy. Writing the first of them completes the installation.
+        """
         installation = replica.installation
         assert installation is not None
         if not installation.copying.step(self._settings.copy_rows):
@@ -212,7 +219,7 @@ class SnapshotTransfers:
         return [installation.ready, *installation.waiting]
 
     def put(self, replica: Replica, ready: Ready, puts: Puts, ranges: Ranges) -> None:
-        """Add the writes that make the snapshot the group's state. For a small snapshot, these include its rows."""
+        """Add to `puts` and `ranges` the writes that make the received snapshot the group's state, including its rows if it is small."""
         incoming = replica.incoming
         assert incoming is not None and ready.snapshot is not None and ready.hard_state is not None
         if incoming.is_staged:

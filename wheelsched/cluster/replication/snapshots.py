@@ -108,9 +108,10 @@ class SnapshotView:
         self._cursors = [(family, store.cursor(family)) for family in keys.STATE_FAMILIES]
 
     async def chunks(self, bytes_max: int = SENT_BYTES_MAX) -> AsyncIterator[bytes]:
-        """Yield the whole snapshot, at the pace of the reader. A view is read once, because it keeps old rows alive.
+        """Yield the snapshot as encoded chunks. Call this only once: the view's cursors keep old rows alive, so it drops them as it goes.
 
-        Only a chunk above `bytes_max` is cut into parts. A format 1 release does not know parts, but would reject that chunk too.
+        A chunk larger than `bytes_max` is split into `Part` chunks. A release that only knows storage format 1 cannot read those, but it
+        would reject the oversized chunk too.
         """
         yield _encode_chunk(self._header)
         crc = count = 0
@@ -256,7 +257,7 @@ class IncomingSnapshot(ChunkReader):
         return self._rows
 
     def description(self) -> bytes:
-        """Return the value of the marker row `P`, from which start-up can redo the installation."""
+        """Return the encoded header. It is stored while the snapshot is being installed, so that start-up can redo that after a crash."""
         assert self._header is not None
         return _encode_chunk(self._header)
 
@@ -269,7 +270,7 @@ class IncomingSnapshot(ChunkReader):
 
 
 def decode_description(row: bytes) -> tuple[InstallSnapshot, GroupState]:
-    """Return the `InstallSnapshot` message and the group state that are stored in a marker row `P`."""
+    """Return the `InstallSnapshot` message and the group state from the marker row of an unfinished snapshot installation."""
     header = _decode_chunk(row)
     assert isinstance(header, Header)
     message = decode_message(header.message)
@@ -278,7 +279,10 @@ def decode_description(row: bytes) -> tuple[InstallSnapshot, GroupState]:
 
 
 class SnapshotInstaller:
-    """Deletes a group's rows and copies the staged rows into place, in slices. The marker row `P` must be written first."""
+    """Replaces a group's rows with those of a large snapshot, which it copies in slices from the staging area where they were received.
+
+    The caller must first write the marker row `P`, from which start-up redoes the copy after a crash.
+    """
 
     def __init__(self, store: Store, group: int) -> None:
         self._store = store
@@ -319,7 +323,7 @@ def state_ranges(group: int) -> Ranges:
 
 
 def staged_range(group: int) -> tuple[str, bytes, bytes]:
-    """Return the key range that holds the group's staged snapshot rows."""
+    """Return the key range of the group's staging area, which holds the rows of a large received snapshot until it is installed."""
     prefix = _STAGING + keys.group_prefix(group)
     return keys.RAFT_LOG, prefix, keys.prefix_end(prefix)
 
