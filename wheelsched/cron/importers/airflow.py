@@ -36,7 +36,10 @@ _MANUALLY: Final = "create the schedule manually"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Dag:
-    """A DAG's timing, from either kind of input. `timetable` has the form of Airflow 3's timetable summary."""
+    """A DAG's scheduling settings, read from a DAG file or from a JSON export.
+
+    `timetable` is text in the form of Airflow 3's timetable summary, such as `0 3 * * *` or `1 day, 0:00:00`.
+    """
 
     name: str
     place: str
@@ -66,7 +69,10 @@ def read_airflow(text: str, settings: ImportSettings) -> Plan:
 
 
 def _without_log_lines(text: str) -> str | None:
-    """Return JSON with blanks for the log lines and warnings that Airflow's command line prints. Return None for other text."""
+    """Blank out the log lines and warnings that Airflow's command line prints among its JSON output, and return the rest.
+
+    Return None if the text starts with neither JSON nor a log line, as a DAG file does.
+    """
     lines = text.split("\n")
     first = next((line for line in lines if line.strip()), "")
     if not (_LOG_LINE.match(first) or first.lstrip()[:1] in ("{", "[", "")):
@@ -173,7 +179,10 @@ def _read_file(collector: Collector, text: str) -> None:
 
 
 def _known(name: str, value: Any, kinds: Any, description: str) -> Any:
-    """Return an argument that is None or of one of the `kinds`, and reject any other."""
+    """Return `value`, the DAG argument `name`, if it is None or an instance of `kinds`.
+
+    Raise `Rejected` if it has another type or is only known at run time. `description` names the expected type in the message.
+    """
     if unknown := first_unknown(value):
         raise Rejected(f"{name} is unknown (line {unknown.line}: {unknown.why})", EXPORT)
     if value is not None and not isinstance(value, kinds):
@@ -182,7 +191,10 @@ def _known(name: str, value: Any, kinds: Any, description: str) -> Any:
 
 
 def _written_timetable(dag: DagCall, version: int | None) -> tuple[str, str | None]:
-    """Return the summary of a DAG's timetable, and the timetable's own zone if it has one."""
+    """Return the schedule of a DAG from a DAG file as text, such as `0 3 * * *`, and the timetable's own time zone or None.
+
+    `version` is Airflow's major version, which decides the default for a DAG without a schedule argument.
+    """
     names = [name for name in SCHEDULE_ARGUMENTS if name in dag.arguments]
     if len(names) > 1:
         raise Rejected(f"it has both {names[0]} and {names[1]}", "keep one")
@@ -315,7 +327,10 @@ def _add(collector: Collector, dag: _Dag) -> None:
 
 
 def _agreeing(collector: Collector, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
-    """Return a schedule that has Airflow's own next run. An interval is anchored there; a cron expression must match it."""
+    """Return the schedule, aligned with `run_ms`, the next run that Airflow's export reports.
+
+    An interval gets its anchor moved to `run_ms` if necessary. For a cron expression, raise `Rejected` unless it runs at `run_ms`.
+    """
     timing = timing_of(replace(schedule, start_at_ms=None, end_at_ms=None), collector.settings.zones, anchor_ms=run_ms)
     if schedule.cron is None:
         return schedule if schedule.anchor_at_ms and timing.next_after(run_ms - 1) == run_ms else replace(schedule, anchor_at_ms=run_ms)

@@ -23,10 +23,11 @@ _FACTORIES: Final = re.compile(r"dag|\w*(Dag|DAG)|(create|build|make|generate|lo
 
 @dataclass(frozen=True, slots=True)
 class DagCall:
-    """One `DAG(...)`, or one function with `@dag`.
+    """A DAG found in a Python file: one `DAG(...)` call, or one function with `@dag`.
 
-    `arguments` has the timing arguments that are given. `default_dates` has the dates in `default_args`. `doubt` is why the DAG may not
-    exist in this form, and `is_created` is false for a function that is never called.
+    `arguments` has the timing arguments that are given, and `default_dates` has the start and end dates from `default_args`.
+    `doubt`, if set, says why the real DAG may differ or not exist, for example because it is created under a condition.
+    `is_created` is false for a `@dag` function that is never called.
     """
 
     line: int

@@ -144,7 +144,10 @@ def _read_json(collector: Collector, text: str) -> None:
 
 
 def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[str, Any]]:
-    """Return the settings and entries of `{"timezone": ..., "beat_schedule": {...}}`, or of the entries alone."""
+    """Split a JSON beat schedule into its Celery settings and its entries by name.
+
+    The document is either `{"timezone": ..., "beat_schedule": {...}}`, or just the entries, in which case the settings are empty.
+    """
     settings = CelerySettings.of([{key if setting_name(key) else key.lower(): value for key, value in document.items()}])
     entries = settings.values.get("beat_schedule")
     return (settings, entries) if isinstance(entries, dict) else (CelerySettings(), document)
@@ -175,7 +178,10 @@ def _is_disabled(members: TypedObject) -> bool:
 
 
 def _timing(value: Any) -> CrontabCall | IntervalCall:
-    """Interpret a schedule from JSON (seconds, `{"crontab": {...}}` or `{"every_s": 30}`) or from the Python reader."""
+    """Convert the `schedule` of a beat entry to a crontab or an interval. Raise `Rejected` if it is neither.
+
+    `value` comes from JSON (seconds, `{"crontab": {...}}` or `{"every_s": 30}`) or from a parsed Python module.
+    """
     match value:
         case LibraryCall(name="crontab"):
             fields = value.bound(*_CRONTAB_ORDER)
@@ -300,7 +306,7 @@ def _row_timing(kind: str, row: TypedObject) -> CrontabCall | IntervalCall:
 
 
 def _embedded(task: TypedObject, name: str, empty: str) -> Any:
-    """Parse the JSON that is stored in a text column."""
+    """Parse the JSON text in the column `name` of a dumped task. `empty`, `[]` or `{}`, is the default and sets the required type."""
     text = task.text(name) or empty
     try:
         value = load_one_json(text)
@@ -403,7 +409,7 @@ def _template(collector: Collector, entry: _Entry, settings: CelerySettings, war
 
 
 def _plain(value: Any) -> Any:
-    """Return a value with the lists and dicts that JSON would give."""
+    """Return a copy of a value in which every tuple is a list and every mapping is a plain dict, as in JSON."""
     if isinstance(value, dict):
         return {key: _plain(one) for key, one in value.items()}
     return [_plain(one) for one in value] if isinstance(value, list | tuple) else value
@@ -438,7 +444,10 @@ def translate(fields: Mapping[str, Any]) -> str:
 
 
 def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
-    """Format a set of values as a field. Keep the source's `*/step`, because that makes the schedule follow elapsed time across DST."""
+    """Format a set of values as a cron field. If `source`, the field as written for Celery, is `*/step`, return it unchanged.
+
+    A minute or hour that begins with `*` makes the schedule follow elapsed time across DST, which a list of values would not.
+    """
     if values == kind.everything:
         return "*"
     match = _STAR.fullmatch(source) if isinstance(source, str) else None
@@ -466,7 +475,10 @@ def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
 
 
 def _starred(kind: FieldKind, values: frozenset[int]) -> str:
-    """Format a set that includes the field's first value as a field that begins with `*`."""
+    """Format a set of values as a cron field that begins with `*`. The set must include the field's lowest value.
+
+    If a day field begins with `*`, a date must match both day fields, as it must in Celery.
+    """
     step = next(iter(sorted(values - {kind.low})), kind.high + 1) - kind.low
     if len(values) > 2 and values == frozenset(range(kind.low, kind.high + 1, step)):
         return f"*/{step}"

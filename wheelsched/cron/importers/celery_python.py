@@ -26,7 +26,8 @@ _TASK_OPTIONS: Final = {"queue", "time_limit", "soft_time_limit"}
 class BeatModule:
     """The beat schedule found in a Python module.
 
-    `entries` are keyed by name. `problems` are statements that may add entries, and `notes` are those that may affect how entries run.
+    `entries` are keyed by name. `problems` describe code that could not be followed and may add entries. `notes` describe code that may
+    affect how the entries run.
     """
 
     entries: DictValue
@@ -84,7 +85,10 @@ def _no_schedule(tree: ast.Module, settings: CelerySettings) -> str:
 
 
 def _schedule_keys(table: DictValue) -> list[str]:
-    """Return the keys of a table that hold the schedule. Beside `CELERY_BEAT_SCHEDULE`, a plain `BEAT_SCHEDULE` is only a variable."""
+    """Return the keys of a dict or namespace that name the beat schedule setting.
+
+    If there is a prefixed key such as `CELERY_BEAT_SCHEDULE`, a plain `BEAT_SCHEDULE` is taken for an ordinary variable and left out.
+    """
     keys = [key for key in table if setting_name(key) == _SCHEDULE]
     return [key for key in keys if key.lower().startswith("celery")] or keys
 
@@ -92,7 +96,8 @@ def _schedule_keys(table: DictValue) -> list[str]:
 class _CeleryReader(ModuleReader):
     """A `ModuleReader` that recognises Celery's configuration.
 
-    `conf` stands for every `.conf` and `.config`. `objects` are the module's own dicts and classes that were loaded as configuration.
+    `conf` is one namespace that collects the settings made on any `.conf` or `.config` attribute, such as `app.conf`. `objects` are the
+    module's own dicts and classes that were loaded as configuration, as by `config_from_object`.
     """
 
     def __init__(self) -> None:
@@ -105,12 +110,15 @@ class _CeleryReader(ModuleReader):
         self.notes: dict[int, Unknown] = {}
 
     def layers(self) -> list[DictValue]:
-        """Return the tables that certainly configure the app, the strongest first."""
+        """Return the dicts and namespaces that are known to configure the Celery app, highest precedence first."""
         tables = [self.conf, *reversed(self.objects)]
         return [one for table in tables for one in (table, *self._nested(table))]
 
     def holders(self) -> list[DictValue]:
-        """Return the tables with a schedule that may be in force."""
+        """Return the dicts and namespaces whose beat schedule may be the one that the app uses.
+
+        There are several only if the module defines several configurations and does not show which one is loaded.
+        """
         for table in self.layers():
             if _schedule_keys(table):
                 return [table]
@@ -120,7 +128,7 @@ class _CeleryReader(ModuleReader):
         return [one for table in tables for one in (table, *self._nested(table)) if _schedule_keys(one)]
 
     def prefixed_names(self) -> DictValue:
-        """Return the module's names that are settings wherever the schedule is, such as `CELERY_TIMEZONE`."""
+        """Return the module's `CELERY*` and `TIME_ZONE` variables. They count as settings no matter where the schedule is defined."""
         names = DictValue()
         for key, value in self.module.items():
             if key.startswith("CELERY") or key == "TIME_ZONE":
@@ -131,7 +139,10 @@ class _CeleryReader(ModuleReader):
         return [one for key in table if key.upper() in ("CELERY", "CELERY_CONFIG") for one in self._tables(table, key)]
 
     def _tables(self, table: DictValue, key: str) -> list[DictValue]:
-        """Return the table under a key. If the value is uncertain but may have a schedule, return one whose schedule is unknown."""
+        """Return `table[key]` in a list if it is a dict or namespace, and otherwise an empty list.
+
+        If the value is an `Unknown` that may contain a beat schedule, return a stand-in dict whose schedule is that `Unknown`.
+        """
         value = table[key]
         if isinstance(value, Unknown) and any(isinstance(one, DictValue) and _schedule_keys(one) for one in value.aliases):
             uncertain = DictValue()
@@ -140,7 +151,10 @@ class _CeleryReader(ModuleReader):
         return [value] if isinstance(value, DictValue) else []
 
     def is_entry_point(self, function: Function) -> bool:
-        """Return whether the function is an application factory. It must run, or there would be no app."""
+        """Return whether the function is an application factory: it calls `Celery(...)` or `Flask(...)`, and no Celery app exists yet.
+
+        Such a function is assumed to run, because there would be no app otherwise.
+        """
         calls = (node for node in ast.walk(function.node) if isinstance(node, ast.Call))
         return not self.app_lines and any(source_of(call.func).rpartition(".")[2] in ("Celery", "Flask") for call in calls)
 

@@ -29,7 +29,7 @@ _PREFIXED: Final = {f"celery_{name}": name for name in _NAMES} | {
 
 
 def setting_name(key: str) -> str | None:
-    """Return the current name of the setting that a key stands for, or None if it is not a setting of interest."""
+    """Return the modern name of a Celery setting, such as `task_routes` for `CELERY_ROUTES`, or None if the importer ignores `key`."""
     if key in _NAMES or key == "TIME_ZONE":
         return key
     return "beat_schedule" if key == "BEAT_SCHEDULE" else _PREFIXED.get(key.lower())
@@ -39,7 +39,8 @@ def setting_name(key: str) -> str | None:
 class CelerySettings:
     """The Celery settings found in the input.
 
-    `values` and `places` are keyed by the setting's current name. `elsewhere` has the statements that load settings from outside the file.
+    `values` has each setting's value and `places` its location in the file, both keyed by the modern name, such as `task_routes`.
+    `elsewhere` has the statements that load settings from outside the file.
     """
 
     values: dict[str, Any] = field(default_factory=dict)
@@ -48,7 +49,10 @@ class CelerySettings:
 
     @classmethod
     def of(cls, layers: Iterable[Mapping[str, Any]]) -> CelerySettings:
-        """Merge the settings of several tables, given in order of precedence. Within one table, a prefixed name wins."""
+        """Merge the settings of several mappings, given with the highest precedence first.
+
+        Within one mapping, a prefixed name such as `CELERY_TIMEZONE` wins over the plain `timezone`.
+        """
         settings = cls()
         for layer in layers:
             for key in sorted(layer, key=lambda key: key in _NAMES):
@@ -67,7 +71,7 @@ class CelerySettings:
         return isinstance(scheduler, str) and "DatabaseScheduler" in scheduler
 
     def add_notes(self, collector: Collector) -> None:
-        """Note the settings that affect all entries but are not applied."""
+        """Add a note to the plan for each setting that may affect all entries but that the import cannot apply."""
         for source in self.elsewhere:
             remedy = "check that they do not change the schedule, the time zone, the routes or the time limits"
             collector.note(f"line {source.line}", f"other settings may apply: {source.why}", remedy)
@@ -97,7 +101,7 @@ class CelerySettings:
         return collector.zone_or_default(None, "the file", "no timezone is set in this file, so UTC is assumed")
 
     def queue(self, collector: Collector, task: str) -> str:
-        """Return the queue of a task whose entry names none."""
+        """Return the queue for a task whose beat entry names no queue: from `task_routes`, or else the default queue."""
         routes = self.values.get("task_routes") or ()
         for router in routes if isinstance(routes, list | tuple) else [routes]:
             route = _route(router, task)
@@ -115,7 +119,7 @@ class CelerySettings:
         return DEFAULT_QUEUE
 
     def limit_s(self, collector: Collector, name: str) -> float | None:
-        """Return `task_time_limit` or `task_soft_time_limit`."""
+        """Return the setting `name`, `task_time_limit` or `task_soft_time_limit`, in seconds. Return None if it is unset or unusable."""
         value = self.values.get(name)
         if isinstance(value, int | float | Decimal) and not isinstance(value, bool) and 0 <= value < 10**18:
             return float(value) if isinstance(value, Decimal) else value
@@ -128,7 +132,11 @@ class CelerySettings:
 
 
 def _route(router: Any, task: str) -> Any:
-    """Return the route of a task, None, or an `Unknown`. As in Celery, an exact name wins over patterns, which apply in order."""
+    """Look up a task in `router`, one item of `task_routes`.
+
+    Return its route, None if it has none, or an `Unknown` if only running the code would tell. As in Celery, an exact name wins over
+    patterns, which apply in order.
+    """
     if isinstance(router, list | tuple) and all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in router):
         router = {pair[0]: pair[1] for pair in router} if all(isinstance(pair[0], str) for pair in router) else None
     if not isinstance(router, dict):

@@ -34,7 +34,11 @@ def is_cloudformation(document: Mapping[str, Any]) -> bool:
 
 
 def read_cloudformation(collector: Collector, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
-    """Account for every resource that has a schedule. `export` replaces the advice for values that are only known at deploy time."""
+    """Add every scheduled resource of a template to `collector`, as schedules, as a problem or as a skipped entry.
+
+    `line` is where the template starts. `export`, if given, replaces the default advice on how to get values that are only known at deploy
+    time.
+    """
     evaluator = Evaluator(template)
     transforms = template.get("Transform") or []
     for transform in transforms if isinstance(transforms, list) else [transforms]:
@@ -139,7 +143,10 @@ def _state(event: TypedObject) -> Any:
 
 
 def state_of(enabled: Any, member: str) -> str | Unresolved:
-    """Return the `State` that a framework derives from a boolean `member`."""
+    """Convert the boolean property `member` of a SAM or Serverless event to EventBridge's `State`: `ENABLED` or `DISABLED`.
+
+    Return an `Unresolved` if its value, `enabled`, is not a boolean.
+    """
     if isinstance(enabled, bool):
         return "ENABLED" if enabled else "DISABLED"
     if isinstance(enabled, Unresolved):

@@ -1,4 +1,4 @@
-"""Evaluate CloudFormation's intrinsic functions and conditions, as far as the template alone settles them."""
+"""Evaluate CloudFormation's intrinsic functions and conditions, as far as that is possible without deploying the template."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SUBSTITUTION: Final = re.compile(r"\$\{([^{}]*)\}")
 
 
 def short_tag(tag: str, value: Any) -> dict[str, Any]:
-    """Return the long form of a tag such as `!Ref` or `!Sub`."""
+    """Convert a YAML tag and its value to CloudFormation's long form: `!Sub x` becomes `{"Fn::Sub": "x"}`."""
     name = tag.removeprefix("!")
     return {name if name in ("Ref", "Condition") else f"Fn::{name}": value}
 
@@ -37,7 +37,10 @@ def _invalid(what: str) -> Unresolved:
 
 
 class Evaluator:
-    """Resolve values of one template. A parameter's default settles nothing, because any deployment may override it."""
+    """Evaluates the intrinsic functions and conditions of one CloudFormation template.
+
+    A parameter counts as unknown even if it has a default, because any deployment may override it.
+    """
 
     def __init__(self, template: Mapping[str, Any]) -> None:
         self._template = template
@@ -74,7 +77,10 @@ class Evaluator:
         return Unresolved.deployed(f"the condition {name}") if result is None else result
 
     def arn_of(self, logical_id: str) -> Unresolved:
-        """Return the ARN of a resource, which is known only by the resource's own name or else its logical ID."""
+        """Return a placeholder for a resource's ARN, which is only known at deploy time.
+
+        The placeholder carries the resource's name if the template gives one, and otherwise its logical ID.
+        """
         properties = _member(self._section("Resources", logical_id), "Properties")
         names = (self.resolve(_member(properties, member)) for member in _NAME_PROPERTIES)
         name = next((name for name in names if isinstance(name, str) and name), logical_id)
@@ -160,7 +166,7 @@ class Evaluator:
         return joined(parts)
 
     def _test(self, test: Any) -> bool | None:
-        """Return whether a condition holds, or None if the template does not settle it."""
+        """Return whether a CloudFormation condition is true, or None if the template alone does not decide that."""
         self._budget.spend(test)
         match test:
             case bool():

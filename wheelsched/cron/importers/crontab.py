@@ -106,9 +106,10 @@ def _variable(line: str) -> re.Match[str] | None:
 
 
 def _judge(collector: Collector, lines: list[str], path: str | None) -> bool:
-    """Return whether this is a system crontab.
+    """Return whether `lines` are a system crontab, which has a user before each command.
 
-    Only cron's own paths decide that. A similar path, or a header that names the user column, counts if the entries bear it out.
+    A `path` of `/etc/crontab` or in `/etc/cron.d` is decisive. A similar path, or a header comment that names the user column, counts only
+    if the commands seem to start with users. Without such a hint, all must seem to, and one must be a common account such as `root`.
     """
     users = _users(lines)
     are_users, accounts = bool(users) and "" not in users, _ACCOUNTS.intersection(users)
@@ -128,7 +129,7 @@ def _judge(collector: Collector, lines: list[str], path: str | None) -> bool:
 
 
 def _users(lines: list[str]) -> list[str]:
-    """Return the first word of each command, or an empty string if that word cannot be a user."""
+    """Return the possible user name of each crontab entry: the first word after its time, or "" if that word cannot be a user."""
     users = []
     for line in lines:
         if not line or line.startswith("#") or _variable(line):
@@ -141,7 +142,10 @@ def _users(lines: list[str]) -> list[str]:
 
 
 def _split(line: str, *, system: bool) -> tuple[list[str], str]:
-    """Return the words of an entry's time, and the rest of the line. The time may have too few words, or seconds and years."""
+    """Split a crontab entry into its time fields and the rest of the line.
+
+    The fields are not validated: there may be fewer than five, or extra ones for seconds and years.
+    """
     words = _BLANKS.split(line)
     if line.startswith("@"):
         count = 2 if words[0].lower() == "@every" else 1
@@ -315,10 +319,10 @@ def split_percent(text: str) -> tuple[str, str | None]:
 
 
 def first_of(name: str) -> str | None:
-    """Return the unnumbered name behind a repeated command's numbered name, or None for any other name.
+    """Return a schedule name without the `-2`, `-3`, ... that a command gets if it is repeated in a crontab, or None for other names.
 
-    If a crontab loses one of several repeats, the rest are renumbered. The schedule with the highest number would then duplicate one of
-    them.
+    If one repeat is removed from the crontab, the next import renumbers the rest. The existing schedule with the highest number is then
+    left over, and duplicates one of the others. This function helps to recognise it.
     """
     match = _NUMBERED.fullmatch(name)
     return None if match is None else match["first"]
@@ -354,7 +358,10 @@ def translate(time: list[str], warnings: list[str]) -> cron.Translation:
 
 
 def _five_fields(time: list[str], warnings: list[str]) -> list[str]:
-    """Translate six or seven fields, as supercronic and others allow, if they have just one meaning."""
+    """Reduce six or seven time fields, which supercronic and others allow, to five.
+
+    Raise `Rejected` if the dialects disagree on their meaning, or if dropping the extra fields would change the runs.
+    """
     source, readings = " ".join(time), extended_readings(time)
     what = f"{source!r} has {len(time)} time fields, and cron would run {' '.join(time[5:])!r} as a command"
     if time[-1].isalpha() and time[-1].islower():

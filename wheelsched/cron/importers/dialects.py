@@ -128,7 +128,7 @@ def _runs(timing: Timing, within: range) -> Iterator[int]:
 
 
 def _year(now_ms: int) -> range:
-    """Return the coming year in milliseconds, widened to include the midnights of any zone."""
+    """Return the coming year as a range of Unix milliseconds, padded at both ends so that it covers the local dates of any zone."""
     return range((now_ms // _DAY_MS - 2) * _DAY_MS - _HOUR_MS, now_ms + YEAR_MS + _DAY_MS)
 
 
@@ -148,14 +148,20 @@ def _croniter_days(fields: str, now_ms: int) -> tuple[int, ...]:
 
 
 def _by_croniter(fields: list[str], now_ms: int) -> _Readings:
-    """Ask croniter for the matching days and times separately, because listing every run of a year could take a minute."""
+    """Return the days of the coming year, the hours and the minutes that croniter matches for these cron fields.
+
+    The days and times are computed separately, because listing every run of a year could take a minute.
+    """
     minutes, hours = croniter(f"{fields[0]} {fields[1]} * * *").expanded[:2]
     days = _croniter_days(" ".join(fields[2:]), now_ms)
     return days, tuple(range(24) if "*" in hours else map(int, hours)), tuple(range(60) if "*" in minutes else map(int, minutes))
 
 
 def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
-    """Yield the readings that may fall within a range of instants, in seconds and in ascending order."""
+    """Yield the matching local times that may fall into `within`, a range of Unix milliseconds.
+
+    `readings` has the matching days, hours and minutes. The results are in local seconds since 1970, in ascending order.
+    """
     days, hours, minutes = readings
     offset_ms = zone.offset_s(within.start // 1000) * 1000
     near = range(within.start + offset_ms - _AROUND_MS, within.stop + offset_ms + _AROUND_MS)

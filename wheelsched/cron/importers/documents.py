@@ -109,14 +109,17 @@ def quoted(value: Any) -> str:
 
 
 def json_documents(text: str) -> Iterator[tuple[int, Any]]:
-    """Yield (line, document) for each JSON document in a text. A number that a float would change is a `Decimal`."""
+    """Yield (line, document) for each JSON document in a text. A number that would lose precision as a float becomes a `Decimal`."""
     with whole_file("export it again"):
         yield from load_json(normalise(text))
 
 
 @contextmanager
 def whole_file(remedy: str = "") -> Iterator[None]:
-    """Raise `InvalidRequest`, with the line, for an error that makes the whole input unreadable. `remedy` is the default advice."""
+    """Convert an `InputError` in the `with` block to `InvalidRequest`, which fails the whole import instead of one entry.
+
+    The message includes the line. `remedy` is the advice to add if the error has none.
+    """
     try:
         yield
     except InputError as error:

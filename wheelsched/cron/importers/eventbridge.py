@@ -75,7 +75,11 @@ def _load_yaml(text: str) -> list[tuple[int, Any]]:
 
 
 def _with_lines(text: str, documents: list[tuple[int, Any]]) -> list[tuple[int, Any]]:
-    """Return a single JSON document with the line of each member, which only the YAML parser reports, if that reads the same values."""
+    """Parse a JSON text again as YAML, because only the YAML parser records the line of each member.
+
+    `documents` is the result of the JSON parser. Return it unchanged if there are several documents, the text is large, or YAML does not
+    give the same values.
+    """
     if len(documents) != 1 or len(text) > MIB:
         return documents
     try:

@@ -89,7 +89,7 @@ def _field(kind: FieldKind, text: str, warnings: list[str]) -> str:
 
 
 def items_of_rules(kind: FieldKind, text: str) -> list[Item]:
-    """Split a field into items. A rule such as `L-3` or `6#2` becomes one item with the whole rule in `first`."""
+    """Split a cron field at its commas, like `items_of`, but keep a day rule such as `L-3` or `6#2` whole, in `Item.first`."""
     found = []
     for part in text.split(","):
         rules = _DAY_RULE if kind is DAY else _WEEKDAY_RULE if kind is WEEKDAY else None

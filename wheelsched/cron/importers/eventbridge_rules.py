@@ -1,4 +1,4 @@
-"""Plan one EventBridge rule or schedule, given in the shape that the AWS CLI and CloudFormation share.
+"""Convert one EventBridge rule or schedule to planned schedules. The input has the shape that the AWS CLI and CloudFormation share.
 
 What is sent to a target becomes the payload: `{"target": ARN, "input": …}`, for a handler that does what the target did.
 """
@@ -48,10 +48,11 @@ _EPOCH_S_MAX: Final = 253_402_300_800  # the year 10000
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a rule or schedule is defined.
+    """Where an EventBridge rule or schedule is defined, and what the surrounding file says about it.
 
-    `default_name` stands in for a name that AWS assigns on deployment; an export has none. `export` says how to get the values that
-    the file does not settle. `obstacle` is a problem that the reader has found, to be raised once the schedules' names are known.
+    `default_name` is used if a template leaves the name for AWS to assign on deployment. It is None for output of the AWS CLI.
+    `export` is advice for the user on how to get values that are only known at deploy time.
+    `obstacle` is a problem that was already found. It is raised later, so that it can be reported with the schedules' names.
     """
 
     place: str
@@ -70,7 +71,10 @@ class Origin:
 
 
 def add_rule(collector: Collector, item: TypedObject, origin: Origin) -> None:
-    """Plan a schedule for each target, or skip the rule. Call it inside `collector.entry`."""
+    """Add one schedule to the plan for each target of an EventBridge rule or schedule. Call this inside `collector.entry`.
+
+    Skip a rule that another AWS service manages, or that has only an event pattern.
+    """
     if item.get("ManagedBy") is not None:
         collector.skip(origin.place, f"skipped: the rule is managed by {item.text('ManagedBy')}")
         return
@@ -97,7 +101,11 @@ def add_rule(collector: Collector, item: TypedObject, origin: Origin) -> None:
 
 
 def _check_members(item: TypedObject, origin: Origin) -> list[str]:
-    """Reject a member that AWS would reject. Return a warning for one that a newer AWS CLI may have added to an export."""
+    """Check a rule or schedule for unknown properties, and return warnings.
+
+    In a template, raise `Rejected`, as AWS would reject them too. In output of the AWS CLI, only warn, because a newer version may have
+    added them, unless one looks like a misspelling.
+    """
     if origin.is_template:
         check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
         return []
@@ -189,7 +197,7 @@ def _planned(
 
 
 def _zone(collector: Collector, item: TypedObject) -> Zone:
-    """Return a rule's time zone. One that names no zone is in UTC, whatever the user's default."""
+    """Return a rule's time zone. A rule that names no zone runs in UTC, even if the user gave `--zone`."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
         return collector.settings.zones.zone(named)
@@ -264,7 +272,10 @@ def _check_target(target: TypedObject, origin: Origin, warnings: list[str]) -> N
 
 
 def _address_and_queue(target: TypedObject, origin: Origin, warnings: list[str]) -> tuple[str, str]:
-    """Return the target's ARN and its queue. A template rarely settles the ARN, so there the target's name stands in for it."""
+    """Return the target's ARN, and the name of the queue for its jobs.
+
+    In a template, the ARN is usually only known at deploy time. Return the target's name in its place then.
+    """
     arn = target.get("Arn")
     if isinstance(arn, Unresolved):
         has_resource = arn.pattern.startswith("arn:") and arn.pattern.count(":") >= 5
@@ -278,7 +289,7 @@ def _address_and_queue(target: TypedObject, origin: Origin, warnings: list[str])
 
 
 def _input(text: str, warnings: list[str]) -> Any:
-    """Return JSON as JSON, with every number as it was written, and anything else as text."""
+    """Convert a target's `Input` for the payload: parse it if it is JSON, keeping numbers exact, and otherwise return the text."""
     if "<aws.scheduler." in text:
         warnings.append(
             "EventBridge substitutes <aws.scheduler...> placeholders, but wheelsched passes them unchanged; "
@@ -295,7 +306,10 @@ def _input(text: str, warnings: list[str]) -> Any:
 
 
 def target_name(arn: str) -> str:
-    """Return the queue name for a target: the name of its function, queue or state machine, or `sqs-sendMessage` for a universal target."""
+    """Derive a queue name from a target's ARN: the name of its function, queue or state machine.
+
+    A universal target, which calls an AWS API directly, gives its service and action, such as `sqs-sendMessage`.
+    """
     parts = arn.split(":", 5)
     if len(parts) < 6:
         return DEFAULT_QUEUE

@@ -69,7 +69,10 @@ def items_of(kind: FieldKind, text: str, dialect: str) -> list[Item]:
 
 
 def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
-    """Return a field with `?`, wrapping ranges and `L5` in our syntax. Weekday numbers must already count from Sunday = 0."""
+    """Rewrite `?`, ranges that wrap around, and `L5` (the last Friday) in one field in our syntax, and return the field.
+
+    Notes on the changes are appended to `warnings`. Weekday numbers must already count from Sunday = 0.
+    """
     text, changes = translate_field(grammar.FIELDS[FIELDS.index(kind)], text)
     warnings += changes
     return text

@@ -81,7 +81,7 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
 
 
 def _skip(collector: Collector, manifest: ManifestObject, top: TypedObject) -> None:
-    """Skip an object of another kind, unless it seems to hold a schedule."""
+    """Skip a Kubernetes object that is not a CronJob, with a note. Raise `Rejected` instead if it seems to contain a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact.write(top.value)):
         raise Rejected(
             "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
@@ -140,7 +140,7 @@ def _planned(
 
 
 def _labels(labels: TypedObject) -> dict[str, str]:
-    """Return labels as they were typed: an unquoted `1.10` or `true` is not converted and written back."""
+    """Return labels as strings, exactly as they were typed. For example, an unquoted `1.10` stays "1.10" and does not become "1.1"."""
     written = labels.value.written if isinstance(labels.value, ParsedObject) else {}
     found = {}
     for key, value in labels.value.items():

@@ -87,7 +87,7 @@ def _instant(text: str, zone: Zone, place: str) -> int:
 
 
 def _header(text: str) -> tuple[int, str] | None:
-    """Return the index and the delimiter of the CSV header. A title or comments may stand above it."""
+    """Return the line index and the delimiter of the CSV header, or None if there is none. A title or comments may precede it."""
     lines = [(index, line) for index, line in enumerate(text.split("\n")) if line.strip()]
     for index, line in lines[:_HEADER_LINES_MAX]:
         for delimiter in _DELIMITERS:
@@ -132,7 +132,7 @@ def _has_time(cells: list[str], column: int) -> bool:
 
 
 def _jsonl(text: str, zone: Zone) -> Iterator[LoggedRun]:
-    """Read one object per line, or any other sequence or array of objects."""
+    """Yield the runs in a JSON log. It usually has one object per line, but any sequence or array of objects is accepted."""
     remedy = 'write one {"name": …, "time": …} per line'
     uncommented = re.sub(r"(?m)^[ \t]*#.*", "", text)
     with whole_file(remedy):

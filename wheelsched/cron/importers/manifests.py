@@ -31,7 +31,7 @@ class ManifestObject:
     parameters: tuple[str, ...] | None = None
 
     def unrendered(self, value: Any) -> str | None:
-        """Return the first Helm expression or template parameter anywhere in `value`."""
+        """Return the first unsubstituted Helm expression or OpenShift template parameter anywhere in `value`, or None."""
         text = exact.write(value)
         if found := _HELM.search(text):
             return found[0]
@@ -94,7 +94,10 @@ def _objects(value: Any, place: str, line: int, default_kind: str | None, parame
 
 
 def check_keys(value: Any, *, deep: bool) -> None:
-    """Reject a repeated key that loses something. Helm charts often repeat a label with the same value, which is harmless."""
+    """Raise `Rejected` if a mapping repeats a key so that a value is lost. With `deep`, check nested mappings too.
+
+    Helm charts often repeat a label with the same value, which is harmless.
+    """
     own = value.repeated if isinstance(value, ParsedObject) else []
     is_list = isinstance(value, dict) and value.keys() & {"items", "objects"}
     for repeated in repeated_keys(value) if deep else own:

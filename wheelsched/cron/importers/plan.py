@@ -41,9 +41,10 @@ _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
 @dataclass(frozen=True, slots=True)
 class ImportProblem:
-    """Something that could not be imported or, if it is a note, something that the user should know.
+    """A message about an import: an entry that could not be imported or, in `Plan.notes`, something that the user should know.
 
-    `names` are the schedules that the entry would have become. If they are unknown, the problem could concern any schedule of the source.
+    `place` is the location in the source, `what` the message and `remedy` the advice. `names` are the schedules that the entry would have
+    become. If they are unknown, the problem could concern any schedule of the source.
     """
 
     place: str
@@ -148,10 +149,11 @@ class PlannedSchedule:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Everything that was found in one source.
+    """The result of reading another scheduler's configuration: the schedules to create, and the problems found.
 
     `notes` are not failures: they say what was assumed or deliberately left out.
-    `mark` is the value of the `MARK` label on all its schedules, or None if the origin is unknown.
+    `mark` identifies the imported file, or is None if that is unknown. Every schedule has it as its `import` label (`MARK`), so that a
+    later import can tell which ones were removed.
     `skipped` counts the entries left out with a note.
     """
 
@@ -164,9 +166,9 @@ class Plan:
 
     @property
     def unidentified(self) -> tuple[ImportProblem, ...]:
-        """Return the problems that are not tied to a name.
+        """Return the problems for which the names of the affected schedules are unknown.
 
-        While any exist, it is impossible to tell which schedules the source has dropped.
+        While any exist, a schedule that is missing from the plan may have failed to import, rather than been removed from the source.
         """
         return tuple(problem for problem in self.problems if not problem.names)
 
@@ -184,7 +186,7 @@ class Plan:
 
 @dataclass
 class Collector:
-    """Gather what a reader finds, and check each schedule as the server would.
+    """Builds a `Plan` from what an importer finds, and validates each schedule as the server would.
 
     A reader handles each entry of its input inside `with collector.entry(place)`, and calls `identify` as soon as it knows the name. The
     entry must end in `add`, `skip` or a problem. If it ends in none, that is a problem too, so no entry is lost silently.
@@ -201,7 +203,11 @@ class Collector:
 
     @contextmanager
     def entry(self, place: str) -> Iterator[None]:
-        """Account for one entry of the source. Entries may be nested, as the targets of one rule are."""
+        """Wrap the handling of one entry of the source, such as a crontab line, located at `place`.
+
+        Record a problem if the block raises `Rejected`, or ends without adding a schedule, a problem or a skip. Entries may be nested, as
+        the targets of one EventBridge rule are.
+        """
         before = self._outcomes
         with self.at(place):
             yield
@@ -210,7 +216,10 @@ class Collector:
 
     @contextmanager
     def at(self, place: str) -> Iterator[None]:
-        """Turn a rejection into a problem at `place`, and go on. Use it for what is not an entry, such as a setting."""
+        """Catch `Rejected` and other input errors in the `with` block, record them as a problem at `place`, and continue.
+
+        Unlike `entry`, the block need not produce anything, so use this for other input, such as a setting.
+        """
         outer = self._place, self._names
         self._place = place
         try:
@@ -249,7 +258,10 @@ class Collector:
         self._notes[ImportProblem(place, what, remedy)] = None
 
     def zone_or_default(self, named: str | None, place: str, assumed: str) -> str:
-        """Return the source's zone, or else the user's, or else UTC. In the last case, add `assumed` to the plan as a note."""
+        """Return `named`, the source's time zone, or else the user's `--zone`, or else UTC.
+
+        If it falls back to UTC, add the message `assumed` to the plan as a note at `place`.
+        """
         if named is not None:
             return named
         if self.settings.zone is None:

@@ -29,19 +29,22 @@ class ExpressionReader(ReaderState, ABC):
     """The part of `ModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an `Unknown`."""
 
     def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
-        """Return the result of calling something that the module does not define, or `NotImplemented`. `name` is dotted."""
+        """Hook for a call of something that the module does not define, such as `celery.schedules.crontab`, given as `name`.
+
+        A subclass returns the call's result, or `NotImplemented` for the default handling.
+        """
         return NotImplemented
 
     def on_function_call(self, function: Function, line: int) -> Any:
-        """Return the result of calling a decorated function of the module, or `NotImplemented`."""
+        """Hook for a call of a decorated function that the module defines. Return its result, or `NotImplemented` if that is unknown."""
         return NotImplemented
 
     def on_member(self, owner: Any, key: str) -> Any:
-        """Return the object that holds an attribute or item, which is usually `owner`."""
+        """Hook that lets a subclass redirect `owner.key` or `owner[key]` to another object. Return that object; by default, `owner`."""
         return owner
 
     def on_load(self, owner: Any, key: str, value: Any, line: int) -> Any:
-        """Return the value of a name, attribute or item that is read, which is usually `value`."""
+        """Hook that lets a subclass replace the `value` read from a variable, attribute or item. Return the value to use."""
         return value
 
     @abstractmethod
@@ -144,7 +147,10 @@ class ExpressionReader(ReaderState, ABC):
         return self._opaque(node)
 
     def _opaque(self, node: ast.expr) -> Unknown:
-        """Read the parts of an expression that is not followed, because they may change something."""
+        """Return an `Unknown` for an expression that the reader cannot evaluate, such as a comprehension.
+
+        Its subexpressions are still visited, because they may have side effects.
+        """
         outer = self._scope
         self._scope = NameScope(self.table(is_namespace=True), outer)
         with self._branch(f"in the expression on line {node.lineno}, which cannot be followed"):

@@ -26,7 +26,7 @@ def source_of(node: ast.AST) -> str:
 
 @dataclass(eq=False)
 class NameScope:
-    """The names of a module, class or function. For a function, `result` is the value that it returns."""
+    """The variables of a module, class or function. For a function, `result` is the value that it returns."""
 
     names: DictValue
     parent: NameScope | None = None
@@ -38,7 +38,7 @@ class NameScope:
 
 @dataclass(eq=False, repr=False)
 class Function:
-    """A function that the module defines. `defaults` and `decorators` are values."""
+    """A function that the module defines. `defaults` and `decorators` hold evaluated values, not syntax nodes."""
 
     node: Definition
     scope: NameScope
@@ -52,7 +52,11 @@ class Function:
 
 @dataclass
 class _Branch:
-    """Code that may or may not run. `writes` are the keys that it changed in tables older than `serial`."""
+    """A block of code that may or may not run, such as the body of an `if`.
+
+    `writes` records the keys that the block changed in dicts and namespaces that existed before it, so that they can be marked unknown
+    afterwards. Those are the ones whose creation number is at most `serial`.
+    """
 
     where: str
     serial: int
@@ -60,7 +64,10 @@ class _Branch:
 
 
 class ReaderState:
-    """The values of a module as it is read. `imports` has the modules that it imports, and `star_imports` those imported with `*`."""
+    """The variables and scopes of a Python module, as far as it has been read.
+
+    `imports` has the names of the modules that it imports, and `star_imports` has an `Unknown` for each `from ... import *`.
+    """
 
     def __init__(self) -> None:
         self._serial = self._steps = self._depth = self._calls = 0

@@ -31,10 +31,11 @@ _DAYS_BACK: Final = {"now", "utcnow", "today", "yesterday", "days_ago"}
 
 @dataclass(eq=False, repr=False)
 class Unknown:
-    """A value that only running the module would show. `why` is a sentence about `line`.
+    """A placeholder for a value that cannot be determined without running the module. `why` gives the reason, found on `line`.
 
-    `name` is the dotted name of something imported or undefined. `aliases` are the containers that it may be, or be a part of.
-    `assigned` has the line of each attribute that the module sets on it.
+    `name` is the dotted name, if the value is something imported or undefined.
+    `aliases` are the dicts and lists that the value may be, or be a part of, so a change to it may change them.
+    `assigned` maps each attribute that the module sets on the value to the line that does so.
     """
 
     line: int
@@ -48,9 +49,10 @@ class Unknown:
 
 
 class DictValue(dict[str, Any]):
-    """A dict or a namespace. `lines` has the line that set each key.
+    """A dict, or the variables of a module, class or function, as known without running the code.
 
-    `gaps` are the statements that may have set other keys, and `stale` has the keys that they may have overwritten.
+    `lines` has the line that set each key. `gaps` are the statements that could not be followed and may have set any key, such as
+    `update(load())`. `stale` maps each key that such a statement may have overwritten to that statement.
     """
 
     def __init__(self, serial: int = 0, *, is_namespace: bool = False) -> None:
@@ -67,7 +69,7 @@ class DictValue(dict[str, Any]):
         self.stale.update(dict.fromkeys(self, gap))
 
     def read(self, key: str, default: Any = None) -> Any:
-        """Return the value of a key, or an `Unknown` if a gap may have set it."""
+        """Return the value of a key, or `default`. Return an `Unknown` if a statement that could not be followed may have set the key."""
         if key in self:
             return self.stale.get(key, self[key])
         return self.gaps[-1] if self.gaps else default
@@ -101,14 +103,17 @@ class ZoneName:
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """A `datetime`. `local` is None if it depends on when the module runs, as `days_ago(2)` does; it is then not in the future."""
+    """A `datetime` found in the module, as a local time and the name of its zone.
+
+    `local` is None if the time depends on when the module runs, as `days_ago(2)` does. Such a time is never in the future.
+    """
 
     local: datetime | None
     zone: str | None
 
 
 def contents(value: Any) -> Iterator[Any]:
-    """Yield a value and everything in it. Raise `Rejected` after `SIZE_MAX` values, which also ends a cycle."""
+    """Yield a value and everything nested in it. Raise `Rejected` after `SIZE_MAX` values, so a value that contains itself ends too."""
     pending = [value]
     for one in pending:
         yield one
@@ -146,12 +151,12 @@ def combine(left: Any, op: ast.operator, right: Any) -> Any:
 
 
 def attribute_of_library(name: str) -> Any:
-    """Return the value of a well-known dotted name, or `NotImplemented`."""
+    """Return the UTC zone for a library constant such as `datetime.UTC` or `pytz.utc`, and `NotImplemented` for any other name."""
     return ZoneName("UTC") if name.endswith((".utc", ".UTC")) else NotImplemented
 
 
 def call_library(name: str, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
-    """Return the result of a well-known pure function with this dotted name, or `NotImplemented`."""
+    """Evaluate a call of a known pure function, such as `datetime.timedelta` or `range`. Return `NotImplemented` for any other."""
     try:
         return _call_library(name, list(args), dict(keywords))
     except (ArithmeticError, TypeError, ValueError):

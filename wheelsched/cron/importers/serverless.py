@@ -47,14 +47,17 @@ def is_serverless(document: Mapping[str, Any]) -> bool:
 
 
 def read_serverless(collector: Collector, service: Mapping[str, Any], line: int) -> None:
-    """Account for every scheduled event and resource of a service."""
+    """Add every scheduled event and resource of a Serverless service to `collector`, as schedules, a problem or a skipped entry."""
     with collector.at(f"line {line}"):
         _Service(collector, service, line).read()
 
 
 @dataclass(frozen=True, slots=True)
 class _Target:
-    """A function or state machine. `name` is the default name of its first schedule."""
+    """A Lambda function or state machine that scheduled events invoke.
+
+    `name` is the default name of its first schedule. `obstacle`, if set, is why its schedules cannot be imported.
+    """
 
     name: str
     arn: Unresolved
@@ -86,7 +89,10 @@ class _Service:
         return f"line {line_of(self._service, section, self._line)} ({section})"
 
     def _merged(self, section: str, value: Any, *, depth: int = 0) -> ParsedObject:
-        """Resolve a section, which may be a list of mappings to merge. With a `depth` of 1, their members are merged too."""
+        """Resolve the variables in a section of the service file, and return it as one mapping.
+
+        The section may be a list of mappings, which are merged. With a `depth` of 1, mappings under the same key are merged too.
+        """
         merged, resolved = ParsedObject(), self._variables.resolve(value)
         for part in resolved if isinstance(resolved, list) else [resolved]:
             with self._collector.at(self._place(section)):
@@ -134,7 +140,7 @@ class _Service:
         return _Target(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
     def _obstacle(self, key: str, function: TypedObject) -> Rejected | None:
-        """Return why the function's schedules may not be deployed as its events describe them."""
+        """Return a `Rejected` if a condition, plugin or overriding resource may change the function's schedules on deployment, or None."""
         package = "import the CloudFormation template that `serverless package` writes"
         if function.get("condition") is not None and self._evaluator.condition(function.get("condition")) is not True:
             return Rejected("the function has a condition, so whether it exists is only known at deploy time", _EXPORT)
@@ -174,7 +180,7 @@ class _Service:
                 add_rule(self._collector, TypedObject(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
 
     def _rule(self, given: TypedObject, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
-        """Return what the framework generates for an event, without the expression."""
+        """Return the EventBridge rule or schedule that the Serverless Framework generates for an event, without `ScheduleExpression`."""
         policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
         check_members(policy, "maximumEventAge", "maximumRetryAttempts")
         sent = {
@@ -198,7 +204,7 @@ class _Service:
 
 
 def _may_be_scheduled(event: Any) -> bool:
-    """Return whether an event is a schedule, looks like a mistyped one, or cannot be seen."""
+    """Return whether a function's event is a schedule, looks like a mistyped schedule, or is unresolved and so might be one."""
     kinds = event if isinstance(event, dict) else ()
     return (
         isinstance(event, Unresolved)
@@ -219,7 +225,7 @@ def _merge(into: ParsedObject, part: Mapping[str, Any], depth: int) -> None:
 
 
 def _input(value: Any, *, parses_body: bool) -> str | Unresolved | None:
-    """Return the text that the target receives."""
+    """Convert an event's `input` to the text that its target receives. With `parses_body`, a string `body` is parsed as JSON first."""
     try:
         require_all(value, "", "", allow_dates=False)
     except Rejected as rejected:

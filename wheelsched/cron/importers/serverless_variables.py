@@ -1,4 +1,7 @@
-"""Resolve the `${...}` variables of a Serverless Framework file. Only `${self:...}` and literal fallbacks are settled by the file."""
+"""Resolve the `${...}` variables of a Serverless Framework file.
+
+Only `${self:...}` and literal fallbacks can be resolved from the file alone. Any other variable becomes an `Unresolved`.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +98,10 @@ class Variables:
 
 
 def _split(text: str, start: int) -> tuple[list[str], int]:
-    """Return the comma-separated sources of the variable whose content begins at `start`, and its end. An unclosed one has none."""
+    """Split the content of a `${a, b}` variable, which begins at `start`, into its comma-separated alternatives.
+
+    Return them with the index after the closing brace. The list is empty if that brace is missing.
+    """
     sources, depth = [], 0
     for token in _TOKEN.finditer(text, start):
         if depth == 0 and token[0] in (",", "}"):

@@ -92,8 +92,8 @@ def planned_runs(
 ) -> list[PlannedRuns]:
     """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by the tolerance on both sides.
 
-    An interval without an anchor would start at the import, so its phase is taken from its first run in the log. Raise `InvalidRequest` if
-    there are more than `RUNS_MAX` runs.
+    An interval schedule without an anchor would count from the time of the import, so it is aligned with its first run in the log,
+    `entries`, instead. Raise `InvalidRequest` if there are more than `RUNS_MAX` runs.
     """
     found = []
     left = RUNS_MAX
@@ -149,9 +149,10 @@ class Stretch:
 
 
 def recorded_runs(planned: PlannedRuns, stretches: Iterable[Stretch], *, from_ms: int, to_ms: int) -> PlannedRuns:
-    """Reconstruct the runs that a node recorded. It stores only the ends and count of each stretch, so the plan supplies the rest.
+    """Return `planned` with only the runs that a node recorded for the schedule in shadow mode.
 
-    `planned` must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
+    The node stores each series of consecutive runs as a `Stretch`: its first time, last time and count. The times in between come from
+    `planned`, which must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
     """
     found: set[int] = set()
     for stretch in stretches:
@@ -216,7 +217,10 @@ def _is_users(schedule: PlannedRuns, entry: LoggedRun) -> bool:
 
 
 def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
-    """Group the indexes of schedules that share log entries. Every other schedule is a group of its own."""
+    """Partition the schedule indexes `0..count-1` into sets of schedules that compete for the same log entries.
+
+    Each item of `pools` lists the schedules that one log entry could belong to. A schedule that shares no entry is a set of its own.
+    """
     group_of = {index: {index} for index in range(count)}
     for indexes in pools:
         joined = set().union(*(group_of[index] for index in indexes))
@@ -226,7 +230,10 @@ def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
 
 
 def _match(members: Sequence[tuple[PlannedRuns, _Outcome]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int) -> None:
-    """Match greedily: in order of latest allowed start, each run takes the earliest unmatched entry. This gives a maximum matching."""
+    """Pair the planned runs of some schedules with the sorted log `times`, and record the result in each schedule's `_Outcome`.
+
+    In order of latest allowed start, each run takes the earliest unmatched log entry in its window. This gives a maximum matching.
+    """
     runs = sorted((at_ms + schedule.slack_ms, at_ms, number) for number, (schedule, _) in enumerate(members) for at_ms in schedule.runs_ms)
     # A union-find with path halving: `following` leads from an index to the next unmatched entry.
     following = list(range(len(times) + 1))

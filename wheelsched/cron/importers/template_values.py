@@ -28,10 +28,12 @@ _FREE_FORM_KEYS: Final = ("Environment", "environment", "Tags", "tags", "Metadat
 
 @dataclass(frozen=True, slots=True)
 class Unresolved:
-    """A value that the file does not settle. `cause` continues a sentence that starts with the member's name.
+    """A placeholder for a template value that cannot be determined from the file, such as a deployment parameter.
 
-    `remedy` is set if the file itself is wrong; otherwise an export has the value. `pattern` is what is known of a string, with `GAP`
-    for each unknown part. `resource` is the name of the resource whose ARN the value is, if any.
+    `cause` says why, worded to follow the property's name: "depends on the parameter Stage, ...".
+    `remedy` is set if the file itself is wrong. Otherwise the user can get the value by exporting the deployed schedules.
+    `pattern` is what is known of a string, with `GAP` for each unknown part.
+    `resource` is the resource's name, if the value is the ARN of a resource.
     """
 
     cause: str
@@ -64,7 +66,7 @@ def template_scalar(text: str) -> Any:
 
 
 class Budget:
-    """Bound the work of resolving a file, since references can multiply a value many times."""
+    """A limit on the work of resolving one template, because nested references can multiply a value many times."""
 
     def __init__(self) -> None:
         self._left = STEPS_MAX
@@ -85,7 +87,7 @@ def walk(value: Any) -> Iterator[Any]:
 
 
 def mark_repeated_keys(document: Any) -> None:
-    """Replace the value of each key that appears twice with different values, so that it is a problem wherever it is used."""
+    """Replace the value of each key that appears twice with different values by an `Unresolved`, so that using it is a problem."""
     for one in walk(document):
         for repeated in one.repeated if isinstance(one, ParsedObject) else ():
             if repeated.differs:
@@ -98,7 +100,7 @@ def line_of(parent: Any, key: str, default: int) -> int:
 
 
 def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedObject:
-    """Return an object with each member resolved, keeping the lines."""
+    """Return a copy of a mapping with `resolve` applied to each value, keeping the line numbers of its keys."""
     found = ParsedObject(getattr(value, "line", None))
     for key, member in value.items():
         resolved, line = resolve(member), line_of(value, key, 0) or None
@@ -109,7 +111,7 @@ def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedO
 
 
 def joined(parts: Sequence[Any]) -> str | Unresolved:
-    """Concatenate strings and numbers, some of which may be unresolved."""
+    """Concatenate strings and numbers. If a part is unresolved, return an `Unresolved` whose `pattern` has the known parts."""
     texts, first = [], None
     for part in parts:
         if isinstance(part, Unresolved):
@@ -132,7 +134,10 @@ def _ambiguous(text: str) -> Unresolved:
 
 
 def require_value(value: Any, path: str, export: str) -> Any:
-    """Return the value, or raise `Rejected` if it is unresolved. Its members may still be."""
+    """Return the value, or raise `Rejected` if it is an `Unresolved`. Values nested in it are not checked.
+
+    `path` names the value in the message, and `export` is the advice on how to get its deployed value.
+    """
     if isinstance(value, Unresolved):
         raise value.rejection(path, export)
     return value
@@ -147,7 +152,7 @@ def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True)
 
 
 def require_object(value: Any, path: str, export: str) -> TypedObject:
-    """Return an object's members; a missing object has none."""
+    """Return a mapping as a `TypedObject`, which is empty for None. Raise `Rejected` if the value is unresolved or not a mapping."""
     if not isinstance(require_value(value, path, export), dict | None):
         raise Rejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
     return TypedObject({} if value is None else value)
