@@ -26,7 +26,8 @@ _REMEDY: Final = "this is a single node with no peer address; add it to cluster.
 class MemberView:
     """The status of one node, as shown to operators.
 
-    `leaves`, `is_gone`: the node is being removed; it has been declared lost.
+    `leaves`: the node is being removed.
+    `is_gone`: an operator has declared the node permanently lost.
     `is_up`: the node responded when this view was built.
     `leads`, `holds`: the number of data groups that it leads, and that it has a replica of.
     `clock_offset_ms`: how far its clock is ahead of the node that built the view, or None if unknown.

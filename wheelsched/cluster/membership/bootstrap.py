@@ -63,7 +63,10 @@ class BootstrapPeers(Protocol):
 
 
 class BootstrapRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The identity that a node without a cluster sends to each other node, to bootstrap or to join."""
+    """A request to found or join a cluster, which a node without one sends to each other node.
+
+    `incarnation`: the random id of the sender's data directory.
+    """
 
     name: str
     raft_id: int
@@ -74,9 +77,9 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """What a node knows about its cluster and about the sender of a `BootstrapRequest`.
 
     `cluster_id`: empty if the responder has no cluster yet either.
-    `recorded`: the first incarnation that the responder saw under the requester's raft id.
+    `recorded`: the id of the first data directory that the responder saw for the requester's raft id; empty if it saw none.
     `founding`: the initial cluster that the responder founded or would found, or None if it joined later.
-    `is_member`: the requester is in the member table, and its row is not bound to a different data directory.
+    `is_member`: the requester is in the member table, and has not already joined with a different data directory.
     """
 
     name: str
@@ -87,7 +90,11 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The result of a join request. If `refusal` is empty, the requester's row is now bound to it; `members` lists all members."""
+    """The result of a join request.
+
+    `refusal`: why the request was rejected. If it is empty, the member table now records the requester's data directory.
+    `members`: all members of the cluster.
+    """
 
     cluster_id: bytes
     refusal: str = ""
@@ -98,11 +105,11 @@ class Table(Protocol):
     """The operations on the member table that are needed to let a node join."""
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
-        """Return whether the node has been added and may still join with this data directory."""
+        """Return whether an operator has added this node, and it may still join with the data directory whose id is `incarnation`."""
         ...
 
     async def bind(self, name: str, raft_id: int, incarnation: bytes) -> str:
-        """Bind the node's row to its data directory through the meta group's log.
+        """Record the id of a joining node's data directory (`incarnation`) in its member row, so that no other directory can join as it.
 
         Return the reason for a rejection, or an empty string on success. May raise `Unavailable` or `OutcomeUnknown`.
         """
@@ -169,7 +176,7 @@ async def bootstrap(
     report_ms: int = REPORT_MS,
     patience_ms: int = RETRY_FOR_MS,
 ) -> None:
-    """Found or join the cluster, and return once this node belongs to it. Raise `StartRefused` if it must not start.
+    """Create a new cluster or join an existing one, and return once this node belongs to it. Raise `StartRefused` if it must not start.
 
     The transport must already be running, with bootstrap requests routed to a `BootstrapHandler`.
 
@@ -267,7 +274,7 @@ class _Bootstrap:
         return msgspec.msgpack.encode(BootstrapRequest(identity.name, identity.raft_id, identity.incarnation))
 
     def _is_founder_with(self, response: BootstrapResponse) -> bool:
-        """Return whether this node may found the same cluster as the responder. If not, it may have to join instead.
+        """Return whether this node and the responder are initial members of the same cluster. If not, this node may have to join instead.
 
         Raise `StartRefused` if the responder knows a different data directory for this node, or has conflicting settings.
         """
@@ -288,7 +295,10 @@ class _Bootstrap:
         return True
 
     async def _join(self, node: int, response: BootstrapResponse) -> bool:
-        """Join the responder's cluster by binding the row that an operator added for this node."""
+        """Join the responder's cluster, to which an operator must have added this node. Always return False, for "not a founder".
+
+        Raise `StartRefused` if this node may not join, or `Unavailable` if the responder has no cluster yet.
+        """
         identity = self._identity
         if identity.restored is not None and response.cluster_id:
             raise StartRefused(
@@ -317,9 +327,10 @@ class _Bootstrap:
         return False
 
     async def _take_offers(self) -> None:
-        """Adopt the raft id that a peer offers when this node replaces an earlier one with the same name.
+        """Keep checking whether a peer has told this node to use a different raft id, and switch to that id.
 
-        A wrong offer is harmless: the node is not bound to the id yet, and keeps asking.
+        This happens if the node replaces an earlier one with the same name. A wrong id is harmless: the node has not joined under it yet,
+        and keeps asking.
         """
         while True:
             await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)

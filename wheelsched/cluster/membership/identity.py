@@ -31,8 +31,8 @@ class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
 
     `cluster_id`: empty until the node belongs to a cluster.
     `founding`: the initial cluster if this node was one of its founders, or None if it joined later.
-    `known`: the first incarnation seen for each other node, by raft id.
-    `restored`: the initial cluster that a backup was restored for. The store has the groups that this cluster assigns to this node.
+    `known`: the id (incarnation) of the first data directory seen for each other node, by raft id.
+    `restored`: if the data came from a backup, the new cluster that it was restored for. The store has this node's groups in that cluster.
     """
 
     cluster_id: bytes = b""
@@ -119,7 +119,7 @@ class LocalIdentity:
         return self._row.restored
 
     def wanted_founding(self, settings: Settings) -> InitialCluster:
-        """Return the initial cluster that this node would found with these settings."""
+        """Return the nodes and parameters of the new cluster that this node would create with these settings."""
         return InitialCluster.of(settings, origin=self.restored.origin if self.restored is not None else "")
 
     def _check_restored(self, settings: Settings) -> None:
@@ -165,20 +165,23 @@ class LocalIdentity:
     # ---- peers
 
     def known(self, raft_id: int) -> bytes:
-        """Return the first incarnation seen for a raft id, or empty bytes if there is none."""
+        """Return the id (incarnation) of the first data directory seen for a raft id, or empty bytes if none was seen."""
         return self.incarnation if raft_id == self.raft_id else self._row.known.get(raft_id, b"")
 
     async def admit(self, hello: Hello) -> str | None:
-        """Record a peer during the handshake (`Handlers.admit`). Return a reason to reject it, or None.
+        """Record a connecting peer's data directory id. Return a reason to reject the peer if that id has changed, or else None.
 
-        A peer without a cluster is always admitted. It cannot take part in consensus, and `bootstrap` gives it the full reason if it must
-        not start.
+        The transport calls this during the handshake. A peer without a cluster is always admitted: it cannot take part in consensus, and
+        `bootstrap` gives it the full reason if it must not start.
         """
         reason = await self.note_peer(hello.raft_id, hello.name, hello.incarnation)
         return None if not hello.cluster_id else reason
 
     async def note_peer(self, raft_id: int, name: str, incarnation: bytes) -> str | None:
-        """Durably record the first incarnation seen for a raft id. Return a reason to reject the peer if it shows a different one."""
+        """Durably record the id of a peer's data directory (`incarnation`) the first time that its raft id is seen.
+
+        Return a reason to reject the peer if a different id is already recorded, which means that it lost its data. Otherwise return None.
+        """
         assert raft_id != self.raft_id
         first = self._row.known.get(raft_id)
         if first is None:
@@ -231,7 +234,10 @@ def check_single_node(store: Store) -> None:
 
 
 def lost_data(name: str, *, recorder: str, recorder_is_blank: bool) -> str:
-    """Return the error message, with a remedy, for a node that has come back with a different data directory."""
+    """Return the error message, with a remedy, for a node that has come back with a different data directory.
+
+    `recorder` is the node that remembers the old directory. `recorder_is_blank` means that it belongs to no cluster yet.
+    """
     if recorder_is_blank:
         remedy = f"{recorder} has stored nothing yet, so stop it, remove its data directory as well, and start both nodes"
     else:

@@ -35,7 +35,7 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The parameters that a cluster was founded with. This is stored in the identity row, so fields may only be appended.
 
     `nodes`: ordered by name.
-    `origin`: for a restored cluster, the backup's id and whether the cluster starts held. It is empty for a new cluster.
+    `origin`: for a restored cluster, the backup's id and whether it was restored with `--hold` (run no jobs yet). Otherwise empty.
     """
 
     cluster_name: str
@@ -72,7 +72,10 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return tuple(nodes[(group + i) % len(nodes)].raft_id for i in range(held))
 
     def configuration(self, group: int) -> Configuration:
-        """Return a group's initial members. Every node is a voter or learner of the meta group, so that it can read it locally."""
+        """Return a group's initial voters and learners.
+
+        Every node is a member of the meta group, which holds the cluster-wide state, so that it can read that state locally.
+        """
         voters = self.voters(group)
         learners: Iterable[int] = ()
         if group == META_GROUP:

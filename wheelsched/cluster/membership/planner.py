@@ -26,7 +26,7 @@ YOUNG_MS: Final = 60_000  # a node with less uptime is left out of leader balanc
 
 @dataclass(slots=True)
 class PlanInput:
-    """The member table and the latest report of each node that responded.
+    """What the planner decides from: the member table, and the latest status report of each node that responded.
 
     `leaders` is derived from the reports. It maps each group to the node that leads it in the highest term, and that node's report.
     """
@@ -54,12 +54,12 @@ class PlanInput:
         return row is None or row.state in (MemberState.DRAINING, MemberState.REMOVED)
 
     def may_lead(self, node: int) -> bool:
-        """Return whether the node may be given a leadership. A node with a wrong clock may not, because it would give it up again."""
+        """Return whether the node may be made a leader: it is not leaving, and its clock is not wrong, which would make it step down."""
         report = self.reports.get(node)
         return not self.must_leave(node) and (report is None or not report.is_clock_off)
 
     def has_broken_link(self, node: int) -> bool:
-        """Return whether the node cannot reach another node that is up. Groups that it led would be out of that node's reach."""
+        """Return whether the node cannot reach some other node that is up. If so it is a poor leader, as that node could not reach it."""
         health = self.reports[node].health
         return health is not None and any(peer in self.reports for peer in health.unreached)
 
@@ -107,7 +107,7 @@ def loads(state: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
 
 
 def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
-    """Return the rows of at most `slots` groups, each with a change to start now.
+    """Choose up to `slots` groups that should add, remove or move a replica now, and return their rows with that change set.
 
     Groups that must move a replica off a node or that lack replicas come first. Rebalancing comes last.
     """
@@ -218,7 +218,10 @@ def _leader(state: PlanInput, group: int) -> int:
 
 
 def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
-    """Return the next step of a group's change, its final row if the change is complete, or None if it has to wait."""
+    """Decide how to continue the membership change that is in progress in a group's `row`.
+
+    Return the next step for the group's leader, or the updated row if the change is complete, or None if the change has to wait.
+    """
     change = row.change
     assert change is not None
     if row.group not in state.leaders:
@@ -243,7 +246,10 @@ def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
 
 
 def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> GroupStep | None:
-    """Return a leadership transfer if the node to be removed is the leader, so that the group avoids an election timeout."""
+    """Return a step that transfers the leadership away from `leave`, the node being removed, so that no election timeout is needed.
+
+    Return None if that node is not the leader, or no other voter can take over.
+    """
     if leader != leave:
         return None
     others = [node for node in seen.voters if node != leave]
@@ -252,16 +258,16 @@ def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, 
 
 
 def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
-    """Choose a new leader among the responsive, nearly caught-up `nodes`: `first` if it qualifies, else the one with least lag.
+    """Choose a new leader among `nodes`: `first` if it qualifies, or else the qualifying node with the least lag. Return 0 for none.
 
-    Return 0 if no node qualifies.
+    A node qualifies if `seen`, the current leader's report, shows that it is responding and nearly caught up.
     """
     lags = [(node != first, seen.lag(node) or 0, node) for node in nodes if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX)]
     return min(lags)[2] if lags else 0
 
 
 def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
-    """Return the group's row with no change in progress, and with the members that its leader reports."""
+    """Return the group's row with its membership change cleared, and with the members listed in `seen`, the leader's report."""
     preferred = row.preferred
     if preferred not in seen.voters:
         led = dict.fromkeys(seen.voters, 0)
@@ -273,9 +279,10 @@ def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
 
 
 def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
-    """Return a row that cancels the group's change if the node being added will never catch up, or None to continue.
+    """Cancel a group's membership change if the node being added will never catch up. Return the updated row, or None to continue.
 
-    If that node has already become a learner, the returned row has a change that removes it.
+    That is so if the node is leaving or lost, or has been `silent_too_long`. If it has already become a learner, the returned row has a
+    change that removes it.
     """
     change = row.change
     assert change is not None
@@ -298,7 +305,8 @@ def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupR
 def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
     """Return the member rows that need updating, because a node has finished joining or leaving or reports a new address.
 
-    `incarnations` are those seen in handshakes. They bind the rows of founders, which never send a join request.
+    `incarnations` has the data directory ids seen in handshakes, by raft id. They are filled into the rows of the cluster's initial nodes,
+    which never send the join request that records the id for later nodes.
     """
     changed: list[MemberRow] = []
     meta = state.groups.get(META_GROUP)
@@ -348,7 +356,7 @@ def plan_handovers(state: PlanInput) -> list[GroupStep]:
 
 
 def is_uneven(state: PlanInput) -> bool:
-    """Return whether a transfer is possible between two eligible nodes whose numbers of led groups differ by more than one."""
+    """Return whether some node leads at least two more groups than another, and a leadership can be moved between them now."""
     return plan_transfer(state) is not None
 
 

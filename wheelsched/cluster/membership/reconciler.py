@@ -189,7 +189,7 @@ class MembershipReconciler:
     # ---- updating the table
 
     async def _write_first_rows(self) -> None:
-        """Propose the initial member table. Each early leader of the meta group does so until one proposal commits."""
+        """Propose the initial member table of a new cluster. Whichever node leads the meta group does this, until one proposal commits."""
         founding = self._identity.founding
         if founding is None:
             return  # this node joined later, so the rows exist and have not been replicated here yet
@@ -202,7 +202,10 @@ class MembershipReconciler:
         return {node: self._identity.known(node) for node in nodes}
 
     async def _record(self, state: PlanInput) -> bool:
-        """Propose the table changes that are due. Return True if there were any, since the table may then have changed."""
+        """Propose updates to the member table: changed node states, and group changes that have ended or should start.
+
+        Return True if anything was proposed, because `state` may then be out of date.
+        """
         members = plan_members(state, self._incarnations(state.members))
         groups = [row for old in state.groups.values() if (row := self._next_row(state, old)) is not None]
         in_progress = sum(row.change is not None for row in state.groups.values())
@@ -221,7 +224,7 @@ class MembershipReconciler:
         return True
 
     def _next_row(self, state: PlanInput, row: GroupRow) -> GroupRow | None:
-        """Return a group's new row if its change is complete or must be cancelled, or else None."""
+        """Return a group's updated row if its membership change is complete or must be cancelled, or else None."""
         if row.change is None:
             self._silent_since.pop(row.group, None)
             self._faults.pop(row.group, None)
@@ -297,7 +300,7 @@ class MembershipReconciler:
             self._faults.pop(step.group, None)
 
     async def send(self, leader: int, step: GroupStep) -> None:
-        """Ask a group's leader to start a step. Raise the leader's error if it rejects the step."""
+        """Ask a group's leader to start a configuration change or leadership transfer. Raise the leader's error if it refuses."""
         if leader == self._identity.raft_id:
             self._local.start_step(step)
         else:

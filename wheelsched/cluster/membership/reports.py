@@ -37,7 +37,7 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The leader's view of a group. `outgoing` is non-empty while the group is in a joint configuration."""
+    """A group's status as its leader reports it. `outgoing` lists the old voters during a joint configuration, and is otherwise empty."""
 
     group: int
     term: int
@@ -90,7 +90,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `led`: the groups that the node leads.
     `offsets`: pairs of a peer and how far its clock is ahead, or None if unknown.
-    `faults`: pairs of a group and the error that blocks its change. Only the meta group's leader has any.
+    `faults`: pairs of a group and the error that blocks its membership change. Only the meta group's leader has any.
     `http`, `peer`: the node's addresses according to its own settings. Older releases leave them empty.
     """
 
@@ -133,7 +133,7 @@ ORDER: Final = "member-change"
 
 
 class LocalGroups:
-    """Serves the membership RPCs on this node: it reports on the groups led here and starts steps on them."""
+    """Serves the membership RPCs: reports on the groups that this node leads, and starts their configuration changes and transfers."""
 
     METHODS: Final = frozenset((REPORT, ORDER))
 
@@ -213,7 +213,10 @@ class LocalGroups:
         )
 
     def start_step(self, step: GroupStep) -> None:
-        """Start a step on a group that this node leads. If this raises `NotLeader`, `Unavailable` or `InvalidRequest`, nothing started."""
+        """Start a configuration change or leadership transfer in a group that this node leads.
+
+        If this raises `NotLeader`, `Unavailable` or `InvalidRequest`, nothing was started.
+        """
         replicas = self._replicas
         if step.group not in self._groups:
             raise InvalidRequest(f"there is no group {step.group}")

@@ -31,7 +31,7 @@ RETRY_MS, RETRY_FOR_MS = 50, 5_000
 
 
 class MemberTable:
-    """A decoded copy of this node's member and group rows.
+    """An in-memory copy of the replicated table that lists the cluster's nodes and each group's replicas.
 
     Call `refresh` before reading. It replaces the mappings instead of changing them, so those that a caller already holds stay consistent.
     """
@@ -71,7 +71,10 @@ class MemberTable:
         return (row for row in self.members.values() if row.state != MemberState.REMOVED and not row.is_gone)
 
     def named(self, name: str) -> MemberRow:
-        """Return the live member with this name, or else the latest one that is not yet removed. Raise `NotFound` if there is none."""
+        """Return the member with this name. Raise `NotFound` if there is none that has not been removed.
+
+        A lost node and its replacement share a name. The live one is preferred, and otherwise the latest.
+        """
         rows = [row for row in self.members.values() if row.name == name and row.state != MemberState.REMOVED]
         if not rows:
             raise NotFound(
@@ -93,8 +96,8 @@ class MemberTable:
     def peers(self, own_id: int, listed: Mapping[str, str] = MappingProxyType({})) -> dict[int, PeerAddress]:
         """Return the addresses of all other live members, for `Transport.set_peers`.
 
-        `listed` has the addresses from this node's settings, by name. One that differs from the table becomes the fallback, because either
-        may be stale: nodes may have moved while there was no majority to record it.
+        `listed` has the addresses from this node's settings, by name. If one differs from the table's, it is kept as a second address to
+        try. Either may be stale, because nodes may have moved while there was no majority to record it.
         """
         return {row.raft_id: _address_of(row, listed.get(row.name, row.peer)) for row in self.live() if row.raft_id != own_id}
 
@@ -217,13 +220,16 @@ class MemberChanges:
     # ---- requests from joining nodes (implements `bootstrap.Table`)
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
-        """Return whether the node has been added and may still join with this data directory."""
+        """Return whether an operator has added this node, and it may still join with the data directory whose id is `incarnation`."""
         self._table.refresh()
         row = self._table.members.get(raft_id)
         return row is not None and row.name == name and not row.leaves and _may_join(row, incarnation)
 
     async def bind(self, name: str, raft_id: int, incarnation: bytes) -> str:
-        """Bind a joining node's row to its data directory. Return the reason for a rejection, or an empty string on success."""
+        """Record the id of a joining node's data directory (`incarnation`) in its member row, so that no other directory can join as it.
+
+        Return the reason for a rejection, or an empty string on success.
+        """
 
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.members.get(raft_id)
@@ -247,7 +253,7 @@ class MemberChanges:
     # ---- proposing
 
     async def _change(self, decide: Callable[[MemberTable], list[MemberRow]], author: Author = NOBODY) -> list[MemberRow]:
-        """Propose the rows that `decide` returns, retrying after a version conflict, and return them."""
+        """Propose the member rows that `decide(table)` returns, and return them. If another change commits first, start again."""
         until_ms = self._clock.mono_ms() + RETRY_FOR_MS
         table = self._table
         while True:

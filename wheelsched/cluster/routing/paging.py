@@ -48,10 +48,10 @@ def merged(
     *,
     descending: bool = False,
 ) -> tuple[list[Record], Position | None]:
-    """Merge pages from different groups into one sorted page, and return it with the position to continue after.
+    """Merge pages from different groups into one sorted page of at most `limit` records. Return it with the cursor for the next page.
 
-    Each input is a list of records and its own continuation position, or None at its end. The result stops at the earliest of these
-    positions, because records beyond it may still be missing.
+    Each page is a list of records and the cursor at which its group stopped reading, or None if the group has no more. `position(record)`
+    is the record's sort key. The result stops at the earliest of the cursors, because records beyond it may still be missing.
     """
     if len(pages) == 1:
         return list(pages[0][0]), pages[0][1]

@@ -53,7 +53,11 @@ class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Connectivity(Enum):
-    """How well this node can serve, compared with the others."""
+    """Whether this node reaches enough group leaders to serve requests.
+
+    `BEHIND`: a peer reaches the leaders of more groups than this node does.
+    `ISOLATED`: this node misses some leaders, and reaches either no leader at all or fewer than half of the nodes.
+    """
 
     SERVING = "serving"
     BEHIND = "behind"
@@ -61,7 +65,10 @@ class Connectivity(Enum):
 
 
 class Reachability:
-    """Tracks the gossip of the peers and derives this node's `connectivity` from it. Times are monotonic seconds."""
+    """Works out from the peers' periodic gossip which nodes and leaders this node can reach, and so whether it should serve requests.
+
+    The result is `connectivity`. Times are monotonic seconds.
+    """
 
     def __init__(self, replicas: MultiRaft, group_count: int, led: Callable[[], Sequence[int]], peers: Callable[[], Sequence[int]]) -> None:
         self._replicas = replicas
@@ -120,7 +127,7 @@ class Reachability:
         return LeaderGossip([(group, replicas.term_of(group)) for group in self._led()], replicas.leads(META_GROUP), self.missed_count)
 
     def update(self, now_s: float) -> None:
-        """Recompute `connectivity`, `unreached` and `missed_count` from the latest gossip."""
+        """Recompute from the latest gossip which peers are unreachable, how many groups have no reachable leader, and `connectivity`."""
         peers = self._peers()
         # Both directions count: a leader offers its jobs by calling the node at which the workers wait.
         reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._responded_s.get(node, _NEVER)) < SILENT_AFTER_S]

@@ -121,13 +121,13 @@ class LeaderRouter:
         return own if own_term > term or (own_term == term and own is not None) else node
 
     def require(self, *groups: int) -> None:
-        """Raise `NotLeader` unless this node may act for the groups at this instant."""
+        """Raise `NotLeader` unless this node leads all of these groups right now, with a valid leader lease."""
         for group in groups:
             if not self._replicas.leads(group):
                 raise NotLeader(f"group {group} is led by another node", leader=self.leader_of(group))
 
     def on_leads(self, node: int, groups: Sequence[tuple[int, int]]) -> None:
-        """Record that a node leads these groups and no others."""
+        """Record that a node leads exactly these groups, given as (group, term) pairs."""
         for group, (term, leader) in self._gossiped.items():
             if leader == node:
                 self._gossiped[group] = (term, None)
@@ -143,7 +143,7 @@ class LeaderRouter:
         self.on_leads(node, leads.groups)
 
     def on_changed(self) -> None:
-        """Gossip at once, because this node has gained or lost the leadership of a group."""
+        """Tell the peers at once which groups this node leads, because it has gained or lost a leadership."""
         self._gossip_wake.set()
 
     async def run(self) -> None:
@@ -154,7 +154,7 @@ class LeaderRouter:
             tasks.create_task(self._propose_deferred(), name="proposals")
 
     async def _watch_peers(self) -> None:
-        """Keep `reach` current, forget what silent nodes claimed to lead, and abort RPCs to leaders that were replaced."""
+        """Periodically update which peers are reachable, forget the leaderships of silent ones, and abort RPCs to replaced leaders."""
         while True:
             now_s = _now_s()
             self.reach.update(now_s)
@@ -231,7 +231,8 @@ class LeaderRouter:
     ) -> Result:
         """Run an operation at the group's leader: `here()` if that is this node, otherwise `there(node)`.
 
-        Retry for up to `PATIENCE_S` while the leader is unknown or unavailable. Retry after an unknown outcome only if `is_safe` is true.
+        Retry for up to `PATIENCE_S` while the leader is unknown or unavailable. After an unknown outcome, retry only if `is_safe` says that
+        repeating the operation is harmless.
         """
         until_s, unknown = _now_s() + PATIENCE_S, None
         while True:
@@ -275,7 +276,10 @@ class LeaderRouter:
         return call.decode_result(await self.request(node, call.name, call.encode(arguments), timeout_ms))
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
-        """Return another node's raw response. Raise `OutcomeUnknown` early if that node goes silent and others take over its groups."""
+        """Send an encoded RPC to another node and return the encoded response.
+
+        Raise `OutcomeUnknown` without waiting for the timeout if that node goes silent and other nodes take over its groups.
+        """
         scope = asyncio.timeout(None)
         try:
             async with scope:
@@ -516,5 +520,5 @@ def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
 
 
 def _is_discard_not_found(command: AnyCommand, answer: CommandResult) -> bool:
-    """Return whether a `Discard` found no job. If it was sent before, that first attempt may be what deleted the job."""
+    """Return whether the command is a `Discard` that found no job. On a retry this is ambiguous: the first try may have deleted the job."""
     return isinstance(command, Discard) and answer.reply is not None and answer.reply.refusal == NotFound.code

@@ -62,7 +62,7 @@ assert CLAIM_JOBS_MAX * (PAYLOAD_BYTES_DEFAULT + JOB_BYTES) <= ANSWER_BYTES_MAX
 
 
 def split_to_fit(jobs: list[ClaimedJob]) -> tuple[list[ClaimedJob], list[ClaimedJob]]:
-    """Split the jobs into the leading ones that fit into one response, at least one, and the rest."""
+    """Split the jobs, in order, into those that fit into one RPC response (always at least one) and the rest."""
     size = 0
     for position, job in enumerate(jobs):
         size += JOB_BYTES + len(job.payload) + len(job.spec.target)

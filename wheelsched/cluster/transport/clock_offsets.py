@@ -25,12 +25,14 @@ OFF_MS: Final = 250
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
+    """One measurement of a peer's clock offset, from one ping and its reply."""
+
     ahead_ms: int  # the peer's wall clock minus our monotonic one
     round_trip_ms: int
     at_mono_ms: int
 
     def agrees(self, other: _Sample) -> bool:
-        """Return whether both samples fit one offset within their error bounds, allowing 1 ms of rounding on each side."""
+        """Return whether two measurements could be of the same clock offset, given their error bounds and 1 ms of rounding each."""
         return abs(self.ahead_ms - other.ahead_ms) <= (self.round_trip_ms + other.round_trip_ms) // 2 + 2
 
 
@@ -67,7 +69,7 @@ class ClockOffsets:
         self._samples.pop(peer, None)
 
     def round_trip_ms(self, peer: int) -> int | None:
-        """Return the round trip of the peer's latest usable sample, or None if there is none."""
+        """Return the round-trip time of the latest usable ping to the peer, or None if there is none."""
         samples = self._samples.get(peer)
         return samples[-1].round_trip_ms if samples else None
 

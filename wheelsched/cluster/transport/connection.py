@@ -124,7 +124,7 @@ class PeerConnection(asyncio.Protocol):
             self.abort(f"the peer is reading too slowly: {self.waiting_bytes:,} bytes are queued for it")
 
     def wake(self) -> None:
-        """Schedule a flush, which asks `on_writable` for frames, after the current loop iteration."""
+        """Schedule a write after the current loop iteration. That write first calls `on_writable` to collect the queued frames."""
         if not self._flush_due and self._transport is not None:
             self._flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)

@@ -69,7 +69,10 @@ class Dialer:
         await self._clock.sleep_until(self._clock.mono_ms() + wait_ms)
 
     async def dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
-        """Connect to the peer and run the handshake. Return None on failure, and log the reason unless it repeats the last one."""
+        """Connect to the peer and run the handshake. Return None on failure, and log the reason unless it repeats the last one.
+
+        `bulk` is the snapshot transfer that the connection is for, or None for the peer's permanent connection.
+        """
         host, port = peer.next_address()
         connection = self._new_connection()
         link = self._links[connection] = Link(connection, is_caller=True, peer=peer, bulk=bulk)

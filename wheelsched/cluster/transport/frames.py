@@ -98,7 +98,7 @@ class Hello(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 class Confirm(FrameBody, frozen=True, array_like=True, gc=False):
-    """Completes the handshake. The caller's frame carries its proof of the shared secret, and the listener's is empty."""
+    """Completes the handshake. The dialing node's frame proves that it knows the shared secret, and the listener's is empty."""
 
     proof: bytes = b""
 

@@ -59,7 +59,10 @@ class Identity:
     earlier_secret: bytes = field(default=b"", repr=False)
 
     def secret_for(self, peer_release: str) -> bytes:
-        """Return the secret as a peer of this release knows it, so that a rolling upgrade works with any secret file."""
+        """Return the shared secret as a peer that runs `peer_release` reads it from the secret file.
+
+        Release 0.1 keeps a byte order mark that later releases strip. Matching that lets a rolling upgrade work with any secret file.
+        """
         return self.earlier_secret if self.earlier_secret and peer_release.startswith("0.1.") else self.secret
 
 
@@ -136,7 +139,10 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
 
 
 def _is_format_0(hello: Hello) -> bool:
-    """Recognize the format 0 release. It claims protocol 1, but it is the only one that lacks the shared setting `feed.keep_s`."""
+    """Return whether the sender of `hello` runs the early release that stores data in format 0.
+
+    That release also announces protocol 1, so it is recognized as the only one that lacks the shared setting `feed.keep_s`.
+    """
     return hello.release == "0.1.0" and bool(hello.settings) and "feed.keep_s" not in dict(hello.settings)
 
 
@@ -169,9 +175,10 @@ def advertised_address(theirs: Hello) -> tuple[str, int] | None:
 
 
 def proof_of(secret: bytes, *, caller: Hello, listener: Hello, by_caller: bool) -> bytes:
-    """Return an HMAC showing that its sender knows the secret and saw both nonces, or empty bytes if there is no secret.
+    """Return the HMAC with which one side of a handshake proves that it knows the shared secret, or empty bytes if there is no secret.
 
-    The HMAC covers the sender's role, so that one side's proof cannot be replayed as the other's.
+    The HMAC covers both sides' nonces. It also covers whether the dialing side sends it (`by_caller`), so that one side's proof cannot be
+    replayed as the other's.
     """
     if not secret:
         return b""

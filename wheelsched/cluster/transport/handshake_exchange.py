@@ -117,7 +117,7 @@ class HandshakeExchange:
         return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
 
     def _membership_refusal(self, theirs: Hello) -> Refusal | None:
-        """Return a refusal if the sender of `theirs` is not a current peer under that name and raft id."""
+        """Return a refusal unless the name and raft id in the peer's `Hello` are those of a current member of the cluster."""
         peer = self._peers.get(theirs.raft_id)
         if peer is None or peer.address.name != theirs.name:
             namesakes = [node for node, other in self._peers.items() if other.address.name == theirs.name]

@@ -36,7 +36,7 @@ class Handlers:
     `on_unreachable(node)`: reports that messages to the node were lost.
     `on_not_connected(node, reason)`: reports each failed connection attempt, so that bootstrap can tell who rejects this node and why.
     `admit(hello)`: returns a reason to reject the peer, or None. Both sides call it before any traffic is exchanged. This is where a node
-        durably records a peer's incarnation and rejects a different one.
+        durably records the id of a peer's data directory, and rejects a peer whose id has changed.
     """
 
     on_raft: OnRaft

@@ -152,9 +152,9 @@ class OutgoingSnapshot:
         self._wake.set()
 
     def sweep(self, now_mono_ms: int) -> None:
-        """Give up if nothing was acknowledged for too long, or if the peer has been disconnected longer than it keeps partial data.
+        """Fail the transfer if nothing was acknowledged for too long, or the peer has been away so long that it dropped the chunks.
 
-        A stalled transfer is costly: the group's log cannot be compacted, and other snapshots wait for the slot.
+        A stalled transfer is costly: the group's log cannot be compacted, and other snapshots wait for their turn.
         """
         if self._is_waiting or self._verdict is not None:
             return

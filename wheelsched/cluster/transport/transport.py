@@ -177,7 +177,7 @@ class Transport:
         self.identity = replace(self.identity, settings=settings)
 
     def require_format(self, format_version: int) -> None:
-        """Reject new connections with peers that do not offer this format."""
+        """Reject future connections with peers that do not support at least this version of the storage format."""
         lowest, highest = self.identity.versions
         self.identity = replace(self.identity, versions=(max(lowest, format_version), highest))
 
