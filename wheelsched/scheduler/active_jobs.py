@@ -1,4 +1,6 @@
-"""Finds the leased, retrying and held jobs from the leader's memory, for job listings.
+"""Finds the running, retrying and held jobs in the leader's memory, for job listings.
+
+A held job stays SCHEDULED after the watermark has passed its due time, until a `Fire` command lists it by id.
 
 The index on disk orders all unfinished jobs by `fire_at` alone. Using memory lets a listing of a few retrying jobs skip the whole QUEUED
 backlog, without an extra index row for every create and claim.
@@ -22,7 +24,10 @@ _AT_ONCE = 2_000
 
 
 class ActiveJobs:
-    """A view of the leased, retrying and held jobs in the groups that this node leads."""
+    """Lists the jobs that the watermark has passed but that are not QUEUED, in the groups that this node leads.
+
+    These *active* jobs are running, waiting to retry, or *held*: waiting for a `Fire` command that lists them by id.
+    """
 
     def __init__(
         self, leases: Leases, timers: Timers, loader: TimerLoader, watermark_ms: Callable[[int], int], *, group_count: int
@@ -34,7 +39,7 @@ class ActiveJobs:
         self._group_count = group_count
 
     def knows(self, groups: Iterable[int]) -> bool:
-        """Return whether these groups have been rebuilt, so that memory has all their active jobs."""
+        """Return whether all active jobs of these groups are in memory. They are not while a new leader is still loading a group."""
         return not self._loader.is_behind or not any(map(self._loader.is_rebuilding, groups))
 
     def is_active(self, sort_key: bytes) -> bool:
@@ -44,10 +49,11 @@ class ActiveJobs:
         return self._leases.get(job_id) is not None or self._timers.details_of(group, serial) is not None
 
     async def find(self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status]) -> AsyncIterator[list[bytes]]:
-        """Yield batches of the index sort keys (`keys.place`) of active jobs at or below the watermarks, in no particular order.
+        """Yield the active jobs that have one of `statuses`, as batches of their sort keys in the queue index (`keys.place`).
 
-        The result has all jobs in `statuses`, and may include some that have changed since. SCHEDULED selects held jobs, and an empty
-        `queue` selects all queues. The cost is O(leased + retrying + held).
+        The keys are in no particular order, and may include jobs that have changed since the call. Only jobs whose `fire_at` the watermark
+        has reached are listed. SCHEDULED selects held jobs, which wait for a `Fire` that lists them by id. An empty `queue` selects all
+        queues. The cost is O(leased + retrying + held).
         """
         # Copy both lists without awaiting in between, so that a job that moves from one to the other is not missed.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]

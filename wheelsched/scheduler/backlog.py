@@ -21,7 +21,10 @@ Head = tuple[int, int, bool]  # (due time, lane, whether it is a callback)
 
 
 class Backlog:
-    """Answers questions about the QUEUED jobs of a queue. It drops the stale records that it meets, and then calls `on_stale`."""
+    """Answers how long a queue's QUEUED jobs have been waiting, and how many are ahead of a given job.
+
+    Ready queues may contain stale records, whose jobs have since changed. This class drops those that it meets, and then calls `on_stale`.
+    """
 
     def __init__(
         self, store: Store, targets: CallbackTargets, watermark_ms: Callable[[int], int], on_stale: Callable[[], None], *, group_count: int
@@ -33,12 +36,16 @@ class Backlog:
         self._group_count = group_count
 
     def oldest_ms(self, queue: QueueState) -> int | None:
-        """Return when the longest-waiting job became due, or None if a single bounded pass finds no job."""
+        """Return when the queue's longest-waiting job became due, or None if none is found.
+
+        The search gives up after `_READS_AT_ONCE` records of jobs that are no longer QUEUED.
+        """
         return min((due_ms for due_ms, _, _ in self._read_heads(queue)[0]), default=None)
 
     async def heads(self, queue: QueueState) -> list[Head]:
-        """Return the first job of each ready queue, yielding to the event loop while skipping stale records, of which a bulk cancel leaves
-        thousands.
+        """Return (due time, lane, whether it is a callback) for the first job in each of a queue's ready queues.
+
+        A bulk cancel leaves thousands of stale records in front of those jobs, so this yields to the event loop while it drops them.
         """
         while True:
             heads, dropped = self._read_heads(queue)
@@ -48,7 +55,10 @@ class Backlog:
                 return heads
 
     def _read_heads(self, queue: QueueState) -> tuple[list[Head], int]:
-        """Return the first job of each ready queue as far as found, and the number of stale records dropped (at most `_READS_AT_ONCE`)."""
+        """Do one pass of `heads`, and return the first jobs found so far and the number of stale records dropped.
+
+        The pass stops once it has dropped `_READS_AT_ONCE` records.
+        """
         heads: list[Head] = []
         dropped = 0
         if not any(queue.queued):
@@ -70,7 +80,11 @@ class Backlog:
         return heads, dropped
 
     async def count_ahead(self, queue: QueueState, job: JobState, most: int) -> int:
-        """Count the jobs of the same kind (task or callback) that precede a QUEUED job by lane, priority and time. Stop at about `most`."""
+        """Count the jobs that are ahead of a QUEUED job in its queue, stopping at about `most`.
+
+        Jobs are ordered by lane (precise before flexible), priority and `fire_at`. Jobs for workers and HTTP callbacks are counted
+        separately.
+        """
         own = (job.lane, ready_index_of(job), job.fire_at_ms, job.serial)
         ahead: list[tuple[int, tuple[int, int]]] = []
         for lane, ready_index, ready in queue.ready_queues():
@@ -99,5 +113,5 @@ class Backlog:
 
 
 def _has_no_stale(queue: QueueState) -> bool:
-    """Return whether the queue has only tasks and exactly one record for each QUEUED job."""
+    """Return whether the queue's ready records can be trusted without reading rows: one per QUEUED job, and no callbacks."""
     return not queue.has_callbacks and queue.ready_count == sum(queue.queued)

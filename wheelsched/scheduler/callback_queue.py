@@ -65,7 +65,7 @@ class _Choice(NamedTuple):
 
 
 class CallbackQueue:
-    """Serves the executor's claims from the ready callbacks of all queues, and tracks the calls in flight."""
+    """Hands ready callback jobs from all queues to the executor (the process that makes HTTP calls), and tracks the calls in flight."""
 
     def __init__(
         self, claims: CallbackClaimer, slot_count: int, weight_of: Callable[[str], int], yield_to_due_jobs: Callable[[], Awaitable[None]]
@@ -110,7 +110,11 @@ class CallbackQueue:
             await self._sweep()
 
     async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
-        """Each time `began` is set, wait for `pause_ms` and for due jobs to start, then call `end` and unpark jobs."""
+        """Run the timer of a recurring pause in handing out callbacks, until cancelled.
+
+        Each time `began` is set, wait for `pause_ms` and let due jobs start. Then call `end` to lift the pause, and requeue the jobs that
+        were waiting for their targets.
+        """
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
             await self.yield_to_due_jobs()
@@ -131,7 +135,7 @@ class CallbackQueue:
     # Waiting claims.
 
     def wants(self, tenant: str) -> bool:
-        """Return whether the executor is waiting for jobs and the tenant has a free slot."""
+        """Return whether the executor is waiting for jobs and the tenant may begin another call."""
         return bool(self._waiters) and self.targets.tenant_capacity(tenant) > 0
 
     def on_capacity(self, queue: QueueState) -> None:
@@ -182,7 +186,7 @@ class CallbackQueue:
     # Fair selection.
 
     def _take(self, jobs_max: int) -> list[tuple[QueueState, Reservation]]:
-        """Reserve up to `jobs_max` callbacks, divided among lanes, tenants and priorities as the module describes."""
+        """Reserve up to `jobs_max` callbacks: precise before flexible, then divided among tenants and priorities by their weights."""
         if not self._claims.is_open or not self._ready or self._is_draining:
             return []
         self._review_last_take()
@@ -205,7 +209,10 @@ class CallbackQueue:
         return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
 
     def _review_last_take(self) -> None:
-        """Delay or switch to round robin the tenants whose jobs were mostly parked in the previous claim.
+        """Keep the jobs of an unavailable endpoint from holding up other callbacks, based on what the previous claim found.
+
+        If most of a tenant's jobs were parked (set aside until their target has capacity), every second claim takes from its queues round
+        robin instead of earliest first. If many were, the tenant is also skipped until no other job is about to start.
 
         This runs before the next claim instead of when the previous one completes, because several claims can be in flight at once.
         """
@@ -254,7 +261,7 @@ class CallbackQueue:
             del self._ready[queue.tenant]
 
     def _take_of(self, choices: Sequence[_Choice], shares: PriorityShares, lane: int, count: int) -> int:
-        """Reserve up to `count` callbacks of one tenant and lane, and return how many were reserved."""
+        """Reserve up to `count` callbacks of one lane from one tenant's queues, split among priorities by `shares`. Return how many."""
         ready = [_ready_in(choice.queue, lane) for choice in choices]
         critical, default, bulk = (sum(of_queue[priority] for of_queue in ready) for priority in range(PRIORITY_COUNT))
         taken = 0
@@ -265,7 +272,10 @@ class CallbackQueue:
     # Admission. `claims.py` calls these methods for each reserved callback, once its row has been read.
 
     def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
-        """Hold a slot for a job's call and return True, or park the job and return False."""
+        """Take one of the node's call slots for a callback job, and return True.
+
+        If the job's target can take no more calls now, park the job (keep it out of its ready queue until the target can) and return False.
+        """
         if job.job_id in self._chosen:
             return True  # a duplicate record; the state machine rejects one of the two claims
         url = _url_of(job)
@@ -282,22 +292,25 @@ class CallbackQueue:
         return True
 
     def on_stale(self) -> None:
-        """Unpark more jobs, because some reserved records were stale."""
+        """Requeue more of the jobs that are waiting for their targets, after ready records of changed jobs were dropped.
+
+        A dropped record may have been requeued for capacity that it will now never use.
+        """
         self.targets.on_stale()
         self._unpark_soon()
 
     def on_unclaimed(self, job_id: bytes) -> None:
-        """Free the slot of a job whose claim failed."""
+        """Free the call slot that `try_acquire_slot` took for a job, because the job's claim failed."""
         if (call := self._chosen.pop(job_id, None)) is not None:
             self._end(call, TargetHealth.UNKNOWN)
 
     def on_claimed(self, state: JobState) -> None:
-        """Assign a job's slot to the attempt that has just been leased."""
+        """Move the call slot that `try_acquire_slot` took for a job to its new attempt, which keeps the slot until `end`."""
         if (call := self._chosen.pop(state.job_id, None)) is not None:
             self._calls[state.job_id, state.fencing] = call
 
     def on_given_back(self, jobs: Sequence[ClaimedJob]) -> None:
-        """Free the slots of any callbacks among leased jobs that were never delivered."""
+        """Free the call slots of jobs that were leased but never reached the executor. Jobs that are not callbacks are ignored."""
         for job in jobs if self._calls else ():
             self.end(job.state.job_id, job.state.fencing)
 
@@ -308,7 +321,8 @@ class CallbackQueue:
     ) -> tuple[bool, int]:
         """Free the slot of a call that has ended or will not be made, and update its target's circuit breakers.
 
-        Return whether the attempt counts, and the call's duration in milliseconds. Ending the same call again has no effect.
+        Return whether the attempt counts against the job's attempt limit, which a failed probe of an open breaker does not, and the call's
+        duration in milliseconds. Ending the same call again has no effect.
         """
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
@@ -326,18 +340,21 @@ class CallbackQueue:
         return counts
 
     def _look_at(self, target: Target) -> None:
-        """Unpark a job to probe a target whose breaker has been open for long enough."""
+        """Requeue one of a target's waiting jobs as a probe, now that its circuit breaker has been open for long enough."""
         self.targets.touch(target)
         self._unpark()
 
     def reset(self, tenant: str, name: str) -> Host | None:
-        """Close a host's circuit breakers (see `CallbackTargets.reset`) and unpark its jobs."""
+        """Close a host's circuit breakers and requeue the jobs that they held back. Return the host, or None if it is unknown."""
         host = self.targets.reset(tenant, name)
         self._unpark_soon()
         return host
 
     def _unpark_soon(self) -> None:
-        """Unpark jobs once, at the end of this loop iteration, since hundreds of calls may end in one iteration."""
+        """Arrange to requeue the jobs whose targets have capacity again.
+
+        This happens once, at the end of the loop iteration, since hundreds of calls may end in one iteration.
+        """
         if not self._is_unpark_scheduled:
             self._is_unpark_scheduled = True
             self._loop.call_soon(self._unpark)

@@ -1,4 +1,4 @@
-"""Limits the concurrent calls to each callback target, and parks the jobs whose target has no capacity.
+"""Limits the concurrent calls to each callback target, and *parks* the jobs that must wait: keeps them out of their ready queues.
 
 A `Host` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a circuit
 breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a broken URL, and the host's spares a host
@@ -72,7 +72,9 @@ _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
 class Host:
-    """One origin of one tenant, with its circuit breaker and routes.
+    """One `scheme://host:port` that a tenant's callbacks go to, with its circuit breaker and its routes.
+
+    A *route* (`Target`) is one URL, or a pattern for URLs that differ only in ids.
 
     `routes` is keyed by URL or pattern, least recently called first. `failed` has the keys of the routes that have failed since the host
     last responded.
@@ -89,7 +91,7 @@ class Host:
         self.last_error = ""
 
     def route_of(self, url: str) -> tuple[str, str]:
-        """Return the key of the route that a URL belongs to, which may not exist yet, and the URL's pattern."""
+        """Return the key in `routes` for a URL, and the URL's pattern: its path without ids and query. The route may not exist yet."""
         if (route := self.routes.get(url)) is not None:
             return url, route.pattern
         pattern = _ID_OR_QUERY.sub("", "/" + url.partition("://")[2].partition("/")[2]) + " *"
@@ -100,7 +102,10 @@ class Host:
         return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
 
     def allows_trial(self, target: Target) -> bool:
-        """Return whether a route may make one call although the host's breaker has no capacity."""
+        """Return whether a route may make one call although the host's circuit breaker allows none.
+
+        This keeps one broken URL from holding up the host's other routes.
+        """
         if target.in_flight or target.key in self.failed:
             return False
         return sum(route.in_flight > 0 or route.key in self.failed for route in self.routes.values()) < SUSPECT_ROUTES_MAX
@@ -111,7 +116,7 @@ class Host:
 
 
 class Target:
-    """One route of a host, with its circuit breaker and parked jobs.
+    """A callback URL, or URLs of one host that differ only in ids, with a circuit breaker and the jobs waiting for it. Also called a route.
 
     `name` is the host's name. `failed_urls` are the URLs of the route's latest consecutive failures. `answers` is False while the target
     counts as unresponsive.
@@ -154,12 +159,12 @@ class Target:
 
     @property
     def line(self) -> tuple[str, bool]:
-        """The key of the line in which this target waits for slots."""
+        """The key of the wait list that this target joins if it gets no call slot: (tenant, whether the target is responsive)."""
         return self.tenant, self.answers
 
 
 class CallbackSlot:
-    """A slot that one call holds, from when its job is chosen until its outcome is reported."""
+    """One of the node's limited slots for concurrent HTTP calls, held from when a job is chosen until its outcome is reported."""
 
     __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_trial", "target", "url")
 
@@ -172,7 +177,11 @@ class CallbackSlot:
 
 
 class CallbackTargets:
-    """The table of targets that were called recently, have calls in flight, or have parked jobs. It allocates the slots among them."""
+    """Decides whether a callback may be made now, using circuit breakers and a fair division of the node's call slots.
+
+    It tracks the targets that were called recently, have calls in flight, or have *parked* jobs, which wait outside their ready queues
+    until the target has capacity.
+    """
 
     def __init__(self, slot_count: int, now_ms: Callable[[], int]) -> None:
         self._slot_count = slot_count
@@ -207,7 +216,10 @@ class CallbackTargets:
         return [host for (owner, _), host in self._hosts.items() if owner == tenant]
 
     def get(self, tenant: str, name: str, url: str | None = None) -> Host | Target | None:
-        """Return the route of a URL or its host, whichever has the worse breaker. Without a URL, consider all routes."""
+        """Return whichever has the worse circuit breaker state: the host `name` or its route for `url`.
+
+        Without a URL, compare the host with all its routes. Return None if the host is unknown.
+        """
         host = self._hosts.get((tenant, name))
         if host is None:
             return None
@@ -225,7 +237,7 @@ class CallbackTargets:
         return max((self.free - self._held[tenant] + 1) // 2, 0)
 
     def statistics(self) -> tuple[int, int]:
-        """Return the number of parked jobs, and the number of hosts with an open or probing breaker on the host or on any route."""
+        """Return the number of jobs waiting for their targets, and the number of hosts with any open or half-open circuit breaker."""
         held = (BreakerState.OPEN, BreakerState.PROBING)
         return self._parked_count, len({one.host for one in self._known if one.breaker.state in held or one.host.breaker.state in held})
 
@@ -246,7 +258,7 @@ class CallbackTargets:
         return target
 
     def begin(self, tenant: str, origin: Origin, url: str = "") -> CallbackSlot | None:
-        """Hold a slot for a call until `end`. Return None if the target has no capacity."""
+        """Take a slot for a call to `url`, to be freed with `end`. Return None if a circuit breaker or a lack of slots forbids the call."""
         target = self._route(tenant, origin, url)
         if target.returning:
             target.returning -= 1
@@ -275,11 +287,14 @@ class CallbackTargets:
 
     @property
     def is_pacing(self) -> bool:
-        """Whether a paced call has begun in this step. The caller must call `next_step` `PACE_MS` after this becomes True."""
+        """Whether a call to an unresponsive target has been counted against the rate limit on such calls since the last `next_step`.
+
+        The caller must call `next_step` `PACE_MS` after this becomes True.
+        """
         return bool(self._paced)
 
     def next_step(self) -> None:
-        """Start a new pacing step, which renews every tenant's allowance of paced calls."""
+        """Start a new interval of the rate limit on calls to unresponsive targets, so that every tenant may begin more of them."""
         self._paced.clear()
 
     def acquire_slot(self, target: Target) -> bool:
@@ -306,9 +321,9 @@ class CallbackTargets:
                 del by_tenant[target.tenant]
 
     def _capacity(self, target: Target, promised: int = 0) -> int:
-        """Return how many calls to a target may begin. If only slots are lacking, put the target in line for one.
+        """Return how many calls to a target may begin. If its breakers allow calls but it can get no slot, add it to a wait list.
 
-        `promised` is the part of the host's capacity that jobs unparked for its other routes will use.
+        `promised` is the part of the host's capacity that is set aside for requeued jobs of the host's other routes.
         """
         host, now_ms = target.host, self._now_ms()
         capacity = target.breaker.capacity(target.in_flight, now_ms)
@@ -329,7 +344,10 @@ class CallbackTargets:
         return min(capacity, left)
 
     def _left(self, target: Target) -> int:
-        """Return how many more slots a target may take under the sharing and pacing rules."""
+        """Return how many more call slots a target may take, ignoring its circuit breakers.
+
+        Some slots must stay free for other hosts and tenants, and calls to unresponsive targets may be rate limited.
+        """
         # An idle route is not charged for the slots that the other routes of its host hold.
         held = (target.in_flight and target.host.in_flight) if target.answers else self._unanswered[target.tenant]
         # Divide by three: each new call takes one free slot, and adds one each to the tenant's and the target's counts.
@@ -339,9 +357,9 @@ class CallbackTargets:
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
     def end(self, call: CallbackSlot, endpoint: TargetHealth, *, retry_after_ms: int = -1, error: str = "") -> bool:
-        """Free a call's slot and report its outcome to the breakers.
+        """Free a call's slot and report its outcome to the circuit breakers of its route and host.
 
-        Return False if the attempt does not count (see `CircuitBreaker.end`).
+        Return False if the call was a failed probe or trial, which does not count against the job's attempt limit.
         """
         target, host = call.target, call.target.host
         self._hold(target, -1)
@@ -370,7 +388,11 @@ class CallbackTargets:
         return counts
 
     def _split(self, shared: Target) -> None:
-        """Give the URLs that opened a shared route's breaker routes of their own, and let its other URLs go on."""
+        """Isolate the failing URLs of a route that several URLs share, after the route's circuit breaker has opened.
+
+        Each URL that failed at least `SPLIT_AFTER` times gets its own route with an open breaker. The shared breaker then closes, so that
+        the other URLs can be called again.
+        """
         host = shared.host
         urls = [url for url, count in Counter(shared.failed_urls).items() if count >= SPLIT_AFTER and url not in host.routes]
         if not urls or len(host.routes) >= 2 * ROUTES_MAX:
@@ -429,7 +451,7 @@ class CallbackTargets:
     # Parked jobs.
 
     def park(self, tenant: str, origin: Origin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
-        """Park a job whose target has no capacity."""
+        """Keep a job's record out of its ready queue `ref` until its target has capacity and `unpark` puts it back."""
         target = self._route(tenant, origin, url)
         target.parked.add(ref, record)
         self._parked[target] = None
@@ -439,7 +461,7 @@ class CallbackTargets:
                 oldest[ref.queue] = (target.parked.first(ref)[0], target, ref)
 
     def unpark(self) -> list[QueueState]:
-        """Return parked jobs to their ready queues if their targets have capacity again. Return the queues that received jobs."""
+        """Move waiting jobs back to their ready queues if their targets have capacity again. Return the queues that received jobs."""
         if not self._touched and not self._behind:
             return []
         touched, self._touched = self._touched, {}
@@ -493,8 +515,9 @@ class CallbackTargets:
 
     @staticmethod
     def _unpark_probe(target: Target, queues: dict[QueueState, None]) -> int:
-        """Unpark one job as a probe: the oldest of each ready queue in rotation, so that a job that breaks its receiver goes behind the
-        others.
+        """Requeue one waiting job to probe a half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
+
+        The ready queues take turns to supply their oldest job, so that a job that breaks its receiver goes behind the others.
         """
         for ref in list(target.parked):
             if ref.queue.may_take():
@@ -507,7 +530,7 @@ class CallbackTargets:
 
     @staticmethod
     def _unpark_lane(target: Target, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
-        """Unpark up to `capacity` jobs of a lane, by priority shares and then earliest first. Return how many.
+        """Requeue up to `capacity` of a target's parked jobs in one lane, by priority weight and then earliest first. Return how many.
 
         Jobs whose own queue has no capacity stay parked, because they would use up the target's capacity without starting.
         """
@@ -530,7 +553,10 @@ class CallbackTargets:
         return count
 
     def forget_parked(self, partitions: tuple[int, int] = (0, PARTITION_COUNT - 1)) -> None:
-        """Drop the parked jobs of a lost group, given its first and last partition, or all of them before a rebuild."""
+        """Drop the jobs that are waiting for their targets and lie in `partitions` (first, last).
+
+        Pass the partitions of a group that this node no longer leads. The default drops all jobs, before they are reloaded from disk.
+        """
         for target in list(self._parked):
             target.parked.forget_partitions(*partitions)
             if not target.parked:
@@ -540,7 +566,7 @@ class CallbackTargets:
         self._find_oldest(len(self._parked))
 
     def oldest_parked(self, queue: QueueState, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
-        """Return (due time, lane) of a queue's oldest parked job, or None if none is known.
+        """Return (due time, lane) of the queue's oldest job that is waiting for its target, or None if none is known.
 
         The result may lag by one second for every `SWEPT` targets. `due_at_ms(lane, (fire_at, serial))` returns None for a stale record,
         which is then dropped.
@@ -561,7 +587,10 @@ class CallbackTargets:
         return None
 
     def on_stale(self) -> None:
-        """Reset every target's count of unparked jobs, because some of those jobs were stale and their targets are unknown."""
+        """Forget how many requeued jobs each target is expecting, so that the next `unpark` can requeue others.
+
+        Call this after dropping ready records of changed jobs. Those calls will never be made, and their targets are unknown.
+        """
         self._returning.clear()
         for target in self._expected:
             target.returning = 0
@@ -569,7 +598,7 @@ class CallbackTargets:
         self._expected.clear()
 
     def has_parked(self, queue: QueueState) -> bool:
-        """Return whether a queue has parked callbacks. The answer may lag by about a second."""
+        """Return whether a queue has callbacks that are waiting for their targets. The answer may lag by about a second."""
         return queue in self._oldest
 
     def _find_oldest(self, count: int) -> list[Target]:

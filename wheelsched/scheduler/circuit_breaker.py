@@ -75,7 +75,7 @@ class CircuitBreaker:
         return max(self.window - in_flight, 0)
 
     def begin(self) -> int:
-        """Note that a call begins, and return the epoch to pass to `end`."""
+        """Note that a call begins. Return the breaker's epoch, with which `end` detects that the state has changed since."""
         self._is_probed = self.state is BreakerState.PROBING
         return self.epoch
 
@@ -130,6 +130,6 @@ class CircuitBreaker:
         self.opens_at_ms = max(now_ms + pause_ms, *self._retry_after)
 
     def reset(self) -> None:
-        """Close the breaker and restore the initial window, because the target is known to be healthy."""
+        """Close the breaker and restore the initial limit on concurrent calls, because the target is known to be healthy."""
         self._down_since_ms = -1
         self._close()

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ReservedJob(msgspec.Struct, frozen=True, gc=False):
-    """A job that is reserved for a claim, with its ready record and its stored row."""
+    """A job that was taken from a ready queue and is about to be claimed, with its packed queue record and its stored row."""
 
     job_id: bytes
     version: int
@@ -36,7 +36,7 @@ Records = Sequence[tuple[int, bytes]]  # (lane, packed records)
 
 
 def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
-    """Return the sorted key prefixes of the reserved jobs that are not in the job cache."""
+    """Return the sorted key prefixes with which to read from the store those reserved jobs that are not in the job cache."""
     return sorted(
         keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
         for lane, records in reservation
@@ -48,9 +48,11 @@ def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count:
 def found_in(
     reservation: Records, by_serial: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
-    """Look up reserved records in the job cache.
+    """Look up, in the job cache, the jobs whose records a claim has taken from a ready queue.
 
-    Return the plain jobs by group, the jobs that a cap may apply to, and the number of stale records.
+    Return three things: the jobs that can be claimed directly, by group; the jobs that must first be checked against the concurrency limit
+    of a schedule or job key; and the number of records that match no job any more. `kind` is `ReservedJob`, passed in for the compiled
+    copy.
     """
     by_group: dict[int, list[ReservedJob]] = {}
     runs: list[ReservedJob] = []

@@ -51,7 +51,7 @@ class RemoteClaimHook(Protocol):
         ...
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Offer ready jobs that have no local waiter to the nodes that want them (`QueueState.remote_demand`)."""
+        """Offer the ready jobs that no worker on this node is waiting for to the nodes whose workers are (`QueueState.remote_demand`)."""
         ...
 
     def serve_starved(self, queue: QueueState) -> None:
@@ -64,21 +64,21 @@ class RemoteClaimHook(Protocol):
 
 
 class CallbackHook(Protocol):
-    """The interface through which `Claims` reports to the `CallbackQueue`."""
+    """The interface through which `Claims` asks the `CallbackQueue` whether an HTTP call may be made, and reports the claim's outcome."""
 
     def on_capacity(self, queue: QueueState) -> None:
         """Note that a queue has newly ready callbacks, or has capacity for them again."""
         ...
 
     def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
-        """Hold a slot for a callback and return True, or park the job and return False.
+        """Take a call slot for a callback job and return True, or set the job aside until its target has capacity and return False.
 
         Each True must be followed by `on_unclaimed` or `on_claimed`.
         """
         ...
 
     def on_stale(self) -> None:
-        """Note that some reserved callback records were stale."""
+        """Note that some callback records taken from a ready queue were dropped, because their jobs had changed."""
         ...
 
     def on_unclaimed(self, job_id: bytes) -> None: ...
@@ -91,7 +91,7 @@ class CallbackHook(Protocol):
 
 
 class Claims:
-    """Serves this node's claims from its ready queues. No job is handed out before `open` is called."""
+    """Leases jobs from this node's ready queues to the workers that ask for them. No job is handed out before `open` is called."""
 
     def __init__(
         self, store: Store, replicas: MultiRaft, group_count: int, caps: Caps, on_started: Callable[[QueueState, list[JobState]], None]
@@ -112,7 +112,7 @@ class Claims:
         self.callback_hook: CallbackHook | None = None  # set before anything is claimed
 
     def open(self) -> None:
-        """Start handing out jobs, unless `withhold` is in force."""
+        """Start handing out jobs. After a call to `withhold`, this takes effect only once `admit` is called."""
         self._is_opened = True
         self._open = not self._is_withheld
 
@@ -126,11 +126,14 @@ class Claims:
         return self._open
 
     def withhold(self) -> None:
-        """Stop handing out jobs until `admit` is called, regardless of `open`."""
+        """Stop handing out jobs until `admit` is called, regardless of `open`.
+
+        A starting cluster node uses this while its queue limits may be out of date.
+        """
         self._is_withheld, self._open = True, False
 
     def admit(self, queues: Iterable[QueueState]) -> None:
-        """Undo `withhold`, and serve the given queues if claims are open."""
+        """Undo `withhold`. If `open` has been called, give the ready jobs of `queues` to waiting workers."""
         self._is_withheld, self._open = False, self._is_opened
         for queue in queues:
             if queue.ready_count or queue.has_callbacks:
@@ -173,7 +176,10 @@ class Claims:
     async def _wait(
         self, queues: Sequence[QueueState], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
     ) -> tuple[QueueState, Reservation] | list[ClaimedJob] | None:
-        """Wait as a long poll until `deadline`, in event loop time, and return the result of `Waiter.future`."""
+        """Wait as a long poll until there are jobs or `deadline` (event loop time) passes.
+
+        Return a queue and the jobs reserved in it, or jobs that another node has already leased, or None if there are no jobs.
+        """
         if deadline <= self._loop.time():
             return None
         waiter = Waiter(queues, jobs_max, lease_ms, worker)
@@ -227,7 +233,7 @@ class Claims:
             self._serve(queue)
 
     def _serve_in_turn(self, cap: TenantCap, queue: QueueState) -> None:
-        """Serve a queue under a tenant's cap, after the queues that the cap held back.
+        """Hand out a queue's jobs under its tenant's concurrency limit, after those of the queues that were already waiting for that limit.
 
         Otherwise one busy queue could keep all the capacity.
         """
@@ -268,7 +274,7 @@ class Claims:
             self.remote.on_surplus(queue)
 
     def serve_soon(self, queue: QueueState) -> None:
-        """Serve a queue at the end of this loop iteration.
+        """Give a queue's ready jobs to waiting workers at the end of this loop iteration.
 
         Jobs that are due at the same time become ready group by group. Deferring lets a waiter get the earliest job of all groups.
         """
@@ -304,7 +310,7 @@ class Claims:
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
     def end_promise(self, waiter: Waiter, jobs: list[ClaimedJob]) -> bool:
-        """Deliver the jobs that another node promised to a waiter, and return whether the waiter accepted them.
+        """End a long poll's wait for the jobs that another node was claiming for it. Return whether the poll accepted `jobs`.
 
         If `jobs` is empty, the waiter resumes waiting unless it has timed out or the node is stopping.
         """
@@ -324,7 +330,7 @@ class Claims:
     # Rate limits and unused reservations.
 
     def on_settings(self, queue: QueueState) -> None:
-        """Serve a queue whose settings have changed, cancelling the timer that was set for its old rate."""
+        """Hand out the jobs that a queue's new settings allow, and cancel the timer that was set for its old rate limit."""
         if (timer := self._rate_timers.pop(queue, None)) is not None:
             timer.cancel()
         self.serve(queue)
@@ -461,7 +467,7 @@ class Claims:
                     self.callback_hook.on_unclaimed(job.job_id)
 
     def _serve_all(self, reserved: list[tuple[QueueState, Reservation]]) -> None:
-        """Serve the queues of a finished claim, since reservations that did not become leases have freed capacity."""
+        """Offer the jobs of these queues to waiting workers after a claim, since reservations that did not become leases freed capacity."""
         for queue, _ in reserved:
             self.serve(queue)
 
@@ -499,7 +505,7 @@ class Claims:
                 self.callback_hook.on_claimed(state)
 
     def _find(self, queue: QueueState, reservation: Reservation) -> dict[int, list[ReservedJob]]:
-        """Return the reserved jobs that may be claimed, by group."""
+        """Look up the reserved jobs, and return by group those that may be claimed now. The reservations of the others end."""
         by_group, runs, stale = find(self._store, self._replicas.job_cache, reservation, self._group_count)
         if stale or runs or reservation.are_callbacks:
             return self._filter(queue, reservation, by_group, runs, stale)
@@ -508,7 +514,13 @@ class Claims:
     def _filter(
         self, queue: QueueState, reservation: Reservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
     ) -> dict[int, list[ReservedJob]]:
-        """Drop stale records and apply breakers and caps. Tasks that a cap parks are replaced by the next ones in the queue."""
+        """Return, by group, the reserved jobs that pass their circuit breakers and the concurrency limits of their schedules or job keys.
+
+        The others are parked until there is capacity. A worker's claim takes the next jobs of the queue in their place.
+
+        `by_group` has the jobs with no schedule or key limit, and `runs` those that may have one. `stale` is the number of records that
+        matched no job, whose reservations end here.
+        """
         self._drop_stale(queue, reservation, stale)
         if reservation.are_callbacks:
             by_group = {group: admitted for group, of_group in by_group.items() if (admitted := self._acquire_slots(queue, of_group))}
@@ -537,7 +549,7 @@ class Claims:
                 self.callback_hook.on_stale()
 
     def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
-        """Add the jobs that their caps admit to `by_group`, and return how many others there were."""
+        """Add to `by_group` the jobs in `runs` that their schedule's or job key's concurrency limit admits. Return how many were refused."""
         parked: list[tuple[Cap, bytes]] = []
         for job in runs:
             state = self._replicas.job_cache.by_id[job.job_id].state
@@ -553,7 +565,7 @@ class Claims:
         return len(parked)
 
     def _acquire_slots(self, queue: QueueState, jobs: Sequence[ReservedJob]) -> list[ReservedJob]:
-        """Return the callbacks that got a slot at their target. The others are parked, and their reservations end."""
+        """Return the callback jobs whose targets can take a call now. The others are set aside until then, and their reservations end."""
         assert self.callback_hook is not None
         admitted = [job for job in jobs if self.callback_hook.try_acquire_slot(queue, job)]
         for _ in range(len(jobs) - len(admitted)):

@@ -1,4 +1,4 @@
-"""A slow background sweep that compares the rows at or below the watermark with memory, and repairs what is missing.
+"""A slow background check that every due or running job on disk is also in the leader's memory. It restores any that are missing.
 
 Every repair indicates a bug, so the repair count must stay zero. Ready queues hand out jobs in order of (fire_at, serial). So a QUEUED job
 has been lost if it sorts before the head of its ready queue and is neither reserved nor spilled, or if it is spilled and no refill will
@@ -86,7 +86,7 @@ class ConsistencyCheck:
                 await self.sweep(pause_s=PAUSE_S)
 
     async def sweep(self, *, pause_s: float = 0.0) -> int:
-        """Check all led groups and lanes once, and return the number of repairs."""
+        """Check every group that this node leads once, and return how many missing jobs were restored. Sleep `pause_s` between slices."""
         repairs = 0
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in list(self._led):

@@ -228,9 +228,9 @@ class Dispatcher:
     # Start-up and changes of leadership.
 
     async def load(self) -> None:
-        """Load the precise lane and the upcoming timers of the led groups from disk, then start accepting claims.
+        """Load the due precise jobs and all upcoming timers of this node's groups from disk, then start accepting claims.
 
-        `run` loads the flexible lane's backlog, and any group that this node comes to lead later.
+        `run` loads the rest: the flexible jobs that are already due, and any group that this node comes to lead later.
         """
         await self.loader.rebuild_lane(Lane.PRECISE)
         await self.loader.load_ahead()
@@ -238,7 +238,7 @@ class Dispatcher:
             self.claims.open()
 
     def lead(self, group: int) -> None:
-        """Start acting as a group's leader. The loader then reads the group's jobs into memory, precise lane first."""
+        """Start acting as a group's leader. The loader then reads the group's jobs into memory, precise jobs before flexible ones."""
         assert group not in self.led
         insort(self.led, group)
         self._led_terms[group] = self._replicas.term_of(group)
@@ -269,7 +269,7 @@ class Dispatcher:
         self.callbacks.targets.forget_parked(partitions)
 
     def _count_rows(self, group: int, sign: int) -> list[QueueState]:
-        """Add the group's jobs to the counts of their queues, or subtract them. Return those queues."""
+        """Add a group's stored job counts to its queues' totals (`sign` 1), or subtract them (`sign` -1). Return those queues."""
         queues = []
         for key, row in scan_rows(self._store, keys.COUNTS, keys.group_prefix(group), size=1_000):
             queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
@@ -282,7 +282,7 @@ class Dispatcher:
         return queues
 
     def read_settings(self) -> None:
-        """Read the settings of all queues, and whether the cluster is on hold, from the meta group's rows."""
+        """Read the settings of all queues, and whether the cluster is on hold, from the meta group, which stores cluster-wide state."""
         self._refresh_hold()
         prefix = keys.group_prefix(keys.META_GROUP) + b"q"
         for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
@@ -290,7 +290,10 @@ class Dispatcher:
             self._set_settings(self.queues.ensure(tenant.decode(), name.decode()), decode_queue(row))
 
     def _refresh_hold(self) -> None:
-        """Read whether the cluster is on hold, and pause or resume the components if that has changed."""
+        """Read whether the cluster is on hold, and pause or resume the components if that has changed.
+
+        A cluster can be restored from a backup *on hold*. Until it is released, no job fires, is claimed, expires or is purged.
+        """
         was_on_hold, self.on_hold = self.on_hold, self._store.get(keys.META, keys.HOLD_KEY) is not None
         if was_on_hold == self.on_hold:
             return
@@ -322,7 +325,7 @@ class Dispatcher:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether both lanes of every led group have been rebuilt, so that memory reflects every job that is due."""
+        """Whether every due or running job of the groups that this node leads has been loaded into memory."""
         return not self.loader.is_behind
 
     async def _reload(self) -> None:
@@ -390,7 +393,7 @@ class Dispatcher:
         self.claims.on_settings(queue)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
-        """Apply a queue's new settings, and park or unpark jobs if its limit per job key has changed."""
+        """Apply a queue's new settings. If `max_concurrency_per_key` has changed, reconsider which jobs belong in its ready queues."""
         key_limit = queue.settings.max_concurrency_per_key
         queue.set_settings(settings)
         if key_limit == settings.max_concurrency_per_key:
@@ -429,7 +432,7 @@ class Dispatcher:
         self._ready(group, lane, records, is_fired=True)
 
     def _hold_again(self, group: int, named: Sequence[TimerDetails]) -> None:
-        """Set the timers again of jobs that are still held although a `Fire` named them."""
+        """Set new timers for the jobs that a `Fire` command listed by id but did not fire, so that they are tried again."""
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, details.job_id) for details in named])
         for details, row in zip(named, rows, strict=True):
             state = None if row is None else decode_state(row)
@@ -466,15 +469,15 @@ class Dispatcher:
         return self.leases.count_runs(tenant, schedule)
 
     def _on_rebuilt(self, group: int) -> None:
-        """Unpark the schedule runs that could not start until all leases of the group had been loaded."""
+        """Requeue the schedule runs that had to wait until the group was loaded, because the number of running ones was unknown."""
         self._suspended.forget(group)
         for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def _on_stale(self) -> None:
-        """Unpark more jobs after stale ready records were dropped.
+        """Requeue more of the jobs that are waiting for a limit, after ready records of changed jobs were dropped.
 
-        A dropped record may have been unparked for free capacity that it will now never use. Nothing else would wake the next parked job.
+        A dropped record may have been requeued for free capacity that it will now never use. Nothing else would wake the next waiting job.
         """
         self.callbacks.on_stale()
         for queue in self.caps.unpark_runs():

@@ -21,9 +21,10 @@ _BYTES_MAX: Final = 16 * TIMER_BYTES
 
 
 def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: QueueRegistry) -> list[QueueState]:
-    """Copy due records into the queues that have no limit in force and whose waiters can take them all.
+    """Put copies of due timers into their ready queues before the `Fire` is proposed, so that waiting workers can claim the jobs early.
 
-    Return those queues, which the caller must serve at once.
+    Only queues with no limit in force, whose waiting workers can take all the jobs, get copies. Return those queues, which the caller must
+    pass to `Claims.serve` at once.
     """
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
@@ -43,7 +44,10 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
 
 
 def still_waiting(records: bytes, job_cache: JobCache) -> bytes:
-    """Return the fired records, leaving out those whose jobs have changed since, as they do when claimed early."""
+    """Return the fired `records` without those whose jobs have changed, for example because a worker has already claimed them.
+
+    A batch that is too large for early claims is returned unchanged.
+    """
     if len(records) > _BYTES_MAX:
         return records
     by_serial = job_cache.by_serial

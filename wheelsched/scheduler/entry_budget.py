@@ -64,7 +64,7 @@ class EntryBudget:
         self._flows = flows
 
     def commands_max(self, group: int, inbox: Sequence[Proposal | ProposalRun]) -> int:
-        """Return how many commands the group's next entry may take: one, or as many as stay within `WORK_MAX`."""
+        """Return how many commands from `inbox` the group's next log entry may take without exceeding `WORK_MAX`. This is at least one."""
         has_flows = self._flows.any_in(group)
         if len(inbox) == 1 and not has_flows:
             return ENTRY_COMMANDS_MAX  # one command, or one batch of plain creates or ends
@@ -86,7 +86,7 @@ class EntryBudget:
         return ENTRY_COMMANDS_MAX
 
     def _work(self, group: int, command: Any, counted: set[bytes]) -> float:
-        """Return the estimated work of one command.
+        """Return the estimated cost of applying one command, in units of one job created or cancelled.
 
         `counted` holds the flows and job keys already charged to this entry. A flow is charged once, because each of its tasks starts at
         most once however many others end.
@@ -118,7 +118,7 @@ class EntryBudget:
         return run.flow_size
 
     def _replaced_count(self, group: int, command: c.CreateWithKey, counted: set[bytes]) -> int:
-        """Return how many jobs a create may look at and replace."""
+        """Return how many existing jobs with the same job key a `CreateWithKey` may have to examine or replace."""
         if command.on_conflict < OnConflict.REPLACE:
             return 0
         digest = key_digest(command.tenant, command.queue, command.job_key)

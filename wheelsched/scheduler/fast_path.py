@@ -33,9 +33,10 @@ if not TYPE_CHECKING and _ROWS is not None:
 def find(
     store: Store, job_cache: JobCache, reservation: Records, group_count: int
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
-    """Look up the jobs of reserved records, reading any that are not in the job cache from disk.
+    """Look up the jobs whose records a claim has taken from a ready queue, reading from disk any that are not in the job cache.
 
-    Return the plain jobs by group, the jobs that a schedule's or job key's cap may apply to, and the number of stale records.
+    Return three things: the jobs that can be claimed directly, by group; the jobs that must first be checked against the concurrency limit
+    of a schedule or job key; and the number of records that match no job any more.
     """
     # Log entries trim the cache, but jobs that are looked up and then parked cause no entry, so trim it here. Do it first: a job evicted
     # after the read would be mistaken for a stale record.
@@ -51,7 +52,7 @@ class BatchedJobTracker(JobTracker):
     def on_change(
         self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]
     ) -> None:
-        """Handle the change as one batch if possible, and otherwise job by job."""
+        """Update memory for the jobs that one command changed, as `JobTracker.on_change` does, but in bulk if possible."""
         if not self._loader.is_reading:
             if not change.befores and (change.afters[0].run is None or not change.afters[0].job_key):
                 self._created(group, change.afters, ready, packed)

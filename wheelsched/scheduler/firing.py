@@ -1,4 +1,7 @@
-"""Sweeps due timers from the timing wheels, proposes a `Fire` for each group, and makes the jobs ready once it is applied."""
+"""Takes due timers from the timing wheels, proposes a `Fire` for each group, and makes the jobs ready once it is applied.
+
+Most jobs fire when the watermark passes them. A *held* job fires only if a `Fire` *names* it, that is, lists its id.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ YIELD_MS, YIELD_CROWDED_MS = 120, 5
 
 
 class _Pending(NamedTuple):
-    """A swept batch that becomes ready when the watermark reaches `until_ms`."""
+    """Due jobs that have left the timing wheel, and enter their ready queues when the group's watermark reaches `until_ms`."""
 
     until_ms: int
     lane: int
@@ -90,27 +93,27 @@ class FireLoop:
             self.wakeup.wake()
 
     def on_watermark(self, group: int, watermark_ms: int) -> None:
-        """Make ready the swept batches that the group's new watermark covers."""
+        """Move the due jobs that were waiting for the group's watermark to reach `watermark_ms` into their ready queues."""
         pending = self._pending.get(group)
         while pending and pending[0].until_ms <= watermark_ms:
             batch = pending.popleft()
             self._on_ready(group, batch.lane, batch.records)
 
     def forget(self) -> None:
-        """Drop all swept batches, because their jobs are about to be reloaded from disk."""
+        """Drop all due jobs that are waiting for a `Fire`, because they are about to be reloaded from disk."""
         self._pending.clear()
         self._unnamed.clear()
         self._flows.clear()
 
     def forget_group(self, group: int) -> None:
-        """Drop the swept batches and the pending proposal of a group that this node no longer leads."""
+        """Drop the due jobs that are waiting for a `Fire`, and the proposal in flight, of a group that this node no longer leads."""
         self._pending.pop(group, None)
         self._unnamed.pop(group, None)
         self._flows.pop(group, None)
         self._inflight.forget(group)
 
     def withdraw(self, group: int, lane: int, fire_at_ms: int, serial: int, version: int) -> None:
-        """Remove a job's record from its swept batch, because the job changed before the `Fire` was applied."""
+        """Keep a due job from entering its ready queue, because it changed after its timer went off but before the `Fire` was applied."""
         pending = self._pending.get(group)
         if not pending:
             return
@@ -136,9 +139,9 @@ class FireLoop:
         self._yield_limit_ms = YIELD_MS if left_ms else YIELD_CROWDED_MS
 
     def _yield_wait_ms(self) -> int:
-        """Return the time until the next or the latest precise job should have been delivered.
+        """Return how long background work should wait for a precise job that is about to fall due, or just did, to reach its worker.
 
-        It is not positive if there is no need to wait.
+        The result is zero or negative if there is no need to wait.
         """
         now_ms, next_ms = self._clock.wall_ms(), self._timers.next_precise_ms()
         at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._timers.precise_swept_ms, now_ms)
@@ -193,9 +196,9 @@ class FireLoop:
             return more or any(group not in self._inflight for group in self._flows)
 
     def _name_flows(self) -> None:
-        """Select due flows for the next `Fire`, with about `FLOW_TASKS_MAX` starting tasks in total.
+        """Select the due flows that the next `Fire` commands will start, up to about `FLOW_TASKS_MAX` starting tasks in total.
 
-        Other due jobs then wait only for this batch.
+        The remaining flows wait for a later pass, so that other due jobs are delayed by one such batch at most.
         """
         capacity = FLOW_TASKS_MAX
         for group in [group for group in self._flows if group not in self._inflight]:
@@ -209,16 +212,16 @@ class FireLoop:
                 return
 
     def _hold_again(self) -> None:
-        """Pass the held jobs of completed proposals to `on_named`, which sets new timers for any that did not fire."""
+        """Pass the jobs that completed `Fire` proposals listed by id to `on_named`, which sets new timers for any that did not fire."""
         for group, named, _ in self._inflight.take_completed():
             if named:
                 self._on_named(group, named)
 
     def _propose(self, now_ms: int) -> None:
-        """Propose a `Fire` for every group that has swept jobs and no proposal in flight.
+        """Propose a `Fire` for every group that has due jobs waiting for one and no proposal in flight.
 
-        This includes batches from earlier sweeps. If the clock was set back before the previous `Fire` was stamped, that `Fire` did not
-        cover its batch.
+        This includes jobs left from earlier passes. A `Fire` cannot move the watermark past its log entry's timestamp, so it misses its
+        jobs if the clock was set back just before that timestamp was taken.
         """
         waiting = [group for group, pending in self._pending.items() if pending]
         for group in dict.fromkeys((*self._unnamed, *waiting)):
@@ -230,7 +233,7 @@ class FireLoop:
                 self._inflight.propose(group, fires, named)
 
     def _await_watermark(self, group: int, lane: int, records: bytes, now_ms: int) -> None:
-        """Keep swept records until the group's watermark reaches `now_ms`, or make them ready at once if it already has."""
+        """Keep due timer records until the group's watermark reaches `now_ms`, or make their jobs ready at once if it already has."""
         if self._replicas.watermark_ms(group) >= now_ms:
             self._on_ready(group, lane, records)  # creating an immediately due job has already moved the watermark
         else:
@@ -238,7 +241,7 @@ class FireLoop:
 
     @staticmethod
     def _fire_held(held: list[TimerDetails]) -> list[Fire]:
-        """Return `Fire` commands that release the held jobs by name, without moving the watermark."""
+        """Return `Fire` commands that fire these jobs by id, at most `HELD_MAX` each, without moving the watermark."""
         return [
             Fire(0, [(details.job_id, details.version) for details in held[start : start + HELD_MAX]])
             for start in range(0, len(held), HELD_MAX)

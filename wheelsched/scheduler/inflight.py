@@ -69,7 +69,10 @@ class InflightProposals(Generic[Context]):
         future.add_done_callback(lambda _: self._on_late() if proposal.is_late else None)
 
     async def wait(self, patience_s: float | None) -> None:
-        """Wait up to `patience_s` for the proposals that are not already late. With None, wait for all of them without a limit."""
+        """Wait up to `patience_s` for the pending proposals, except those that an earlier call has already given up on.
+
+        If `patience_s` is None, wait for all of them without a limit.
+        """
         inflight = list(self._inflight.values())
         waited = [proposal.future for proposal in inflight if not proposal.future.done() and (patience_s is None or not proposal.is_late)]
         if waited:

@@ -169,7 +169,10 @@ class JobTracker:
             self._leases.watch_start(after.job_id, after.fire_at_ms + after.start_deadline_ms)
 
     def _note_new_rows(self, group: int, after: JobState, queue: QueueState) -> None:
-        """Lower the cached scan bounds if the job's new row or index row lies before them."""
+        """Make sure that range scans will find a job's new row and index row.
+
+        Scans skip deleted rows by starting at a cached lower bound (`ScanBounds`), which must move back if a new row lies before it.
+        """
         prefix = self._lane_prefixes[after.lane][group]
         if self._heads.lower_bound(keys.JOBS, prefix) is not prefix:
             self._heads.note_put(keys.JOBS, prefix, job_key_of(group, after))

@@ -1,4 +1,4 @@
-"""Enforces `max_concurrency_per_key`, and keeps the backlog of a large job key out of the ready queues.
+"""Enforces `max_concurrency_per_key`, and keeps the backlog of a job key with many jobs out of the ready queues.
 
 The key's index (`model/job_keys.py`) says how many of its jobs are leased and which are next. So a key's limit and order hold from the
 moment that a node leads its group, and parking a job just drops its ready record: `KeyCap.unpark` makes new records from the index. A job
@@ -52,7 +52,7 @@ class KeyReader:
         return KeyCap(self, queue, state, group_of(state.job_id, self._group_count))
 
     def row_of(self, state: JobState) -> KeyRow:
-        """Return the row of a job's key."""
+        """Return the stored row of a job's key, which counts the key's leased and waiting jobs."""
         return self.row(group_of(state.job_id, self._group_count), key_digest(state.tenant, state.queue, state.job_key))
 
     def row(self, group: int, digest: bytes) -> KeyRow:
@@ -80,7 +80,7 @@ class KeyReader:
 
 
 class KeyCap(Cap):
-    """The cap of one job key. If it has a limit, it also admits jobs only in the key's order."""
+    """Enforces `max_concurrency_per_key` for one job key. While that limit is set, jobs of one priority also start in order."""
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
 
@@ -150,7 +150,10 @@ class KeyCap(Cap):
         return [sort_key for sort_key in sort_keys if keys.parse_place(sort_key)[2] not in self._reserved_ids][:count]
 
     def _unpark(self, count_max: int) -> bool:
-        """Give the next jobs of each priority a ready record, as far as capacity allows. Return whether any job got one."""
+        """Put the key's next jobs of each priority into their ready queues, up to `count_max` each and as far as the limit allows.
+
+        Return whether any job was added.
+        """
         count = min(self.capacity(), count_max)
         if count <= 0:
             return False
@@ -169,7 +172,7 @@ class KeyCap(Cap):
 
 
 class _Unsorted(NamedTuple):
-    """Records that were kept out of a ready queue because they may belong to a large key."""
+    """Records of due jobs that stay out of their ready queue until it is known whether their job key has a large backlog."""
 
     queue: QueueState
     group: int
@@ -179,10 +182,13 @@ class _Unsorted(NamedTuple):
 
 
 class LargeKeys:
-    """Parks the jobs of large keys before they enter a ready queue, where other keys' jobs would have to wait behind them.
+    """Keeps the backlog of a job key with many jobs out of the ready queues, where other keys' jobs would have to wait behind it.
 
-    A timer's record does not name its job's key, and looking up a million of them takes seconds. But the record does name the partition.
-    So if a sample of a batch shows a large key, the records of that partition are set aside and sorted in the background.
+    A key is *large* if it has more than `LARGE_KEY_JOBS` unfinished jobs. Its due jobs are *parked*: they stay on disk until the key's
+    concurrency limit has room for them.
+
+    A timer's record does not name its job's key, and looking up a million of them takes seconds. But the record does name the partition. So
+    if a sample of a batch shows a large key, the records of that partition are set aside and looked up in the background.
     """
 
     def __init__(self, store: Store, job_cache: JobCache, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
@@ -201,7 +207,10 @@ class LargeKeys:
             self.changed[cap] = None
 
     def parks(self, queue: QueueState, state: JobState) -> bool:
-        """Park a QUEUED job if its key is large, and return whether it was parked. Call `unpark_changed` before the next await."""
+        """Keep a QUEUED job out of its ready queue if its job key has a large backlog, and return whether it was kept out.
+
+        Call `unpark_changed` before the next await, so that the key's next jobs become ready.
+        """
         if queue.settings.max_concurrency_per_key < 0 or not state.job_key:
             return False
         cap = self._caps.get(state)
@@ -216,12 +225,12 @@ class LargeKeys:
         return True
 
     def unpark_changed(self) -> list[QueueState]:
-        """Unpark jobs of the keys that have changed, and return the queues that received any."""
+        """Requeue the next jobs of each job key that has changed, if its limit has room. Return the queues that received any."""
         caps, self.changed = self.changed, {}
         return [queue for cap in caps for queue in self._caps.unpark(cap)]
 
     def without_large_keys(self, queue: QueueState, lane: int, ready_index: int, records: bytes) -> bytes:
-        """Return the records that may enter a ready queue now, and keep the others for `sort_slice`.
+        """Return the records that may enter a ready queue now. Keep for `sort_slice` those whose job key may have a large backlog.
 
         Call `unpark_changed` before the next await.
         """
@@ -240,7 +249,10 @@ class LargeKeys:
         return records
 
     def sort_slice(self) -> QueueState | None:
-        """Park or make ready some of the records that were set aside. Return their queue, or None if there are no more."""
+        """Look up some of the records that `without_large_keys` kept, and requeue those whose job keys have no large backlog.
+
+        Return their queue, or None if no records are left.
+        """
         if not self._unsorted:
             return None
         batch, size = self._unsorted.popleft(), _SORTED_AT_ONCE * TIMER_BYTES
@@ -254,11 +266,14 @@ class LargeKeys:
         return any(batch.group == group for batch in self._unsorted)
 
     def forget(self, group: int | None = None) -> None:
-        """Drop the unsorted records of a group that is no longer led, or of all groups."""
+        """Drop the records that are waiting for `sort_slice`: those of a group that this node no longer leads, or all if `group` is None."""
         self._unsorted = deque(batch for batch in self._unsorted if group not in (None, batch.group))
 
     def _states(self, lane: int, records: bytes) -> list[JobState]:
-        """Return the states of the jobs whose records are not stale. They are not added to the job cache, since they may wait for hours."""
+        """Return the states of the jobs in `records`, leaving out those that have changed since their record was made.
+
+        They are not added to the job cache, since they may wait for hours.
+        """
         versions, states, seeks = set(), [], []
         for fire_at_ms, serial, version, _ in TIMER.iter_unpack(records):
             versions.add((serial, version))

@@ -63,7 +63,7 @@ class Lease(msgspec.Struct, gc=False):
 
 
 class Leases:
-    """The leases and start deadlines of the jobs in the led groups, and the loop that expires them."""
+    """Tracks the leases of running jobs and the start deadlines of waiting ones, and proposes `Expire` when either runs out."""
 
     def __init__(
         self,
@@ -252,7 +252,7 @@ class Leases:
         self._starts.clear()
 
     def next_wall_ms(self) -> int | None:
-        """Return the wall time of the next lease or start deadline, or None. A virtual clock has to stop there."""
+        """Return the wall time at which the next lease or start deadline runs out, or None. A virtual clock must not jump past it."""
         now_wall, now_mono = self._clock.wall_ms(), self._clock.mono_ms()
         next_ms = self._next_ms()
         nexts = [] if next_ms is None else [now_wall + max(next_ms - now_mono, 0)]

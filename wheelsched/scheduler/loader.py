@@ -128,16 +128,16 @@ class TimerLoader:
 
     @property
     def is_behind(self) -> bool:
-        """Whether any group has rows at or below its watermark that have not been read yet."""
+        """Whether any group's due and running jobs (its rows at or below the watermark) are still being loaded."""
         return bool(self._behind)
 
     def is_rebuilding(self, group: int) -> bool:
-        """Return whether a group has rows at or below its watermark that have not been read yet."""
+        """Return whether this group's due and running jobs (its rows at or below the watermark) are still being loaded."""
         return bool(self._behind) and ((Lane.PRECISE, group) in self._behind or (Lane.FLEXIBLE, group) in self._behind)
 
     @property
     def is_reading(self) -> bool:
-        """Whether any scan is unfinished, above or below a watermark."""
+        """Whether any jobs are still being loaded, be they already due or coming up within the horizon."""
         return bool(self._behind or self._ahead)
 
     def will_read(self, group: int, state: JobState) -> bool:
@@ -149,9 +149,10 @@ class TimerLoader:
         return any(left is not None and left[0] <= key < left[1] for left in ranges)
 
     def cover_watermark(self, group: int) -> None:
-        """Move the group's marks past its watermark, if an entry overtook them. Call this before handling the entry's effects.
+        """Extend a group's loaded time range (`Timers.loaded_ms`) past its watermark, if a log entry has moved the watermark beyond it.
 
-        Otherwise a job between a mark and the watermark would be made ready by its effect, and read again when the mark moves.
+        Call this before handling the entry's effects. Otherwise a job between the end of the range and the watermark would be made ready by
+        its effect, and again when the loader reads it.
         """
         watermark_ms = self._watermark_ms(group)
         for lane, marks in enumerate(self._timers.loaded_ms):
@@ -162,7 +163,7 @@ class TimerLoader:
     # Loading ahead: rows above the watermark.
 
     async def load_ahead(self) -> None:
-        """Load the timers of every led group up to the horizon, precise lanes first."""
+        """Load the timers of every group that this node leads, up to the horizon. Precise jobs are loaded before flexible ones."""
         async with self._lock:
             for lane in (Lane.PRECISE, Lane.FLEXIBLE):
                 for group in list(self._led):
@@ -178,7 +179,7 @@ class TimerLoader:
                 await asyncio.sleep(0)
 
     def _move_mark(self, group: int, lane: int, until_ms: int) -> None:
-        """Advance the mark of a group and lane to `until_ms`, and extend the range that is left to read."""
+        """Extend the time range that is loaded for a group and lane to `until_ms`. The added rows are only noted here, and read later."""
         marks = self._timers.loaded_ms[lane]
         if until_ms > marks[group]:
             start, _ = self._ahead.get((lane, group), (keys.job_range(group, lane, marks[group]), b""))
@@ -243,7 +244,7 @@ class TimerLoader:
         return None if row is None else decode_state(row)
 
     def next_row_ms(self) -> int | None:
-        """Return the earliest `fire_at` that has not been loaded yet, or None. A virtual clock has to stop there."""
+        """Return the earliest `fire_at` that has not been loaded yet, or None. A virtual clock must not jump past it."""
         found = []
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in self._led:
@@ -274,7 +275,7 @@ class TimerLoader:
                 await self.wakeup.wait_until(again_ms)
 
     def _read_next(self) -> bool:
-        """Read a slice of the backlog and a slice of the timers of one group and lane. Return whether that one has more to read.
+        """Pick the next group and lane, and read one slice of its due jobs and one of its timers. Return whether it has more to read.
 
         Precise lanes come first. Groups take turns, also across changes of leadership, so that no group's backlog holds up the jobs and
         timers of another, and a node that keeps losing and regaining its groups does not always start with the same one.
@@ -292,7 +293,10 @@ class TimerLoader:
     # Rebuilding after a start or a clock step: rows at or below the watermark.
 
     async def rebuild_lane(self, lane: int) -> None:
-        """Load a lane's unfinished jobs at or below the watermarks, as ready, retrying, running or held according to their states."""
+        """Load the unfinished jobs of one lane (precise or flexible) whose `fire_at` the watermark has passed, in all led groups.
+
+        Each job goes into a ready queue, the timers or the leases, according to its state.
+        """
         async with self._lock:
             for group in list(self._led):
                 await self._rebuild_group(group, lane)
@@ -350,9 +354,10 @@ class TimerLoader:
     # Refilling spilled ready queues from the queue's index rows.
 
     def refill(self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
-        """Read about `rows_max` index rows from `mark` on, and return the records that belong in one ready queue.
+        """Read back from disk the jobs that did not fit in one ready queue, scanning about `rows_max` index rows.
 
-        Also return the mark to continue from, or None if everything up to the watermarks has been read.
+        `mark` is the (fire_at, serial) to start from. Return the jobs' packed records and the mark to continue from, which is None once
+        everything up to the watermarks has been read.
         """
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None

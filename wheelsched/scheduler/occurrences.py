@@ -1,4 +1,4 @@
-"""Processes the due occurrences of schedules, a slice at a time. One command decides an occurrence and creates its successor.
+"""Decides whether to run or skip each due occurrence of a schedule. The command with that decision also creates the next occurrence.
 
 A hundred thousand plain jobs can fire by moving one watermark, but each occurrence writes about ten rows. So occurrences are handled in
 small slices between other work, and no job has to wait behind all of them.
@@ -93,14 +93,20 @@ class Occurrences:
         self._began_ms: dict[int, int] = {}  # by group: when firing began; earlier occurrences were missed
 
     def begin(self, group: int) -> None:
-        """Record that firing starts now for a group, and resume its pending cancellations."""
+        """Start handling a group's occurrences, and resume the cancellations that its last leader left unfinished.
+
+        Occurrences that fell due before this moment are subject to their schedule's policy for missed runs.
+        """
         self._began_ms[group] = self._clock.wall_ms()
         self._began_mono_ms = self._clock.mono_ms()
         if not self.on_hold:
             self._resume_cancels(group)
 
     def _resume_cancels(self, group: int) -> None:
-        """Propose the cancellations that `overlap: replace` left to later entries and the last leader did not get to."""
+        """Propose the cancellations of replaced runs that the group's last leader left unfinished.
+
+        A schedule with `overlap: replace` may store some of its cancellations for later log entries to carry out.
+        """
         rows = scan_rows(self._store, keys.SCHEDULES, keys.pending_cancel_key(group), size=1_000)
         if cancels := [(group, msgspec.msgpack.decode(row, type=Cancel)) for _, row in rows]:
             with suppress(Unavailable):  # the group's next leader finds the rows again
@@ -137,7 +143,10 @@ class Occurrences:
         self._wakeup.wake()
 
     def __contains__(self, job_id: bytes) -> bool:
-        """Return whether an occurrence is in flight or awaiting a retry. One that has only been swept is still listed in `Timers`."""
+        """Return whether the occurrence with this job id is being decided or is awaiting a retry.
+
+        An occurrence that is only queued for a decision does not count, because `Timers` still lists it.
+        """
         return job_id in self._named
 
     def __len__(self) -> int:
@@ -153,7 +162,7 @@ class Occurrences:
                     await asyncio.sleep(0)
 
     async def run_once(self) -> bool:
-        """Decide one slice of occurrences. Return False if none is pending or the cluster is on hold."""
+        """Decide whether to run or skip up to `SLICE` due occurrences. Return False if none is pending or the cluster is on hold."""
         if not self._waits or self.on_hold:
             return False
         await self._slice(None)
@@ -168,7 +177,7 @@ class Occurrences:
         return bool(self._delayed) and self._delayed[0][0] <= self._clock.mono_ms()
 
     async def decide_now(self, tenant: str, name: str) -> None:
-        """Decide a schedule's next occurrence if it is due. Call this before changing the schedule."""
+        """Run or skip a schedule's next occurrence right away if it is due. Call this before changing the schedule."""
         group = self._group_of_schedule(tenant, name)
         for _ in range(TRIES_MAX):
             found = self._timetable.read(group, tenant, name)
@@ -186,7 +195,7 @@ class Occurrences:
             await self._replicas.propose_many(((group, command),), own=True).future
 
     async def _slice(self, patience_s: float | None) -> bool:
-        """Decide the next slice.
+        """Decide whether to run or skip up to `SLICE` due occurrences, and wait up to `patience_s` for the commands to be applied.
 
         Return False if nothing could be taken, as when all pending occurrences are in groups with a proposal in flight.
         """
@@ -201,7 +210,7 @@ class Occurrences:
             return bool(batch)
 
     def _take(self) -> list[_Waiting]:
-        """Remove and return the next slice.
+        """Remove and return up to `SLICE` due occurrences, starting with those that are being retried.
 
         Occurrences of groups with a proposal in flight move to the back, so that they block no others.
         """
@@ -272,7 +281,7 @@ class Occurrences:
                     self._named.discard(item.details.job_id)
 
     def _read(self, batch: list[_Waiting]) -> list[tuple[_Waiting, Definition, Course]]:
-        """Return each occurrence with its schedule's definition and course.
+        """Return each occurrence with its schedule's definition and progress (`Course`).
 
         Drop those that are no longer their schedule's next occurrence.
         """
@@ -297,7 +306,10 @@ class Occurrences:
         return schedules
 
     def _must_wait_for_reports(self, definition: Definition, course: Course, began_ms: int) -> bool:
-        """Return whether an overlap decision should wait, because workers may not yet have told this new leader that runs have ended."""
+        """Return whether to postpone an occurrence that its schedule's overlap policy might apply to, just after a change of leader.
+
+        Earlier runs may only seem to be running, because their workers have not yet told this new leader that they ended.
+        """
         return (
             self._is_automatic
             and bool(course.runs)

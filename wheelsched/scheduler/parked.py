@@ -1,4 +1,4 @@
-"""Holds ready jobs that cannot start yet outside their ready queues, so that claims do not examine them again and again."""
+"""Holds *parked* jobs: due jobs that a limit keeps from starting. They wait outside their ready queues, so that claims need not skip them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from wheelsched.scheduler.structures import without_partitions
 
 
 class ReadyQueueRef(NamedTuple):
-    """Identifies one ready queue; see `QueueState.ready_queue`."""
+    """Identifies one ready queue by its queue, its lane (precise or flexible) and its index, which encodes priority and kind of job."""
 
     queue: QueueState
     lane: int
@@ -18,7 +18,10 @@ class ReadyQueueRef(NamedTuple):
 
 
 class Parked(dict[ReadyQueueRef, bytearray]):
-    """The packed records of parked jobs, by the ready queue that they came from and in the order of parking. No value is ever empty."""
+    """The packed records of due jobs that are waiting for a limit, keyed by the ready queue that they were taken from.
+
+    Each value has its records in the order in which they were added, and is never empty.
+    """
 
     @property
     def count(self) -> int:
@@ -28,7 +31,7 @@ class Parked(dict[ReadyQueueRef, bytearray]):
         self.setdefault(ref, bytearray()).extend(record)
 
     def unpark(self, ref: ReadyQueueRef, count: int) -> int:
-        """Return up to `count` of the first records to their ready queue, and return how many there were."""
+        """Move up to `count` records back to the ready queue `ref`, in the order in which they were added. Return how many were moved."""
         records = self[ref]
         taken = bytes(records[: count * TIMER_BYTES])
         del records[: len(taken)]
@@ -43,7 +46,7 @@ class Parked(dict[ReadyQueueRef, bytearray]):
         return at_ms, serial
 
     def drop_first(self, ref: ReadyQueueRef) -> None:
-        """Drop the first record that was parked from a ready queue, because it is stale."""
+        """Drop the first record that was taken from the ready queue `ref`, because its job is no longer QUEUED."""
         del self[ref][:TIMER_BYTES]
         if not self[ref]:
             del self[ref]

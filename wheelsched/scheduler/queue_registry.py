@@ -50,7 +50,10 @@ class QueueRegistry:
         return self._by_name.get((tenant, name))
 
     def get_capped(self, tenant: str, name: str) -> QueueState | None:
-        """Return the named queue, or the tenant's `TenantCap` if `name` is empty."""
+        """Return the named queue. If `name` is empty, return the pseudo-queue that holds the tenant's concurrency limit (`TenantCap`).
+
+        Return None if there is no such queue or limit.
+        """
         return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
 
     def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueState]:
@@ -104,7 +107,7 @@ class QueueRegistry:
         return self._by_number[number]
 
     def spilled(self) -> list[QueueState]:
-        """Return the queues that have QUEUED jobs only on disk. The cost is proportional to the number of such queues."""
+        """Return the queues that have overflowed, so that some of their QUEUED jobs are only on disk. Other queues are not visited."""
         for queue in [queue for queue in self._spilling if not queue.is_spilled]:
             del self._spilling[queue]
         return list(self._spilling)

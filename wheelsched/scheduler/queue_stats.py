@@ -77,7 +77,7 @@ class MovingCount:
         return self._total, buckets[0][0] if buckets else now_ms
 
     def peak(self, from_ms: int) -> int:
-        """Return the larger count of the last two buckets that reach `from_ms`.
+        """Return the higher event count of the window's two newest time buckets, ignoring any whose last event was before `from_ms`.
 
         Two are compared because the last may have only just begun.
         """
@@ -100,7 +100,7 @@ class QueueStats:
 
 
 class HourlySeries:
-    """One tenant's `SERIES` over the last hour in ten-second steps (7 KB), and its lateness by lane."""
+    """One tenant's recent activity: each metric in `SERIES` over the last hour in ten-second steps (7 KB), and how late its jobs started."""
 
     def __init__(self) -> None:
         self.lateness = (LatenessSamples(), LatenessSamples())

@@ -58,7 +58,7 @@ class PriorityShares:
         return taken[0], taken[1], taken[2]
 
     def check(self) -> None:
-        """Raise AssertionError unless every credit is within one round."""
+        """Raise `AssertionError` if any priority's credit or debt exceeds the sum of the weights."""
         assert all(abs(credit) <= sum(self._weights) for credit in self._credit), self._credit
 
     def _serve(self, n: int, available: Shares, taken: list[int]) -> int:
