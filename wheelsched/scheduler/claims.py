@@ -549,7 +549,7 @@ class Claims:
                 self.callback_hook.on_stale()
 
     def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
-        """Add to `by_group` the jobs in `runs` that their schedule's or job key's concurrency limit admits. Return how many were refused."""
+        """Add to `by_group` the jobs in `runs` that their schedule's or key's concurrency limit admits. Return how many were refused."""
         parked: list[tuple[Cap, bytes]] = []
         for job in runs:
             state = self._replicas.job_cache.by_id[job.job_id].state

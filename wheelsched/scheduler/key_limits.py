@@ -266,7 +266,7 @@ class LargeKeys:
         return any(batch.group == group for batch in self._unsorted)
 
     def forget(self, group: int | None = None) -> None:
-        """Drop the records that are waiting for `sort_slice`: those of a group that this node no longer leads, or all if `group` is None."""
+        """Drop the records waiting for `sort_slice`: those of a group that this node no longer leads, or all if `group` is None."""
         self._unsorted = deque(batch for batch in self._unsorted if group not in (None, batch.group))
 
     def _states(self, lane: int, records: bytes) -> list[JobState]:

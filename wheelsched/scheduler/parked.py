@@ -1,4 +1,7 @@
-"""Holds *parked* jobs: due jobs that a limit keeps from starting. They wait outside their ready queues, so that claims need not skip them."""
+"""Holds *parked* jobs: due jobs that a limit keeps from starting.
+
+They wait outside their ready queues, so that claims do not examine them again and again.
+"""
 
 from __future__ import annotations
 

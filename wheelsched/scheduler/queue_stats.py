@@ -100,7 +100,7 @@ class QueueStats:
 
 
 class HourlySeries:
-    """One tenant's recent activity: each metric in `SERIES` over the last hour in ten-second steps (7 KB), and how late its jobs started."""
+    """One tenant's activity: each metric in `SERIES` over the last hour in ten-second steps (7 KB), and how late its jobs started."""
 
     def __init__(self) -> None:
         self.lateness = (LatenessSamples(), LatenessSamples())

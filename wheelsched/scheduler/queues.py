@@ -1,5 +1,7 @@
 """The leader's state of one queue: its ready jobs in claim order, its limits (pause, concurrency, rate) and its waiting claims.
 
+A *record* is the packed entry that stands for a job in a ready queue. A *lane* is a job's timing class, precise or flexible.
+
 A queue may hold tasks, which workers claim, and callbacks, which the cluster delivers over HTTP. Each lane has one ready queue for every
 priority of each kind, selected by `ready_index`. The limits apply to both kinds together.
 """
@@ -27,9 +29,10 @@ _HELD_BACK_COUNTED: Final = 256
 
 
 class Reservation(list[tuple[int, bytes]]):
-    """Records that were taken from ready queues for a claim, as a list of (lane, packed records).
+    """The jobs that a claim has taken from ready queues but not yet leased, as a list of (lane, packed records).
 
-    `epoch` is the value of `QueueState.epoch` when they were taken.
+    `epoch` is the value of `QueueState.epoch` when they were taken. If that has changed, this node has lost the share of the queue's limits
+    that allowed them, and they must be put back.
     """
 
     __slots__ = ("epoch",)
@@ -39,14 +42,14 @@ class Reservation(list[tuple[int, bytes]]):
     # There is no `__init__`, because it would cost each claim a microsecond.
     @classmethod
     def under(cls, epoch: int) -> Self:
-        """Return an empty reservation for the given epoch."""
+        """Return an empty reservation that is valid while `QueueState.epoch` equals `epoch`."""
         reservation = cls()
         reservation.epoch = epoch
         return reservation
 
 
 class CallbackReservation(Reservation):
-    """A `Reservation` whose jobs are callbacks instead of tasks."""
+    """A `Reservation` of jobs that are delivered as HTTP callbacks instead of being claimed by workers."""
 
     __slots__ = ()
     are_callbacks = True
@@ -68,7 +71,10 @@ class LimitSharingHook(Protocol):
         ...
 
     def on_started(self, queue: QueueState) -> None:
-        """Note that jobs have started under a strict rate. Its bucket does not refill until the coordinator hears of them."""
+        """Note that jobs have started in a queue with a strict rate limit.
+
+        The node that allocates the cluster's rate tokens must be told, because it does not replace a token until it knows that it was used.
+        """
         ...
 
 
@@ -217,7 +223,10 @@ class QueueState:
         self.tokens_until_ms = 0
 
     def begin_epoch(self) -> None:
-        """Give up this node's share of the limits, because it was granted for a different set of led groups."""
+        """Give up this node's share of the queue's cluster-wide limits, and invalidate the reservations made under that share.
+
+        Call this when the node gains or loses a group, because a share is valid only for the groups that it led when the share was granted.
+        """
         self.epoch += 1
         self.allowance, self.is_recalled = 0, False
         if self.settings.strict_burst:
@@ -230,7 +239,10 @@ class QueueState:
 
     @property
     def needs_share(self) -> bool:
-        """Whether this node must ask the cluster for a share of a cap or rate to start a job, and could get one."""
+        """Whether this node needs a share of a cluster-wide concurrency or rate limit to start a job.
+
+        False if the queue is paused or its limit is 0, since no share could then be granted.
+        """
         settings = self.settings
         if self.sharing is None or settings.paused or settings.max_concurrency == 0:
             return False
@@ -245,7 +257,9 @@ class QueueState:
 
     @property
     def running(self) -> int:
-        """The number of leased jobs: those that are RUNNING (cells 6 to 8) or CANCEL_REQUESTED (cells 12 to 14).
+        """The number of leased jobs: those that are RUNNING or CANCEL_REQUESTED.
+
+        `cells` is indexed by status * 3 + priority, so these are cells 6 to 8 and 12 to 14.
 
         The sum is written out because every claim from a queue with a concurrency limit computes it.
         """
@@ -265,7 +279,10 @@ class QueueState:
         return waiting - queued, queued, self.running + flows, retrying, cells[18] + cells[19] + cells[20]
 
     def ready_queue(self, lane: int, ready_index: int) -> ReadyQueue:
-        """Return one of the ready queues, creating it if necessary. `ready_index` comes from `model.rows.ready_index_of`."""
+        """Return the ready queue for a lane (precise or flexible) and index, creating it if necessary.
+
+        `ready_index` encodes the priority and whether the jobs are callbacks; see `model.rows.ready_index_of`.
+        """
         index, ready = lane * PRIORITY_COUNT + ready_index, self._ready
         if ready_index >= CALLBACK_INDEX_BASE:
             if not self.has_callbacks:
@@ -298,7 +315,7 @@ class QueueState:
                 queue.put_back(without_partitions(queue.take(len(queue)), *partitions))
 
     def leave_queued(self, group: int, priority: int, count: int = 1) -> None:
-        """Count jobs that are no longer QUEUED. Their records stay in the ready queue, and are dropped as stale when taken."""
+        """Subtract `count` jobs from the QUEUED counts. Any records that they have in a ready queue stay, and are dropped when taken."""
         self.queued[priority] -= count
         # The count may be negative for a moment: if one entry both fires and claims a job, this runs before `make_ready`.
         self._of_group(group)[priority] -= count
@@ -311,17 +328,17 @@ class QueueState:
 
     @property
     def ready_count(self) -> int:
-        """The number of task records in the ready queues, including stale ones."""
+        """The number of jobs for workers in the ready queues, including stale records of jobs that have since changed."""
         return sum(map(len, filter(None, self._ready)))
 
     @property
     def callback_count(self) -> int:
-        """The number of callback records in the ready queues, including stale ones."""
+        """The number of callback jobs in the ready queues, including stale records of jobs that have since changed."""
         return sum(len(queue) for queue in self._callbacks if queue is not None)
 
     @property
     def wanting_count(self) -> int:
-        """The number of ready records of both kinds, which is this node's demand for a share of the queue's limits."""
+        """The number of jobs in the ready queues, including callbacks. In a cluster, this node asks for capacity for this many."""
         return self.ready_count + self.callback_count if self.has_callbacks else self.ready_count
 
     def head(self) -> tuple[int, int] | None:
@@ -367,7 +384,10 @@ class QueueState:
         return None if self._tokens >= 1 else max(1, int((1 - self._tokens) * 1000 / rate) + 1)
 
     def _refill(self) -> None:
-        """Add the rate tokens that have accrued. Under a shared rate, drop the granted tokens once they have expired."""
+        """Add the rate limit's tokens that have accrued.
+
+        In a cluster, tokens are granted to the node instead, so this only drops them once they have expired.
+        """
         now_ms = self._clock.mono_ms()
         if self.sharing is not None:
             if now_ms >= self.tokens_until_ms:
@@ -387,18 +407,24 @@ class QueueState:
         self._tokens_at_ms = now_ms
 
     def _add_to_tokens(self, count: int) -> None:
-        """Take tokens for jobs that are reserved, with a negative count, or return those of jobs that did not start."""
+        """Add `count` tokens to the rate limit's bucket. It is negative when jobs are reserved, and positive when they did not start."""
         self._tokens += count
         if self._bucket is not None:
             self._bucket.tokens += count
 
     def idle_ms(self) -> int:
-        """Return the time since the last start under a strict rate in the groups that are led here, or `NEVER_STARTED`."""
+        """Return the time since a job of this queue last started in this node's groups, or `NEVER_STARTED`.
+
+        Starts are recorded only while the queue has a strict rate limit.
+        """
         at_ms = self.last_start_ms(self)
         return max(self._clock.wall_ms() - at_ms, 0) if at_ms else NEVER_STARTED
 
     def note_started(self, count: int) -> None:
-        """Note that `count` jobs have just started under a strict rate. They must no longer be counted in `reserved`."""
+        """Tell a strict rate limit that `count` jobs have started, so that it can begin to replace their tokens.
+
+        The caller must already have subtracted the jobs from `reserved`.
+        """
         if self._bucket is not None:
             self._bucket.fill(self._clock.mono_ms(), self.reserved + count)
         elif self.sharing is not None:
@@ -412,13 +438,13 @@ class QueueState:
         return int(self._tokens)
 
     def add_tokens(self, count: int, until_ms: int) -> None:
-        """Add `count` granted tokens. All tokens then expire at the monotonic time `until_ms`."""
+        """Add `count` rate tokens that the cluster granted to this node. All its tokens then expire at the monotonic time `until_ms`."""
         self._refill()
         self._tokens += count
         self.tokens_until_ms = until_ms
 
     def drop_tokens(self) -> int:
-        """Give up the unused tokens, and return how many there were."""
+        """Give up this node's unused tokens of a cluster-wide rate limit, and return how many there were."""
         left = self.tokens
         self._tokens = 0.0
         return left
@@ -430,7 +456,7 @@ class QueueState:
         return count
 
     def _part_of(self, capacity: int, *, callbacks: bool) -> int:
-        """Return how much of `capacity` either the callbacks or the tasks may use.
+        """Return how much of `capacity` may go to HTTP callbacks if `callbacks` is True, and otherwise to workers' tasks.
 
         If both kinds are ready and in demand, each gets half, and an odd slot alternates between them. Otherwise the kind that came first
         could starve the other.
@@ -537,7 +563,8 @@ class QueueState:
     def make_ready(self, group: int, lane: int, ready_index: int, records: bytes, count: int) -> None:
         """Count `count` jobs of a group as QUEUED, and add their records to a ready queue.
 
-        There may be fewer records than jobs: those that are parked, or that the same log entry claims, have none.
+        There may be fewer records than jobs. A job has none if its job key's limit keeps it out of the ready queue, or if the same log
+        entry has already claimed it.
         """
         priority = ready_index if ready_index < CALLBACK_INDEX_BASE else ready_index - CALLBACK_INDEX_BASE
         self.queued[priority] += count
@@ -551,13 +578,13 @@ class QueueState:
             self._spilling[self] = None
 
     def is_only_on_disk(self, lane: int, ready_index: int, sort_key: tuple[int, int]) -> bool:
-        """Return whether a QUEUED job with this (fire_at, serial) lies in the spilled part of its ready queue."""
+        """Return whether the QUEUED job with this (fire_at, serial) was left on disk because its ready queue overflowed."""
         mark = self.ready_queue(lane, ready_index).spilled_from
         return mark is not None and sort_key >= mark
 
     @property
     def will_refill(self) -> bool:
-        """Whether the refill loop has this queue on its list."""
+        """Whether the queue is registered with the loop that reads jobs back from disk after a ready queue has overflowed."""
         return self in self._spilling
 
     @property
@@ -566,13 +593,16 @@ class QueueState:
         return any(queue.spilled_from is not None for _, _, queue in self.ready_queues())
 
     def spilled(self) -> Iterator[tuple[int, int, ReadyQueue]]:
-        """Yield (lane, ready index, ready queue) for each spilled ready queue that is at most half full."""
+        """Yield (lane, ready index, ready queue) for each ready queue to refill: it has jobs left on disk and is at most half full."""
         for lane, ready_index, queue in self.ready_queues():
             if queue.spilled_from is not None and len(queue) <= self._ready_max // 2:
                 yield lane, ready_index, queue
 
     def note_refill(self, lane: int, ready_index: int, mark: tuple[int, int] | None, records: bytes) -> None:
-        """Add records that were read back from disk. All jobs before `mark` are now in memory; None means that none is left on disk."""
+        """Add records that were read back from disk to a ready queue that had overflowed.
+
+        `mark` is the (fire_at, serial) from which jobs are still only on disk, or None if all are now in memory.
+        """
         queue = self.ready_queue(lane, ready_index)
         queue.set_spilled_from(mark)
         queue.push_batch(records)
@@ -675,7 +705,10 @@ class Waiter:
                 queue.note_claim()
 
     def rejoin(self) -> None:
-        """Put the waiter back at its original position in its queues, after a promise that brought no jobs. This is O(waiters)."""
+        """Put the waiter back at its original position in its queues, because another node did not deliver the jobs that it offered.
+
+        This is O(waiters).
+        """
         self._join()
         for queue in self.queues:
             for later in [other for other in queue.waiters if other.number > self.number]:

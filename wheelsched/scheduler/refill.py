@@ -1,4 +1,4 @@
-"""Reads spilled jobs back from disk.
+"""Reads QUEUED jobs back from disk after their ready queue has overflowed.
 
 A ready queue holds a bounded number of records. Once it is full it *spills*: later jobs stay on disk only, until it runs low.
 """
@@ -23,7 +23,10 @@ REFILL_INTERVAL_S = 0.02
 
 
 class Refiller:
-    """The background loop that refills spilled ready queues and sorts the records that `LargeKeys` has set aside."""
+    """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
+
+    It also looks up the jobs that `LargeKeys` has set aside because their job key may have a large backlog.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,7 @@ class Refiller:
         self._suspended = suspended
 
     async def run(self) -> None:
-        """Refill spilled ready queues before they run empty, one slice per loop iteration, until cancelled."""
+        """Refill the ready queues that have jobs left on disk before they run empty, one slice per loop iteration, until cancelled."""
         while True:
             self._suspended.tick()  # stall detection borrows this loop, because a timer of its own would cost an idle node CPU
             if not await self.run_once():
@@ -79,6 +82,6 @@ class Refiller:
 
 
 def unpark_keys(large_keys: LargeKeys, claims: Claims) -> None:
-    """Unpark jobs of the job keys that have changed, and serve their queues at the end of this loop iteration."""
+    """Requeue the next jobs of the job keys that have changed, and give them to waiting workers at the end of this loop iteration."""
     for queue in large_keys.unpark_changed():
         claims.serve_soon(queue)

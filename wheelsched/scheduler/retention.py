@@ -42,9 +42,9 @@ _PURGED = sorted((*FINAL, Status.DISCARDED))
 
 
 class _Stretch(NamedTuple):
-    """A run of consecutive finished jobs in a range, ending at position `end`, none of which expires before `check_at_ms`.
+    """Consecutive rows of finished jobs that were already scanned, and need no new scan before `check_at_ms`.
 
-    `job_count` is how many jobs the scan saw in it.
+    `end` is the key at which they end, without its range's prefix. `job_count` is how many unexpired jobs the scan saw.
     """
 
     end: bytes
@@ -97,7 +97,7 @@ class JobPurger:
             self._stretches.pop(range_id, None)
 
     async def run_once(self) -> int:
-        """Run a full sweep if one is due, and return how many jobs were removed."""
+        """Purge the expired jobs of all queues if the purge interval has passed, and return how many were removed."""
         async with self._lock:
             now_ms = self._clock.wall_ms()
             if self.on_hold or not self._is_time(now_ms):
@@ -156,7 +156,10 @@ class JobPurger:
         return removed
 
     async def _purge(self, group: int, queue: QueueState, status: Status, now_ms: int) -> tuple[int, int]:
-        """Remove the expired jobs of one range. Return how many there were, and the earliest time at which another could expire."""
+        """Remove the expired jobs of one group, queue and status.
+
+        Return how many there were, and the earliest time at which another could expire.
+        """
         retention_ms = self._retention_ms(queue, status)
         prefix = keys.done_prefix(group, queue.tenant, queue.name, status)
         range_id = (group, queue.number, status)
@@ -184,7 +187,10 @@ class JobPurger:
         return removed, min((*at_ms, *(stretch.check_at_ms for stretch in stretches)), default=_NEVER_MS)
 
     async def _scan_stretch(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_Stretch]) -> int:
-        """Remove the expired jobs between `command.after` and `end`, and add the others to `stretches`. Return how many were removed."""
+        """Remove the expired jobs with keys between `command.after` and `end`, and return how many were removed.
+
+        Append the key ranges of the remaining jobs to `stretches`, each with the time at which to scan it again.
+        """
         now_ms = command.before_ms + retention_ms
         prefix = keys.done_prefix(group, command.tenant, command.queue, command.status)
         removed = empty_slices = 0

@@ -18,7 +18,11 @@ from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
 class Cap(ABC):
-    """One concurrency limit, and the jobs that it has admitted or parked. All of its jobs are in one group."""
+    """The concurrency limit of one schedule or job key. All the jobs under it are in one group.
+
+    A job that the limit admits is *reserved* until its claim completes. Any other is *parked*: kept out of its ready queue until there is
+    room.
+    """
 
     __slots__ = ("group", "name", "reserved")
 
@@ -38,14 +42,14 @@ class Cap(ABC):
 
     @abstractmethod
     def count_leased(self) -> int | None:
-        """Return how many of its jobs are leased, or None while that is not known."""
+        """Return how many of the jobs under this limit are leased, or None while that is not known."""
 
     @abstractmethod
     def park(self, queue: QueueState, state: JobState, record: bytes) -> None: ...
 
     @abstractmethod
     def unpark(self) -> list[QueueState]:
-        """Return parked jobs to their ready queues if there is capacity, and return those queues."""
+        """Move jobs that were waiting for this limit back to their ready queues if there is capacity, and return those queues."""
 
     @abstractmethod
     def forget_parked(self) -> None: ...
@@ -58,7 +62,7 @@ class Cap(ABC):
         return 0 if leased is None else self.limit - leased - self.reserved
 
     def reserve(self, queue: QueueState, state: JobState, record: bytes) -> bool:
-        """Admit a job to be claimed and return True, or park it and return False.
+        """Count a job against the limit and return True. If the limit is reached, set the job aside until there is room, and return False.
 
         Jobs are reserved even without a limit, because a limit that is set later must count the claims in flight.
         """
@@ -72,7 +76,7 @@ class Cap(ABC):
         self.reserved -= 1
 
     def is_reserved(self, job_id: bytes) -> bool:
-        """Return whether another record of this job is known to have been admitted."""
+        """Return whether a claim of this job is known to be in flight. A job with a key can be in its ready queue twice."""
         return False
 
     @property
@@ -81,7 +85,7 @@ class Cap(ABC):
 
 
 class ScheduleCap(Cap):
-    """The cap that enforces a schedule's `max_concurrency`. It keeps parked runs in memory."""
+    """Enforces a schedule's `max_concurrency`. The runs that have to wait are kept in memory."""
 
     __slots__ = ("_count_runs", "_parked", "definition_limit")
 
@@ -124,7 +128,9 @@ class ScheduleCap(Cap):
 
 
 class Caps:
-    """The caps of the groups that this node leads. Methods that free capacity return the queues that have ready jobs again.
+    """The concurrency limits (*caps*) of schedules and job keys, in the groups that this node leads.
+
+    Methods that free capacity return the queues that have ready jobs again.
 
     Args:
         read_limit: Returns the `max_concurrency` of (tenant, schedule), or -1 if it has none or was deleted.
@@ -151,11 +157,14 @@ class Caps:
         return len(self._caps)
 
     def get(self, state: JobState) -> Cap | None:
-        """Return a job's cap if it is in memory."""
+        """Return the concurrency limit of a job's schedule or key, or None if no such limit is in memory."""
         return self._caps.get(cap_name(state))
 
     def ensure(self, queue: QueueState, state: JobState) -> Cap | None:
-        """Return a job's cap, or None if it has neither a schedule nor a key. The caller must park or reserve a job, or call `unpark`."""
+        """Return the concurrency limit of a job's schedule or key, creating it if necessary. Return None if the job has neither.
+
+        The caller must then park or reserve a job, or call `unpark`. Otherwise an unused limit would stay in memory.
+        """
         name = cap_name(state)
         if name is None or name in self._caps:
             return self._caps.get(name)
@@ -170,13 +179,13 @@ class Caps:
         return cap
 
     def reserve(self, cap: Cap, queue: QueueState, state: JobState, record: bytes) -> bool:
-        """Return whether a job may be claimed. Each True must be followed by `unreserve`."""
+        """Return whether `cap` lets a job be claimed now; if not, the job waits for room. Each True must be followed by `unreserve`."""
         is_reserved = cap.reserve(queue, state, record)
         self._forget_idle(cap)
         return is_reserved
 
     def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueState]:
-        """End a job's reservation after its claim was applied or failed, and unpark jobs if that frees capacity."""
+        """Undo `reserve` after the job's claim was applied or failed. Requeue waiting jobs if there is room, and return their queues."""
         cap.unreserve(job_id)
         return self.unpark(cap)
 
@@ -188,27 +197,30 @@ class Caps:
         return queues
 
     def on_definition(self, tenant: str, schedule: str) -> list[QueueState]:
-        """Read a changed schedule's limit again, and unpark its runs if there is now capacity."""
+        """Read a changed schedule's limit again. Requeue its waiting runs if there is now room, and return their queues."""
         cap = self._of_schedules.get((tenant, schedule))
         if cap is not None:
             cap.definition_limit = self.read_limit(tenant, schedule)
         return self.unpark(cap)
 
     def unpark_runs(self) -> list[QueueState]:
-        """Unpark the runs of every schedule that has capacity."""
+        """Requeue the waiting runs of every schedule that is below its concurrency limit, and return their queues."""
         return [queue for cap in list(self._of_schedules.values()) if cap.has_parked for queue in self.unpark(cap)]
 
     def unpark_all(self) -> list[QueueState]:
-        """Unpark the jobs of every cap that has capacity. This takes time in proportion to the number of caps."""
+        """Requeue the waiting jobs of every schedule and job key that is below its limit, and return their queues. This is O(limits)."""
         return [queue for cap in list(self._caps.values()) if cap.has_parked for queue in self.unpark(cap)]
 
     def has_parked(self, state: JobState) -> bool:
-        """Return whether jobs of the same cap are parked, this one perhaps among them."""
+        """Return whether any job, perhaps this one, is waiting for the concurrency limit of this job's schedule or key."""
         cap = self.get(state)
         return cap is not None and cap.has_parked
 
     def forget_parked(self, group: int | None = None) -> None:
-        """Forget the parked jobs of a group that is no longer led, or of all groups before the ready queues are rebuilt."""
+        """Forget the jobs that are waiting for a limit, in a group that this node no longer leads.
+
+        If `group` is None, do so for all groups, before the ready queues are rebuilt.
+        """
         for cap in [cap for cap in self._caps.values() if group in (None, cap.group)]:
             cap.forget_parked()
             self._forget_idle(cap)
@@ -220,7 +232,7 @@ class Caps:
 
 
 def cap_name(state: JobState) -> Hashable:
-    """Return (tenant, queue, key) or (tenant, schedule) for a job that may be capped, and None for any other."""
+    """Return what identifies a job's concurrency limit: (tenant, queue, job key) or (tenant, schedule), or None if it has neither."""
     if state.run is None:
         return None
     if state.job_key:

@@ -1,4 +1,4 @@
-"""The token bucket of a strict rate, used by a single node and by the coordinator of a cluster.
+"""The token bucket of a strict rate limit, which bounds when jobs actually start. A single node and a cluster's coordinator both use it.
 
 Time passes between taking a token and starting its job, and that time varies. If the bucket refilled meanwhile, a slow start could be
 followed too closely by a quick one. So a token that was taken still counts against the burst until it is known to be used or returned.
@@ -25,7 +25,10 @@ class StrictBucket:
         self._filled_at_ms = now_ms
 
     def fill(self, now_ms: int, out: int) -> None:
-        """Add what has accrued since the last call, during which `out` tokens were taken but not known to be used."""
+        """Add the tokens that have accrued since the last call, up to `burst - out`.
+
+        `out` is the number of tokens that were taken during that time and are not yet known to be used. They still count against the burst.
+        """
         self.tokens = min(self.tokens + self.rate_per_s * (now_ms - self._filled_at_ms) / 1000, self.burst - out)
         self._filled_at_ms = now_ms
 

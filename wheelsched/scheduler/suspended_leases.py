@@ -1,4 +1,4 @@
-"""Keeps the deadlines of jobs' leases while a leader cannot act for a moment.
+"""Preserves the deadlines of job leases while a leader has briefly lost its Raft leader lease, without an election.
 
 A stall of the process can end the leader's own lease without an election, and the dispatcher then drops its memory of the group. If every
 running job got a full lease afterwards, a leader that stalls regularly would never end one. Within one Raft term no other node can have
@@ -36,7 +36,7 @@ class _Lapse(Generic[LeaseT]):
 
 
 class SuspendedLeases(Generic[LeaseT]):
-    """Saves each group's job leases from when the leader's lease lapses until the jobs are reloaded.
+    """Keeps a group's job leases when this node's Raft leader lease lapses, so that they keep their deadlines if it resumes leading.
 
     `term_of(group)` returns the group's current Raft term.
     """
@@ -49,14 +49,14 @@ class SuspendedLeases(Generic[LeaseT]):
         self._tick_ms = self._stall_began_ms = self._stall_ended_ms = clock.mono_ms()
 
     def tick(self) -> None:
-        """Note that the process is running. Call this several times per `STALL_MS`."""
+        """Note that the process is running, so that a gap between calls reveals a stall. Call this several times per `STALL_MS`."""
         now_ms = self._clock.mono_ms()
         if now_ms - self._tick_ms >= STALL_MS:
             self._stall_began_ms, self._stall_ended_ms = self._tick_ms, now_ms
         self._tick_ms = now_ms
 
     def suspend(self, group: int, term: int, leases: Iterable[LeaseT]) -> None:
-        """Keep the leases of a group that this node led in `term`, along with any still left from an earlier lapse."""
+        """Save the job leases of a group that this node has stopped leading in `term`, adding them to any that were saved earlier."""
         earlier = self._lapses.get(group)
         kept = {} if earlier is None else earlier.leases
         kept.update((lease.job_id, lease) for lease in leases)
@@ -65,7 +65,7 @@ class SuspendedLeases(Generic[LeaseT]):
         self._lapses[group] = _Lapse(term, since_ms, kept)
 
     def resume(self, group: int) -> None:
-        """Extend the group's deadlines by the length of the lapse, or drop them if there was an election."""
+        """Extend a group's saved job leases by the time in which this node could not lead it, or drop them if there was an election."""
         self.forget_ended_terms()
         if (lapse := self._lapses.get(group)) is not None:
             lapse_ms = self._clock.mono_ms() - lapse.since_ms
@@ -73,7 +73,7 @@ class SuspendedLeases(Generic[LeaseT]):
                 lease.deadline_ms += lapse_ms
 
     def take(self, job_id: bytes) -> LeaseT | None:
-        """Remove and return the lease that a job had before the lapse."""
+        """Remove and return the lease that `suspend` saved for a job, or None if there is none."""
         lapse = self._lapses.get(group_of(job_id, self._group_count)) if self._lapses else None
         return None if lapse is None else lapse.leases.pop(job_id, None)
 

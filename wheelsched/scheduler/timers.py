@@ -36,7 +36,10 @@ LANE_OF_RANK = (0, 0, 1)
 
 
 class TimerDetails(NamedTuple):
-    """The extra data for the timer of a retry or a held job, which a packed record cannot hold."""
+    """The data of a timer that does not fit in the timing wheel's packed record.
+
+    Only retries and *held* jobs need this. A held job does not fire when the watermark passes it; a `Fire` command must list its id.
+    """
 
     job_id: bytes
     version: int
@@ -49,10 +52,13 @@ class TimerDetails(NamedTuple):
 
 
 class DueTimers(NamedTuple):
-    """The timers that a sweep found due in one group and lane.
+    """The timers that were found due in one group and lane (precise or flexible), split by how their jobs fire.
 
-    `records` become ready once the watermark covers them. `held` are jobs that a `Fire` must name. `occurrences` are the packed records of
-    schedule occurrences, each of which fires together with the creation of its successor.
+    `records`: the packed records of ordinary jobs and retries, which become ready once the watermark passes them.
+
+    `held`: the jobs that fire only if a `Fire` command lists their ids.
+
+    `occurrences`: the packed records of schedule occurrences. The command that fires one also creates the schedule's next occurrence.
     """
 
     group: int
@@ -63,10 +69,11 @@ class DueTimers(NamedTuple):
 
 
 class Timers:
-    """The timers of all led groups, up to the loader's mark for each group and lane.
+    """The timers of the jobs that are due soon, in all groups that this node leads.
 
-    `loaded_ms[lane][group]` is that mark. Jobs that are due before it and had not fired when they were loaded are in a wheel. A new job
-    that is due before the mark must be added here; one at or after it is left to the loader.
+    `loaded_ms[lane][group]`, the loader's *mark*, is the time up to which jobs are loaded from disk. Jobs that are due before it and had
+    not fired when they were loaded are in a wheel. A new job that is due before the mark must be added here; one at or after it is left to
+    the loader.
     """
 
     def __init__(self, group_count: int, now_ms: int) -> None:
@@ -87,7 +94,7 @@ class Timers:
         return self._wheels.reserved_bytes
 
     def clear(self, now_ms: int) -> None:
-        """Drop all timers. The caller must then restart the loader, which resets the marks."""
+        """Drop all timers. The caller must then restart the loader, which resets `loaded_ms` and reads the jobs from disk again."""
         self._wheels.clear(now_ms)
         for table in self._details:
             for details in table.values():
@@ -117,7 +124,10 @@ class Timers:
         return self._wheels.hand_ms
 
     def add(self, group: int, state: JobState, queue: QueueState) -> None:
-        """Set a waiting job's timer if it is due before the loader's mark. Retries always get one, and running flows are only listed."""
+        """Set a waiting job's timer, unless the job is due at or after `loaded_ms`, in which case the loader sets it later.
+
+        A retry always gets a timer. A flow that is already running needs none, and is only added to `flows`.
+        """
         if is_running_flow(state):
             self.flows.add(group, state, queue)
             return
@@ -146,7 +156,7 @@ class Timers:
         wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
 
     def add_records(self, group: int, lane: int, records: bytes) -> None:
-        """Add the packed timers of plain jobs, which are neither retries nor held."""
+        """Add packed timer records in bulk. This is only for jobs that need no `TimerDetails`, so not for retries or jobs fired by id."""
         self._wheels.wheel((_FLEXIBLE if lane else _PRECISE) * self._group_count + group).add_batch(records)
 
     def _wheel_of(self, group: int, state: JobState) -> TimingWheel:
@@ -166,7 +176,7 @@ class Timers:
         self._wheel_of(group, state).cancel(due_ms, state.serial, state.version)
 
     def on_named(self, group: int, state: JobState) -> None:
-        """Drop the details of a held job that was fired. Its timer has already been swept, or it never had one."""
+        """Drop the `TimerDetails` of a job that a `Fire` command has fired by id. The job has no timer in a wheel by then."""
         self._forget_details(group, state.serial)
 
     def _forget_details(self, group: int, serial: int) -> None:
@@ -176,15 +186,15 @@ class Timers:
             details.queue.retrying[details.priority] -= 1
 
     def details_of(self, group: int, serial: int) -> TimerDetails | None:
-        """Return the details of a retry or a held job, or None for any other job."""
+        """Return the extra timer data of a retry or of a job that must be fired by id, or None for any other job."""
         return self._details[group].get(serial) or self._next[group].get(serial)
 
     def all_details(self, group: int) -> list[TimerDetails]:
-        """Return the details of a group's held jobs, and of its retries that are not due yet."""
+        """Return the extra timer data of a group's retries that are not due yet, and of its jobs that must be fired by id."""
         return [*self._details[group].values(), *self._next[group].values()]
 
     def take_next(self, group: int, records: bytes) -> list[TimerDetails]:
-        """Remove and return the details of the occurrences in swept `records`, skipping stale records."""
+        """Remove and return the `TimerDetails` of the due schedule occurrences in `records`, skipping those that have changed since."""
         table = self._next[group]
         taken = []
         for _, serial, version, _ in TIMER.iter_unpack(records):
@@ -202,7 +212,7 @@ class Timers:
         return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
 
     def sweep(self, now_ms: int) -> tuple[list[DueTimers], bool]:
-        """Remove and return the timers due by `now_ms`, up to the sweep's budget, and whether more are due."""
+        """Remove the timers that are due by `now_ms`, at most `SWEEP_RECORDS_MAX`. Return them, and whether more are due."""
         # Timers with details are looked up one by one, at about 5 us each. If there are many, use a smaller budget so that the sweep does
         # not block the event loop.
         are_few = sum(map(len, self._details)) <= SWEEP_DETAILS_MAX
@@ -214,7 +224,10 @@ class Timers:
         return found, self._wheels.hand_ms < now_ms
 
     def _resolve(self, index: int, records: bytes) -> DueTimers:
-        """Split a wheel's swept records by kind, converting each retry's record to one that carries its row's `fire_at`."""
+        """Split the due records of wheel `index` into ordinary jobs, jobs to fire by id, and schedule occurrences.
+
+        A retry's record has the time of the retry. That is replaced by the job's `fire_at`, with which its row can be found.
+        """
         rank, group = divmod(index, self._group_count)
         lane, table = LANE_OF_RANK[rank], self._details[group]
         if not table and not self._next[group]:
@@ -249,7 +262,7 @@ class Timers:
 
 
 def pack(states: Sequence[tuple[JobState, QueueState]]) -> bytes:
-    """Return the packed ready records of QUEUED jobs."""
+    """Return the packed records that stand for these QUEUED jobs in a ready queue."""
     return b"".join(
         TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_flags(queue.number, state.priority, KIND_JOB, state.callback))
         for state, queue in states

@@ -53,7 +53,7 @@ class Timetable:
         self._advice.clear()
 
     def timing(self, definition: Definition) -> Timing:
-        """Return a definition's parsed timing, from the cache if possible.
+        """Return the `Timing` that computes a schedule's occurrences from its cron expression or interval, from the cache if possible.
 
         Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read.
         """
@@ -101,7 +101,7 @@ class Timetable:
         return self.zone_named(definition.zone) if definition.cron else None
 
     def zone_named(self, name: str) -> Zone:
-        """Return a zone. Raise `Unavailable` if it is listed but its file cannot be read, as happens while the data is upgraded."""
+        """Return a time zone by name. Raise `Unavailable` if it is known but its file cannot be read, as during a tzdata upgrade."""
         try:
             return self._zones.zone(name)
         except (InvalidSchedule, OSError) as error:
@@ -134,7 +134,7 @@ class Timetable:
         return job_id != besides and self._store.get(keys.STATE, key) is not None
 
     def read(self, group: int, tenant: str, name: str) -> tuple[Definition, Course] | None:
-        """Return a schedule's definition and course as last applied, or None if it does not exist."""
+        """Return a schedule's stored definition and progress (`Course`), or None if the schedule does not exist."""
         definition = self._store.get(keys.SCHEDULES, keys.definition_key(group, tenant, name))
         course = self._store.get(keys.SCHEDULES, keys.course_key(group, tenant, name))
         if definition is None or course is None:
@@ -157,11 +157,13 @@ class Timetable:
         return at_ms
 
     def decide(self, definition: Definition, course: Course, *, now_ms: int, began_ms: int, check: bool) -> Occur:
-        """Return the command that runs or skips a schedule's due occurrence.
+        """Return the command that runs or skips a schedule's due occurrence. `course` is the schedule's stored progress.
 
         `began_ms` is when this leader began firing. If the occurrence should have started before then, it and the following ones up to then
         were missed, and the schedule's policy for missed runs applies. A delay of under a second is only late, however often the leader
         changes.
+
+        If `check` is True, later occurrences that already have a job are passed over when choosing the next one.
         """
         at_ms = course.next_at_ms
         if course.next_fire_at_ms > began_ms - LATE_ALLOWED_MS:
@@ -176,7 +178,7 @@ def start_ms(definition: Definition, at_ms: int) -> int:
 
 
 class _Recovery:
-    """Applies a schedule's policy to the occurrences missed in one outage, without enumerating them.
+    """Decides which of the occurrences that a schedule missed in one outage run and which are skipped, without enumerating them.
 
     The rules are in tests/vectors/README.md, "At one instant", item 4.
     """
@@ -235,9 +237,9 @@ class _Recovery:
         return max(last_ms, self._at_ms) if self._fire_at_ms < before_ms else last_ms
 
     def _leave(self, from_ms: int, to_ms: int, reason: Reason) -> None:
-        """Skip the occurrences in [from_ms, to_ms).
+        """Skip the occurrences in [from_ms, to_ms) for `reason`.
 
-        The pending one has a job, which gets `reason`; the others are recorded as one range.
+        Only the first missed occurrence already has a job, which records the reason itself. The others are recorded together as one range.
         """
         if from_ms >= to_ms:
             return

@@ -99,7 +99,10 @@ class AllowanceStatistics:
 
 
 class Allowances:
-    """Reports this node's use of limited queues to the coordinator, and applies the allowances and tokens that it grants.
+    """Obtains this node's share of each queue's cluster-wide concurrency and rate limits.
+
+    It reports the node's usage to the *coordinator*, the node that divides the limits. The response has an *allowance*, which is how many
+    jobs this node may run at once, and rate tokens.
 
     It implements `scheduler.queues.LimitSharingHook`, and hosts the `Coordinator` while this node leads the meta group. `request` sends an
     RPC and `peers` lists the other nodes, as in `LeaderRouter`.
@@ -187,9 +190,9 @@ class Allowances:
             self._report_in(queue, TOKENS_AGAIN_MS if queue.tokens else 0)
 
     def on_leadership_changed(self) -> None:
-        """Start a new epoch if this node's data groups have changed, because allowances are valid only for the reported groups.
+        """Give up this node's shares of all limits if it has gained or lost a group, because they are valid only for the reported groups.
 
-        Also start or stop coordinating if the leadership of the meta group has changed.
+        Also start or stop acting as the coordinator, which is the job of the meta group's leader.
         """
         if self._led != self._dispatcher.led:
             self._led = list(self._dispatcher.led)
@@ -325,7 +328,7 @@ class Allowances:
                 self._tasks = None
 
     def _renew(self, now_ms: int) -> None:
-        """Schedule a report for each queue whose usage has changed, that has blocked jobs, or that holds tokens."""
+        """Schedule a report for each queue whose usage has changed, that has jobs blocked by its limit, or that holds rate tokens."""
         for queue, use in self._uses.items():
             used = queue.running + queue.reserved
             if used != use.reported_used or use.unmet or use.was_blocked or queue.tokens or use.holds_strict_tokens:

@@ -106,7 +106,7 @@ class _ClaimRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Promise:
-    """A waiter that is set aside for the jobs of one offer from `node`, until they arrive or `until_ms` passes."""
+    """A long poll that is reserved for the jobs of one offer from `node`, until they arrive or `until_ms` passes."""
 
     waiter: Waiter
     node: int
@@ -116,7 +116,7 @@ class _Promise:
 
 @dataclass(slots=True)
 class _CachedHint:
-    """A peer's latest `ReadyHint` and its expiry time. It is adjusted as this node claims jobs from that peer."""
+    """What a peer last said it has ready in one queue, valid until `until_ms`. It is adjusted as this node claims jobs from that peer."""
 
     ready: int
     lane: int
@@ -196,7 +196,10 @@ class RemoteClaims:
     # Lifecycle.
 
     async def run(self) -> None:
-        """Send demand, run offers and deliveries, and expire old state, until cancelled."""
+        """Tell the other nodes every second which jobs this node's workers want, and expire old state, until cancelled.
+
+        The tasks that send offers and deliveries of jobs also run in this method's task group.
+        """
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 self.offers.is_closed = False
@@ -214,7 +217,9 @@ class RemoteClaims:
                 self._tasks = None
 
     def drain(self) -> None:
-        """Stop making promises and wake the promised waiters with no jobs. Jobs that arrive for them later are released.
+        """Stop accepting jobs from other nodes, because this node is stopping.
+
+        Long polls that are waiting for offered jobs end with none, and jobs that arrive for them later are released.
 
         Jobs that become due here are still offered to other nodes, because no other node can offer them until the leaderships have moved.
         """
@@ -297,7 +302,10 @@ class RemoteClaims:
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
     ) -> list[ClaimedJob]:
-        """Add to a claim's `jobs` from the nodes not yet `asked`, so that batches do not shrink as the cluster grows."""
+        """Return `jobs` topped up with jobs from the nodes not yet `asked`, so that a claim's batch does not shrink as the cluster grows.
+
+        If `needs_hints` is True, first ask the nodes what they have ready.
+        """
         if needs_hints:
             await self._refresh_hints(queues, has_jobs=True)
         plan = self._plan(queues, wanted.jobs_max - len(jobs), asked)
@@ -305,7 +313,7 @@ class RemoteClaims:
         return wanted.in_order(jobs + more) if more else jobs
 
     async def _search(self, wanted: _ClaimRequest, queues: Sequence[QueueState]) -> list[ClaimedJob]:
-        """Search all nodes for a claim that has found no jobs so far."""
+        """Ask all nodes what they have ready, and claim from those that have jobs. This is for a claim that has found none so far."""
         await self._refresh_hints(queues, has_jobs=False)
         asked: set[int] = set()
         while plan := self._plan(queues, wanted.jobs_max, asked):
@@ -318,7 +326,7 @@ class RemoteClaims:
         return await self._claim_local(wanted, wanted.jobs_max, self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
     def _lacks_share(self, queue: QueueState) -> bool:
-        """Return whether some node has ready jobs that it may start only with a share of a cap or rate."""
+        """Return whether some node has ready jobs that it may start only with a share of a cluster-wide concurrency or rate limit."""
         if not queue.needs_share:
             return False
         now_ms = self._clock.mono_ms()
@@ -379,7 +387,7 @@ class RemoteClaims:
         return [queue for name in queues if (queue := self._queues.get(tenant, name)) is not None]
 
     def _node_with_older_jobs(self, queues: Sequence[QueueState], asked: set[int]) -> int | None:
-        """Return a peer whose jobs should be claimed before the local ones, according to the cached hints, or None.
+        """Return a peer whose jobs should be claimed before this node's, according to what the peers last reported, or None.
 
         Only the first of `queues` that has jobs anywhere is considered. A peer wins if its jobs are in a more urgent lane or are older by
         more than `AHEAD_MS`. This is approximate, but it keeps a node's jobs from starving when all workers connect to other nodes.
@@ -396,7 +404,7 @@ class RemoteClaims:
         return None
 
     def _remote_heads(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
-        """Return (lane, fire_at_ms, node) of the first ready job on each peer that is not in `asked`, according to the hints."""
+        """Return (lane, fire_at_ms, node) of the first ready job on each peer that is not in `asked`, as the peer last reported it."""
         return [
             (cached.lane, cached.fire_at_ms, node)
             for node, cached in self._hints.get(queue, {}).items()
@@ -404,9 +412,10 @@ class RemoteClaims:
         ]
 
     async def _claim_from(self, wanted: _ClaimRequest, plan: dict[int, int], *, has_jobs: bool = False) -> list[ClaimedJob]:
-        """Claim from the nodes of a `plan` in parallel. Jobs that arrive after the caller hung up, or too late, are released.
+        """Claim jobs from several nodes in parallel. `plan` says how many to claim from each node.
 
-        Once there are jobs to return, slower nodes are waited for only briefly: the leases of those jobs are running.
+        Once there are jobs to return, or if the caller already `has_jobs`, slower nodes are waited for only briefly: the leases of those
+        jobs are running. Jobs that arrive too late, or after the caller hung up, are released.
         """
         spawned = [self._spawn(self._claim_at(node, wanted, count), "claim from another node") for node, count in plan.items()]
         asking = [task for task in spawned if task is not None]
@@ -430,7 +439,7 @@ class RemoteClaims:
             self.give_back(asking.result())
 
     async def _claim_at(self, node: int, wanted: _ClaimRequest, count: int) -> list[ClaimedJob]:
-        """Claim up to `count` jobs from one node without waiting, and update the cached hints for that node."""
+        """Claim up to `count` jobs that are ready now on one node, and update the cached estimate of what that node has left."""
         states = self._queue_states(wanted.tenant, wanted.queues)
         hints = [by_node[node] for queue in states if node in (by_node := self._hints.get(queue, {}))]
         left = count
@@ -484,7 +493,7 @@ class RemoteClaims:
         self._interest[queue] = self._clock.mono_ms()
 
     def _schedule_demand(self, node: int, queue: QueueState) -> None:
-        """Schedule sending the queue's demand to a node.
+        """Arrange to tell a node how many of the queue's jobs the workers waiting here can take.
 
         Updates from one loop iteration share a request, and only one request per node is in flight at a time.
         """
@@ -537,7 +546,7 @@ class RemoteClaims:
             self._hints.setdefault(queue, {})[node] = _CachedHint(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
 
     def _renew(self, now_ms: int) -> None:
-        """Expire idle queues, departed nodes and old delivery outcomes, and resend all demand."""
+        """Tell all peers again which jobs this node's workers want. Forget idle queues, departed nodes and old delivery outcomes."""
         for queue, claimed_at_ms in list(self._interest.items()):
             if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
                 del self._interest[queue]
@@ -562,9 +571,9 @@ class RemoteClaims:
     # Promises to local waiters.
 
     def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
-        """Promise the offered jobs to the waiters that have waited longest, and return the grants.
+        """Assign the jobs that another node offers to the longest-waiting long polls here, and respond with one `Grant` for each poll.
 
-        This must not await, so that a waiter is never promised jobs by two nodes.
+        This must not await, so that a poll is never promised jobs by two nodes.
         """
         queue = self._queues.get(offer.tenant, offer.queue)
         if queue is None or self._draining:
@@ -587,22 +596,26 @@ class RemoteClaims:
         return OfferResponse(self._epoch, queue.wanted_jobs, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
-        """End the promises made for an offer whose sender got the response too late or never, and so will deliver nothing."""
+        """Let the long polls that were reserved for an offer wait for other jobs again.
+
+        The offer's sender got this node's response too late or never, and so will deliver nothing.
+        """
         for number, promise in list(self._promises.items()):
             if (promise.node, promise.offer) == (sender, offer):
                 self._end_promise(number, [])
 
     def on_deliver(self, epoch: int, deliveries: list[Delivery]) -> list[int] | None:
-        """Hand leased jobs to their promised waiters, and return the promises whose waiter has gone.
+        """Hand the jobs that another node has leased to the long polls that they were promised to.
 
-        A repeated delivery gets the same result. Return None if the promises were made by an earlier run of this process.
+        Return the promise numbers of the deliveries whose poll has gone, so that the sender can release those jobs. A repeated delivery
+        gets the same result. Return None if `epoch` shows that the promises were made by an earlier run of this process.
         """
         if epoch != self._epoch:
             return None
         return [delivery.promise for delivery in deliveries if not self._end_promise(delivery.promise, delivery.jobs) and delivery.jobs]
 
     def _end_promise(self, number: int, jobs: list[ClaimedJob]) -> bool:
-        """End a promise with `jobs`. Return whether the waiter took them, now or in an earlier delivery of the same promise."""
+        """Give `jobs` to the long poll that promise `number` reserved. Return whether it took them, now or in an earlier delivery."""
         promise = self._promises.pop(number, None)
         if promise is None:
             return self._outcomes.get(number, (False, 0))[0]

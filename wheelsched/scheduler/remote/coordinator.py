@@ -122,9 +122,9 @@ class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class _Allotment:
-    """The coordinator's record of one node's share of one queue.
+    """The coordinator's record of one node's share of one queue's limits.
 
-    `open` has the node's groups that no leader of a later term has reported yet.
+    `open` maps group to term for the groups in which this node may still be running jobs: no leader of a later term has reported them yet.
     """
 
     __slots__ = (
@@ -168,7 +168,7 @@ class _Allotment:
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether the node has ready jobs that its allowance does not cover, regardless of its fair share."""
+        """Whether the node has more ready jobs than it is allowed to start, even if it already has its fair share of the limit."""
         return self.ready > 0 and self.limit < self.wants
 
 
@@ -184,7 +184,7 @@ class _Residue:
 
 
 class _Ledger:
-    """The accounting for one queue: each node's allotment and the rate's token bucket."""
+    """Tracks how one queue's limits are divided: each node's share of `max_concurrency`, and the token bucket of the rate limit."""
 
     def __init__(self, group_count: int, rate: float, began_at_ms: int, *, is_capped: bool) -> None:
         self._group_count = group_count
@@ -208,13 +208,13 @@ class _Ledger:
     # Recording reports.
 
     def leave(self, node: int, now_ms: int) -> None:
-        """Remove the allotment of a node that no longer reports this queue. Jobs that it may have started still count."""
+        """Remove the share of a node that no longer reports this queue. Jobs that it may have started still count against the limit."""
         allotment = self.allotments.pop(node, None)
         if allotment is not None and allotment.open and allotment.bound:
             self.residues.append(_Residue(node, allotment.open, allotment.bound))
 
     def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _Allotment | None:
-        """Record a node's report and return its allotment, or None if other nodes have taken over all its groups."""
+        """Record a node's usage of this queue, and return its share. Return None if other nodes have taken over all its groups."""
         allotment = self.allotments.get(node)
         if allotment is None or (allotment.run_id, allotment.epoch) != (run_id, epoch):
             allotment = self._begin(node, run_id, epoch, led, entry, allotment)
@@ -231,7 +231,11 @@ class _Ledger:
     def _begin(
         self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
     ) -> _Allotment | None:
-        """Create a node's allotment for a new epoch. Jobs that may still run in the groups it lost are kept as a residue."""
+        """Start a new record of a node's share, on its first report or after it has restarted or its groups have changed.
+
+        `before` is its previous record. Jobs that may still run in the groups that it lost keep counting, as a `_Residue`. Return None if
+        other nodes have taken over all its groups.
+        """
         if before is not None:
             # A group also counts as lost if it is reported with an older term, as in a delayed report from an earlier process run.
             lost = {group: term for group, term in before.open.items() if led.get(group, 0) < term}
@@ -258,7 +262,7 @@ class _Ledger:
         return allotment
 
     def _supersede(self, node: int, group: int, term: int) -> None:
-        """Stop counting a group against its earlier leaders, now that `node` has reported it in `term`."""
+        """Stop counting the jobs that a group's earlier leaders may have started, now that `node` has reported the group in `term`."""
         for allotment in self.allotments.values():
             if allotment.open.get(group, term) < term:
                 del allotment.open[group]
@@ -276,7 +280,7 @@ class _Ledger:
     # Granting allowances.
 
     def targets(self, cap: int, now_ms: int) -> dict[int, int]:
-        """Return the allowance that each node should have, in the order of `_rank`.
+        """Return how many of the `cap` concurrent jobs each node should be allowed, with the nodes in the order of `_rank`.
 
         Each node gets what it wants if the cap permits, and otherwise an equal share. Spare capacity is divided equally too, so that a new
         job can start without a round trip to the coordinator.
@@ -292,11 +296,13 @@ class _Ledger:
 
     @staticmethod
     def _rank(allotment: _Allotment, lowest: int, now_ms: int) -> tuple[int, int, int]:
-        """Return the sort key that decides which nodes get the slots that cannot be divided equally.
+        """Return a node's sort key for receiving the slots that are left over when a concurrency limit is divided equally.
 
-        First come nodes that got more than the others within the last `TURN_MS`. Next come those with the least, longest without an
-        increase first. Last are those that have had more for longest. Recalled slots count while their jobs run, or they would be granted
-        again in the meantime.
+        The order makes those slots rotate. First come the nodes that got an extra slot within the last `TURN_MS`, so they keep it. Next
+        come the nodes with the fewest slots (`lowest`), starting with the one that has waited longest for an increase. Last come the nodes
+        whose turn is over, ending with the one that has had its extra slot longest.
+
+        A slot that was taken back still counts while its job runs, or it would be granted again in the meantime.
         """
         if allotment.bound <= lowest:
             return 1, allotment.raised_at_ms, allotment.node
@@ -305,7 +311,7 @@ class _Ledger:
         return 2, -allotment.raised_at_ms, allotment.node
 
     def give(self, allotment: _Allotment, cap: int, now_ms: int) -> tuple[int, bool]:
-        """Return the new allowance of a node that has just reported, and whether other nodes are waiting for capacity."""
+        """Return how many jobs a node that has just reported may now run at once, and whether other nodes are waiting for capacity."""
         held, free = allotment.limit, cap - self.total()
         if free < 0:
             # The cap was lowered, so no node may start a job until enough have finished.
@@ -326,7 +332,10 @@ class _Ledger:
         return allotment.limit, is_wanted
 
     def _reserved_for_others(self, allotment: _Allotment, targets: dict[int, int], now_ms: int) -> int:
-        """Return the free capacity that is held for higher-ranked nodes, which have been asked to report or soon will."""
+        """Return how many free slots to keep for the nodes that are ahead of this one in `targets` and have less than their target.
+
+        Those nodes have been asked to report, or soon will, and get the slots then.
+        """
         ahead = 0
         for node, target in targets.items():  # in the order of `_rank`
             other = self.allotments[node]
@@ -387,8 +396,9 @@ class _Ledger:
     def deal(self, allotment: _Allotment, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         """Grant rate tokens to a node that has just reported and still holds `unused` ones. Return (tokens, ms until it should ask again).
 
-        Tokens expire, so under a cap they go to nodes with free slots in their `allowance`. A node gets more tokens than it has slots only
-        from the upper half of the bucket, which is empty whenever the rate is what limits the queue.
+        Tokens expire, so if the queue also has a concurrency limit, they go to nodes that can start jobs within their `allowance` of that
+        limit. A node gets more tokens than that only while the bucket is over half full, which it never is if the rate is what limits the
+        queue.
         """
         if self._rate <= 0:
             return 0, 0
@@ -425,7 +435,7 @@ class _Ledger:
 
 
 class _StrictLedger(_Ledger):
-    """The accounting for a queue with a strict rate.
+    """A `_Ledger` for a queue with a strict rate limit, whose tokens are never presumed gone just because time has passed.
 
     Tokens count as outstanding until their node reports them as used or returned, or until other nodes lead all its groups. A new ledger
     grants no tokens until every group has been reported, and then starts its bucket from the latest job start that any of them has
@@ -505,7 +515,7 @@ def _fill_evenly(targets: dict[int, int], wants: dict[int, int], left: int) -> i
 
 
 class _Node:
-    """A node's process run, epoch and led groups, and the number of its latest report."""
+    """What the coordinator knows of a node from its latest `UsageReport`: its process, its groups and the report's number."""
 
     __slots__ = ("epoch", "led", "number", "run_id")
 
@@ -517,7 +527,9 @@ class _Node:
 
 
 class Coordinator:
-    """Allocates all queues' caps and rates. A new instance is created each time a node becomes the coordinator.
+    """Divides the concurrency and rate limits of all queues among the nodes.
+
+    It runs on the leader of the meta group. A new instance is created each time a node becomes that leader.
 
     `token`: uniquely identifies this instance.
     `limits(tenant, queue)`: returns the queue's cap and rate.
@@ -537,7 +549,7 @@ class Coordinator:
         self._asks: dict[int, dict[Name, None]] = {}
 
     def take_asks(self) -> dict[int, list[Name]]:
-        """Remove and return the pending requests for new reports, as the queues to ask each node about."""
+        """Remove and return, by node, the queues for which that node should be asked to report its usage again."""
         asks, self._asks = self._asks, {}
         return {node: list(names) for node, names in asks.items()}
 
@@ -547,7 +559,10 @@ class Coordinator:
         return 0 if ledger is None else ledger.total()
 
     def on_report(self, node: int, report: UsageReport, now_ms: int) -> AllowanceResponse:
-        """Process a node's report and return its allowances. Call this only while no other node can be the coordinator."""
+        """Record a node's usage, and return its new share of each reported queue's limits.
+
+        Call this only while no other node can be the coordinator.
+        """
         if report.token != self.token:
             return AllowanceResponse(self.token, REPORT_ALL, [])
         known = self._nodes.get(node)

@@ -1,4 +1,4 @@
-"""The leader's side of cross-node claims: it tracks other nodes' demand, offers them ready jobs, and delivers the granted ones.
+"""The leader's side of cross-node claims: it offers ready jobs to the nodes whose workers want them, and delivers the accepted ones.
 
 `claims.py` in this package describes the protocol and implements the worker's side.
 """
@@ -59,7 +59,7 @@ class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Tells a node that `count` jobs of a queue are reserved for its waiters. The sender uses `number` to withdraw the offer."""
+    """Tells a node that `count` jobs of a queue are reserved for its waiting workers. The sender uses `number` to withdraw the offer."""
 
     number: int
     tenant: str
@@ -68,7 +68,10 @@ class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One waiter's share of an offer, with the arguments needed to claim the jobs for it."""
+    """Accepts up to `jobs_max` jobs of an `Offer` for one waiting worker, with the arguments needed to claim them.
+
+    `promise` identifies the worker's long poll, and comes back in the `Delivery`.
+    """
 
     promise: int
     jobs_max: int
@@ -77,7 +80,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The grants for an offer.
+    """The response to an `Offer`, with one `Grant` for each waiting worker that accepts some of the jobs.
 
     `epoch`: identifies the process run that made the promises.
     `slots`: how many more jobs the node's remaining waiters can take.
@@ -89,7 +92,7 @@ class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Delivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The leased jobs for one grant. `jobs` is empty if none of the reserved jobs could still be claimed."""
+    """The jobs that were leased for one `Grant`, sent to the worker's node. `jobs` is empty if none could still be claimed."""
 
     promise: int
     jobs: list[ClaimedJob]
@@ -104,7 +107,7 @@ DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[Delivery]
 
 
 class _Demand:
-    """One peer's demand for one queue, as last reported to this node."""
+    """How many jobs of one queue the workers on one peer are waiting for (`slots`), as last reported to this node."""
 
     __slots__ = ("is_offered", "quiet_until_ms", "since_ms", "slots", "until_ms", "update_count")
 
@@ -159,7 +162,10 @@ class Offers:
         return sum(queue.remote_demand > 0 for queue in self._demand)
 
     def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyHint]:
-        """Record a node's demand, offer it any ready jobs immediately, and return a hint of what remains in each queue."""
+        """Record how many jobs a node's workers are waiting for, and offer it any ready jobs immediately.
+
+        `wanted` has (tenant, queue, number of jobs). Return, for each of those queues, a summary of the jobs that are still ready here.
+        """
         now_ms = self._clock.mono_ms()
         hints = []
         for tenant, name, slots in wanted:
@@ -189,7 +195,7 @@ class Offers:
         queue.remote_demand = sum(demand.slots > 0 and not demand.is_offered for demand in by_node.values())
 
     def forget(self, now_ms: int) -> None:
-        """Discard the demand that has expired."""
+        """Discard the requests for jobs that peers have not renewed within `DEMAND_MS`."""
         for queue, by_node in list(self._demand.items()):
             expired = [node for node, demand in by_node.items() if now_ms >= demand.until_ms and not demand.is_offered]
             for node in expired:
@@ -238,7 +244,7 @@ class Offers:
         return True
 
     async def _run_offer(self, node: int, demand: _Demand, queue: QueueState, reservation: Reservation) -> None:
-        """Send an offer, return the jobs that were not granted to the queue, and claim and deliver the rest."""
+        """Offer reserved jobs to a node. Claim and deliver those that it accepts, and put the others back in their ready queues."""
         try:
             granted = await self._send_offer(node, demand, queue, _count(reservation))
         except asyncio.CancelledError:
@@ -254,7 +260,7 @@ class Offers:
             await self._claim_and_deliver(node, granted.epoch, queue, parts)
 
     async def _send_offer(self, node: int, demand: _Demand, queue: QueueState, count: int) -> OfferResponse:
-        """Send an offer and update the node's demand from the response. If the request fails, return no grants."""
+        """Offer `count` jobs to a node, and note from its response how many more it wants. A failed request counts as a refusal."""
         self._number += 1
         number, update_count = self._number, demand.update_count
         granted: OfferResponse | None = None
@@ -284,7 +290,10 @@ class Offers:
     # Deliveries.
 
     async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[Grant, Reservation]]) -> None:
-        """Claim the jobs for all grants concurrently. Claims that finish in the same loop iteration are delivered together."""
+        """Claim the jobs that a node accepted, concurrently for each of its workers, and send them to the node.
+
+        Claims that finish in the same loop iteration are delivered together.
+        """
         spawned = [self._spawn(self._claim_for(queue, grant, part), "claim for another node") for grant, part in parts]
         claims = [task for task in spawned if task is not None]
         while claims:

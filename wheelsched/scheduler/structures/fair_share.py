@@ -11,7 +11,10 @@ Shares = tuple[int, int, int]
 
 
 def whole_rounds(n: int, claimants: Iterable[tuple[int, int]]) -> int:
-    """Return how many full rounds fit in `n` claims without any (weight, available) claimant running out of jobs."""
+    """Return how many full rounds of weighted round robin fit in `n` claims before any claimant runs out of jobs.
+
+    Each claimant is a (weight, available jobs) pair, and takes `weight` jobs per round.
+    """
     claimants = list(claimants)
     round_size = sum(weight for weight, _ in claimants)
     return min(n // round_size, min(available // weight for weight, available in claimants))
@@ -35,7 +38,7 @@ class PriorityShares:
         self._credit = [0, 0, 0]
 
     def split(self, n: int, available: Shares) -> Shares:
-        """Return how many of `n` claims each class gets, up to its `available` jobs. The total is min(n, sum(available)).
+        """Divide `n` claims among the three priorities, giving none more than its `available` jobs. The total is min(n, sum(available)).
 
         Raise `ValueError` for a negative argument. The cost is O(sum of weights), regardless of `n`.
         """
@@ -107,7 +110,7 @@ class DeficitRoundRobin:
         return len(self._weights)
 
     def add(self, key: str, weight: int) -> None:
-        """Add a key at the end of the round, or change its weight in place, in O(1). Raise `ValueError` for a weight below 1."""
+        """Add a tenant (`key`) at the end of the round, or change its weight in place, in O(1). Raise `ValueError` for a weight below 1."""
         if weight < 1:
             raise ValueError(f"weight {weight} of {key!r} is below 1")
         self._weights[key] = weight
@@ -124,7 +127,7 @@ class DeficitRoundRobin:
             self._unused = 0
 
     def allot(self, n: int, available: Mapping[str, int]) -> dict[str, int]:
-        """Return how many of `n` claims each key gets, up to its `available` jobs. Keys that get none are omitted.
+        """Divide `n` claims among the tenants, giving none more than its `available` jobs. Tenants that get nothing are omitted.
 
         The total is min(n, sum of available), and each call continues the round where the previous one stopped. Raise `ValueError` for a
         negative number and `KeyError` for an unknown key. The cost is O(n + k log k) for k keys in `available`.

@@ -42,7 +42,7 @@ class ReadyQueue:
         return self._mark
 
     def set_spilled_from(self, mark: Mark | None) -> None:
-        """Move the spill mark after reloading the jobs before it. None means that all jobs are in memory again."""
+        """Set the (at_ms, serial) from which jobs are only in the store, after reloading earlier ones. None means all are in memory."""
         self._mark = mark
 
     def __len__(self) -> int:
@@ -53,7 +53,9 @@ class ReadyQueue:
         return self._heap[0][:2] if self._heap else None
 
     def push_batch(self, records: bytes) -> None:
-        """Add packed records, dropping those at or after `spilled_from`. If the queue overflows, spill its latest quarter.
+        """Add packed records. If the queue overflows, drop its latest quarter, to be read back from the store later.
+
+        Records at or after `spilled_from`, where the jobs that are only in the store begin, are dropped too.
 
         Raise `ValueError` unless the length is a multiple of 24. Each record costs O(log n), and a spill O(bound log bound).
         """
@@ -77,19 +79,19 @@ class ReadyQueue:
         return b"".join(TIMER.pack(*heapq.heappop(self._heap)) for _ in range(count))
 
     def clear(self) -> None:
-        """Remove all records and the spill mark. The `dropped` counter is not reset."""
+        """Remove all records and reset `spilled_from`. The `dropped` counter is not reset."""
         self._heap.clear()
         self._mark = None
 
     def check(self) -> None:
-        """Raise AssertionError unless heap order, bound and mark hold. O(n)."""
+        """Raise `AssertionError` unless the records form a heap, number at most `bound`, and all precede `spilled_from`. O(n)."""
         assert len(self._heap) <= self.bound
         for index, record in enumerate(self._heap):
             assert record >= self._heap[(index - 1) >> 1 if index else 0]
             assert self._mark is None or record[:2] < self._mark
 
     def _spill(self) -> None:
-        """Keep the earliest records, up to three quarters of `bound`, and set the spill mark to the first dropped key."""
+        """Drop the latest records until at most three quarters of `bound` remain, and set `spilled_from` to the first one dropped."""
         held = sorted(self._heap)
         # Every record in memory is before the previous mark, so the mark can only move earlier.
         self._mark = held[self.bound - self.bound // 4][:2]

@@ -27,7 +27,9 @@ Slot = dict[Key, list[int]]  # the flags of each timer with that key; duplicates
 
 
 def level_of(tick: int, at_ms: int) -> int:
-    """Return the finest level (0 is the finest) whose current revolution contains both times, or `FAR` if none does.
+    """Return the wheel level in which to put a timer for `at_ms` when the wheel is at time `tick`.
+
+    That is the finest level (0 is the finest) whose current revolution contains both times, or `FAR` if none does.
 
     This is scheme 7 of Varghese and Lauck, 1987.
     """
@@ -76,7 +78,7 @@ class TimingWheel:
         return self._count + len(self._overdue)
 
     def add(self, at_ms: int, serial: int, version: int, word: int) -> None:
-        """Add one timer in O(1). If it is due at or before the hand, the next `advance` returns it."""
+        """Add one timer in O(1). If it is already due (at or before `hand_ms`), the next `advance` returns it."""
         TIMER.pack(at_ms, serial, version, word)  # raises for a field out of range, as the native one does
         self._insert(at_ms, serial, version, word)
 
@@ -124,7 +126,7 @@ class TimingWheel:
         return records
 
     def clear(self, now_ms: int) -> None:
-        """Remove every timer and set the hand to `now_ms`, which may move it backwards."""
+        """Remove every timer and set the wheel's current time to `now_ms`, which may move it backwards."""
         if not 0 <= now_ms < 1 << 63:
             raise ValueError(f"now_ms {now_ms} is not in 0..{(1 << 63) - 1}")
         self._hand = self._tick = now_ms
@@ -134,7 +136,7 @@ class TimingWheel:
         self._count = 0
 
     def run(self, now_ms: int, due_max: int, budget: int) -> tuple[bytes, int]:
-        """Advance like `advance`, but with the caller's cascade budget. Return the due records and the remaining budget."""
+        """Advance like `advance`, but move at most `budget` timers to finer levels. Return the due records and the remaining budget."""
         due = bytearray()
         for _ in range(min(due_max, OVERDUE_MAX, len(self._overdue))):
             at_ms, _, *rest = heapq.heappop(self._overdue)
@@ -247,7 +249,7 @@ class TimingWheel:
 
 
 class WheelSet:
-    """A fixed number of timing wheels that advance together. Wheels with lower indexes take precedence if a budget runs out."""
+    """A fixed number of timing wheels that advance together. If one call cannot do all the work, lower indexes go first."""
 
     def __init__(self, count: int, now_ms: int) -> None:
         if count < 1:
@@ -268,7 +270,7 @@ class WheelSet:
 
     @property
     def hand_ms(self) -> int:
-        """The hand of the wheel that is furthest behind."""
+        """The current time of the wheel that is furthest behind."""
         return min(wheel.hand_ms for wheel in self._wheels)
 
     @property
