@@ -21,7 +21,7 @@ from http_calls import Http
 from tests.harness.links import free_ports
 from tests.harness.process import MakeNode
 from wheelsched.node.build import open_alone
-from wheelsched.node.systemd import Systemd
+from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.config import load_settings
 from wheelsched.services.views import Readiness
 
@@ -109,7 +109,7 @@ def test_a_first_start_says_whom_it_waits_for(make_node: MakeNode, manager: Mana
 
 async def test_a_dispatcher_that_stands_still_starves_the_watchdog(manager: Manager, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(*manager.environment.popitem())
-    node, systemd = await open_alone(load_settings(overrides={"store.kind": "memory"})), Systemd()
+    node, systemd = await open_alone(load_settings(overrides={"store.kind": "memory"})), SystemdNotifier()
     node.dispatcher.firing.swept_at_mono_ms -= 5_001
     with systemd.reloading():
         systemd.report(node)
@@ -123,5 +123,5 @@ async def test_a_dispatcher_that_stands_still_starves_the_watchdog(manager: Mana
 def test_a_node_with_a_full_disk_lets_its_workers_start(manager: Manager, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(*manager.environment.popitem())
     node = SimpleNamespace(readiness=lambda: Readiness(False, ("the disk is nearly full",)), is_stuck=False)
-    Systemd().report(node)
+    SystemdNotifier().report(node)
     assert manager.hear() == ["STATUS=the disk is nearly full", "READY=1", "WATCHDOG=1"]

@@ -36,7 +36,7 @@ from wheelsched.model.rows import (
     encode_spec,
     status_of,
 )
-from wheelsched.model.schedules import Course, Definition, NextRun, Successor
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, Successor
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.store.memory import MemoryStore
@@ -144,13 +144,13 @@ class Writer:
         self.enter(META, c.PutTenant("c", self._author(), TenantRow(reject_credentials=True)))
         flow_ids = [rng.randbytes(16) for _ in range(12)]
         for limit in (1, 3, 2, -1):
-            self.enter(DATA, c.PutSchedule(encode_row(msgspec.structs.replace(definition, max_concurrency=limit)), NextRun()))
+            self.enter(DATA, c.PutSchedule(encode_row(msgspec.structs.replace(definition, max_concurrency=limit)), NextOccurrence()))
             self.enter(DATA, *(c.StartRun(flow_id, "a", "limited", minute_max=10) for flow_id in flow_ids))
             for _ in range(8):
                 self.enter(DATA, c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
                 tasks = [job for job in self._jobs(Status.QUEUED) if job.run and job.run.schedule == "limited"]
                 self.enter(DATA, c.Claim([(job.job_id, job.version) for job in tasks], 45_000, "w"))
-                self.enter(DATA, *self._ends(), rng.choice((c.Cancel, c.Clear, c.Clear))(rng.choice(flow_ids), "a"))
+                self.enter(DATA, *self._ends(), rng.choice((c.Cancel, c.ClearTasks, c.ClearTasks))(rng.choice(flow_ids), "a"))
 
     def _author(self) -> Author:
         return Author("ada", "tok_1", "change", "detail", self._now_ms, self._rng.getrandbits(16))
@@ -218,12 +218,12 @@ class Writer:
         rng, author = self._rng, self._author()
         for job in self._some(1, Status.DEAD):
             name = (job.job_id, job.tenant)
-            yield rng.choice((c.Redrive(*name, 0, author), c.Redrive(*name, 9_000, author), c.Discard(*name, author), c.Clear(*name)))
+            yield rng.choice((c.Redrive(*name, 0, author), c.Redrive(*name, 9_000, author), c.Discard(*name, author), c.ClearTasks(*name)))
         for job in self._some(1, *rng.choice(((Status.SCHEDULED,), (Status.RUNNING, Status.RETRYING, Status.SUCCEEDED)))):
             name, course = (job.job_id, job.tenant), self._course(job.run.schedule if job.run else "")
-            successor = course and Successor(course.version, course.next_at_ms, NextRun(course.next_at_ms + MINUTE_MS))
+            successor = course and Successor(course.version, course.next_at_ms, NextOccurrence(course.next_at_ms + MINUTE_MS))
             update = c.Update(*name, delay_ms=30_000, priority=0, spec_changes={"max_attempts": 2}, payload=b"2", successor=successor)
-            yield rng.choice((update, c.Cancel(*name, "ada", successor), c.RunNow(*name, "ada", successor), c.Clear(*name, ["a"])))
+            yield rng.choice((update, c.Cancel(*name, "ada", successor), c.RunNow(*name, "ada", successor), c.ClearTasks(*name, ["a"])))
 
     def _course(self, name: str) -> Course | None:
         row = self.replica.store.get(keys.SCHEDULES, keys.course_key(DATA, "a", name))
@@ -234,7 +234,7 @@ class Writer:
         overlap = rng.randrange(4)
         name = f"s{overlap}"
         course, kind = self._course(name), rng.randrange(12)
-        following = NextRun(max(now_ms, course.next_at_ms if course else 0) + MINUTE_MS, "", "2026a", "digest")
+        following = NextOccurrence(max(now_ms, course.next_at_ms if course else 0) + MINUTE_MS, "", "2026a", "digest")
         if course is None or kind == 0:
             spec = self._flow_spec() if rng.random() < 0.4 else self._spec()
             window_ms = rng.choice((0, 300_000))
@@ -247,8 +247,8 @@ class Writer:
         elif course.next_fire_at_ms <= now_ms and kind > 4:
             at_ms = course.next_at_ms
             runs = rng.choice(([(at_ms, "")], [(at_ms, "")], [(at_ms, ""), (at_ms + 1, "")], []))
-            after = NextRun(max(at_ms + MINUTE_MS, now_ms - rng.choice((0, 20_000))))
-            yield c.Occur("a", name, course.version, at_ms, after, runs, len(runs) != 1, 3, [], at_ms + 1)
+            after = NextOccurrence(max(at_ms + MINUTE_MS, now_ms - rng.choice((0, 20_000))))
+            yield c.ProcessOccurrence("a", name, course.version, at_ms, after, runs, len(runs) != 1, 3, [], at_ms + 1)
         else:
             past_ms = now_ms - DAY_MS - rng.randrange(DAY_MS)
             yield rng.choice(
@@ -256,8 +256,8 @@ class Writer:
                     c.StartRun(rng.randbytes(16), "a", name, payload=b"3", fingerprint=bytes(16), actor="ada"),
                     c.StartRun(rng.randbytes(16), "a", name, delay_ms=10_000, interval=(1, 2)),
                     c.Backfill("a", name, course.version, [(past_ms, past_ms - 9, ""), (past_ms + 9, past_ms, "")], author),
-                    c.Rezone("a", name, course.version, course.next_at_ms, following),
-                    c.KeepAnswer(rng.randbytes(16), "a", "q", bytes(16), b"{}"),
+                    c.ApplyZoneUpdate("a", name, course.version, course.next_at_ms, following),
+                    c.StoreBulkResponse(rng.randbytes(16), "a", "q", bytes(16), b"{}"),
                 )
             )
 
@@ -274,19 +274,19 @@ class Writer:
         yield c.RevokeToken("b", digest, author)
         yield c.PutSigningKey("b", b"k" * 32)
         yield c.PutSigningKey("b", b"l" * 32, 1_000, author)
-        yield c.NameFeed(b"feed-one")
+        yield c.SetFeedId(b"feed-one")
         yield c.PutSink("b", "s", SinkRow(b'{"url":"http://h/"}', EventFilter(("dead",)), 100, [(1, 2)]), author)
         yield c.DropSink("b", "s", author)
-        yield c.RecordChange(author, "b", "thing")
+        yield c.RecordAudit(author, "b", "thing")
         yield c.ReleaseHold(author)
 
     def _of_upkeep(self) -> Iterator[Any]:
         trouble = TroubleRow("q", "late", "error", 3, self._now_ms, "detail")
-        yield c.TellTrouble("a", trouble)
-        yield c.TellTrouble("a", msgspec.structs.replace(trouble, until_ms=self._now_ms))
+        yield c.ReportTrouble("a", trouble)
+        yield c.ReportTrouble("a", msgspec.structs.replace(trouble, until_ms=self._now_ms))
         yield c.NoteSinkProgress("a", "s", SinkProgress((self._now_ms, 1)))
         definition = Definition(b"d" * 16, "a", "dropped", "q", cron="@daily", spec=self._spec())
-        yield c.PutSchedule(encode_row(definition), NextRun(self._now_ms + DAY_MS), create=True)
+        yield c.PutSchedule(encode_row(definition), NextOccurrence(self._now_ms + DAY_MS), create=True)
         yield c.DropSchedule("a", "dropped", self._author())
         middle_ms = (1_800_000_000_000 + self._now_ms) // 2
         for before_ms in (middle_ms, self._now_ms):

@@ -10,8 +10,8 @@ from typing import Any
 
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.transport import Handlers, PeerAddress, Transport, TransportOptions
-from wheelsched.cluster.transport.handshake import Identity
+from wheelsched.cluster.transport import PeerAddress, Transport, TransportCallbacks, TransportOptions
+from wheelsched.cluster.transport.handshake import HandshakeIdentity
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, raft_ids
 from wheelsched.model.cluster import MemberRow
 from wheelsched.runtime.clock import RealClock
@@ -59,7 +59,7 @@ class MeetingNode:
         self.identity = LocalIdentity.open(self.store, self.settings, random.Random(f"{name} {life}"))
         self.answers = BootstrapHandler(self.identity, self.settings)
         self.transport = Transport(
-            Identity(
+            HandshakeIdentity(
                 cluster_name="wheelsched",
                 name=name,
                 raft_id=self.identity.raft_id,
@@ -70,7 +70,9 @@ class MeetingNode:
             ),
             ("127.0.0.1", 0),
             {},
-            Handlers(on_raft=lambda *_: None, on_request=self._on_request, on_snapshot_chunk=self._no_chunks, admit=self.identity.admit),
+            TransportCallbacks(
+                on_raft=lambda *_: None, on_request=self._on_request, on_snapshot_chunk=self._no_chunks, admit=self.identity.admit
+            ),
             clock=RealClock(),
             rng=random.Random(f"transport {name} {life}"),
             options=QUICK,

@@ -31,7 +31,7 @@ from tests.harness.virtual_loop import VirtualLoop, running_loop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.proposals import Batch
+from wheelsched.cluster.replication.proposals import ReplyBatch
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
@@ -451,7 +451,7 @@ class Simulation(World[SimNode]):
             return
         self._follow_up(batch, on_reply, on_end)
 
-    def _follow_up(self, batch: Batch, on_reply: Callable[[Reply], None], on_end: Callable[[str], None]) -> None:
+    def _follow_up(self, batch: ReplyBatch, on_reply: Callable[[Reply], None], on_end: Callable[[str], None]) -> None:
         def ended(future: asyncio.Future[list[Reply]]) -> None:
             self.waiting.discard(future)
             try:

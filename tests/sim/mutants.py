@@ -52,7 +52,7 @@ from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.inflight import InflightProposals
 from wheelsched.scheduler.loader import TimerLoader
-from wheelsched.scheduler.occurrences import Occurrences
+from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.coordinator import _Ledger
@@ -263,7 +263,7 @@ def starts_at_its_instant(self: Timetable, definition: Definition, before_ms: in
     return self.timing(definition).last_before(before_ms - definition.offset_ms)
 
 
-def ends_its_node(self: Occurrences, item: Any, schedule: str, error: str) -> None:
+def ends_its_node(self: OccurrenceLoop, item: Any, schedule: str, error: str) -> None:
     raise RuntimeError(error)
 
 
@@ -344,7 +344,7 @@ BUGS: Final = (
     Bug("redriven run counts before it begins", ((schedules_module, "redriven", counts_at_once),), (("schedules", 60),)),
     Bug("pause loses what waits for its start", ((definitions_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
-    Bug("schedule that cannot be computed", ((Occurrences, "_retry_later", ends_its_node),), (("schedules", 30),)),
+    Bug("schedule that cannot be computed", ((OccurrenceLoop, "_retry_later", ends_its_node),), (("schedules", 30),)),
     Bug("change sent again without its number", ((Forwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),

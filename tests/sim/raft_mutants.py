@@ -39,7 +39,7 @@ from wheelsched.raft import (
     Verdict,
     VoteRequest,
 )
-from wheelsched.raft.configuration import Change, Mode
+from wheelsched.raft.configuration import Change, ConfChangeMode
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log
 from wheelsched.raft.progress import Progress
@@ -177,7 +177,7 @@ def no_hard_state(self: Image, ready: Ready, state: Image | None) -> None:
     _write(self, msgspec.structs.replace(ready, hard_state=None), state)
 
 
-def change_upon_change(self: Leadership, changes: list[Change], mode: Mode) -> Verdict:
+def change_upon_change(self: Leadership, changes: list[Change], mode: ConfChangeMode) -> Verdict:
     self.pending_conf_index = 0
     return _propose_conf(self, changes, mode)
 

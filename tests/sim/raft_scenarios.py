@@ -22,13 +22,13 @@ from wheelsched.raft import (
     AppendResponse,
     Change,
     ChangeKind,
+    ConfChangeMode,
     Configuration,
     Entry,
     EntryKind,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
-    Mode,
     PreVoteRequest,
     PreVoteResponse,
     Raft,
@@ -282,7 +282,7 @@ class Runner:
 
     def op_conf(self, step: Json) -> str:
         changes = [Change(ChangeKind(kind), node_id) for kind, node_id in step["changes"]]
-        return self._core(step).propose_conf(changes, Mode(step.get("mode", "auto")))
+        return self._core(step).propose_conf(changes, ConfChangeMode(step.get("mode", "auto")))
 
     def op_transfer(self, step: Json) -> str:
         return self._core(step).transfer(step["to"])

@@ -25,9 +25,9 @@ from wheelsched.raft import (
     AnyMessage,
     Change,
     ChangeKind,
+    ConfChangeMode,
     Entry,
     InstallSnapshot,
-    Mode,
     PeerState,
     RaftConfig,
     ReadResult,
@@ -476,7 +476,7 @@ class Simulation:
             return None
         for change in changes:
             self.add_blank(change.node_id)
-        answer = node.running.propose_conf(changes, rng.choice(list(Mode)))
+        answer = node.running.propose_conf(changes, rng.choice(list(ConfChangeMode)))
         self._check(node)
         return f"change {node.node_id} {changes} {answer}"
 

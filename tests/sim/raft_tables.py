@@ -25,7 +25,7 @@ from wheelsched.raft import (
 from wheelsched.raft.configuration import ChangeRefused, Configuration, enter_joint, leave_joint, simple
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log
-from wheelsched.raft.progress import PeerState, Progress, Window
+from wheelsched.raft.progress import InflightWindow, PeerState, Progress
 from wheelsched.raft.quorum import committed_index, vote_result
 
 Row = dict[str, Any]
@@ -162,7 +162,7 @@ def log_append(row: Row) -> None:
 
 
 def a_progress(row: Row) -> Progress:
-    progress = Progress(match=row["match"], next=row["next"], window=Window(256, 0))
+    progress = Progress(match=row["match"], next=row["next"], window=InflightWindow(256, 0))
     progress.state = PeerState(row.get("state", "probe"))
     progress.snapshot_index = row.get("pending_snapshot", 0)
     return progress
@@ -187,7 +187,7 @@ def progress_to_probe(row: Row) -> None:
 
 
 def inflight_window(row: Row) -> None:
-    window = Window(row["max_messages"], row["max_bytes"])
+    window = InflightWindow(row["max_messages"], row["max_bytes"])
     index = 0
     for full_after in (row["full_after"], row["full_again_after"]):
         while not window.is_full:

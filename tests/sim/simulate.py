@@ -81,7 +81,7 @@ from wheelsched.model.rows import (
     split_job,
     status_of,
 )
-from wheelsched.model.schedules import Cause, Definition, Missed, Overlap, Phase
+from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, RunCause, RunPhase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
@@ -240,7 +240,7 @@ def _seen(state: JobState) -> tuple[Any, ...]:
     )
 
 
-def schedule_body(every_ms: int, anchor_ms: int, *, missed: Missed, overlap: Overlap, cap: int = -1) -> dict[str, Any]:
+def schedule_body(every_ms: int, anchor_ms: int, *, missed: MissedRunPolicy, overlap: Overlap, cap: int = -1) -> dict[str, Any]:
     """Of a schedule whose runs go to the queue `s`."""
     retry = {"max_attempts": SPEC.max_attempts, "initial_backoff_s": 0, "max_backoff_s": 0}
     return {
@@ -799,7 +799,7 @@ class Simulation(Watcher):
         body = schedule_body(
             self.rng.choice((1_000, 1_000, 3_000)),
             anchor_ms,
-            missed=self.rng.choice(list(Missed)),
+            missed=self.rng.choice(list(MissedRunPolicy)),
             overlap=self.rng.choice(list(Overlap)),
             cap=self.caps[name],
         )
@@ -1335,7 +1335,7 @@ class Simulation(Watcher):
         double = [instant for instant, count in at.items() if count > 1]
         ensure(not double, "one_job_per_occurrence", schedule=name, double=double)
         # Backfills reach back before the first, and leave no record of what they leave out.
-        own = (state.run.scheduled_for_ms for state in jobs if state.run is not None and state.run.cause != Cause.BACKFILL)
+        own = (state.run.scheduled_for_ms for state in jobs if state.run is not None and state.run.cause != RunCause.BACKFILL)
         first_ms = min([*own, *(start for start, _ in records)], default=decided_ms + 1)
         missing = [
             instant
@@ -1404,7 +1404,9 @@ class Simulation(Watcher):
                         leased.add(state.job_id)
                     elif status_of(state, node.member(group).state.watermark_ms) is Status.QUEUED:
                         continue
-                    elif due_at_ms(state) < loaded_ms and not (state.run is not None and state.run.phase == Phase.BUFFERED and state.held):
+                    elif due_at_ms(state) < loaded_ms and not (
+                        state.run is not None and state.run.phase == RunPhase.BUFFERED and state.held
+                    ):
                         wanted[due_at_ms(state), state.serial, state.version] += 1
                 ranks = [rank for rank, of_lane in enumerate(LANE_OF_RANK) if of_lane == lane]
                 wheels = [timers._wheels.wheel(rank * self.profile.group_count + group) for rank in ranks]

@@ -46,7 +46,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, decode_state, due_at_ms, encode_spec, status_of
-from wheelsched.model.schedules import Missed, Overlap
+from wheelsched.model.schedules import MissedRunPolicy, Overlap
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, make_configuration
@@ -102,7 +102,9 @@ class Plan(Simulation):
         """Every group has a leader that acts."""
         await self._until("progress", self._unrest, PROGRESS_MS)
 
-    async def make_schedule(self, name: str, *, cap: int = -1, overlap: Overlap = Overlap.ALLOW, missed: Missed = Missed.RUN_ALL) -> None:
+    async def make_schedule(
+        self, name: str, *, cap: int = -1, overlap: Overlap = Overlap.ALLOW, missed: MissedRunPolicy = MissedRunPolicy.RUN_ALL
+    ) -> None:
         """Of every second, with half a minute behind it to backfill."""
         anchor_ms = self.cluster.true_ms() // 1_000 * 1_000 - 30_000
         self.schedules[name], self.caps[name] = anchor_ms, cap
@@ -251,7 +253,7 @@ class Held(Plan):
     async def play(self) -> None:
         names = ("s1", "s2", "s3")
         for name in names:
-            overlap, missed = self.rng.choice((Overlap.ALLOW, Overlap.ALLOW, *Overlap)), self.rng.choice(list(Missed))
+            overlap, missed = self.rng.choice((Overlap.ALLOW, Overlap.ALLOW, *Overlap)), self.rng.choice(list(MissedRunPolicy))
             await self.make_schedule(name, cap=self.rng.choice((-1, 2)), overlap=overlap, missed=missed)
         self._spawn([self._worker(number) for number in range(WORKERS)])
         await self.sleep(self.rng.randint(500, 3_000))

@@ -38,7 +38,7 @@ from wheelsched.core.ids import occurrence_id
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
-from wheelsched.model.schedules import REASONS, Cause, Course, Definition, Reason, SkipRow
+from wheelsched.model.schedules import REASONS, Course, Definition, RunCause, SkipReason, SkipRow
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.occurrences import RETRY_DELAY_MS
 from wheelsched.services.views import JobRecord
@@ -55,9 +55,9 @@ STALLS_S: Final = (0.5, 5.0, 29.0, 31.0, 75.0, 400.0)
 OUTAGES_S: Final = (0.0, 0.4, 5.0, 65.0, 700.0, 7_200.0)
 STEPS_S: Final = (-3_600.0, -61.0, -1.0, -0.001, 0.5, 30.0, 3_600.0)
 # What a node does not do because it was too late, or was not there.
-_MISSED: Final = frozenset({Reason.MISSED, Reason.MISSED_DEADLINE, Reason.SUPERSEDED, Reason.CATCH_UP_CAP})
+_MISSED: Final = frozenset({SkipReason.MISSED, SkipReason.MISSED_DEADLINE, SkipReason.SUPERSEDED, SkipReason.CATCH_UP_CAP})
 _MISSED_CODES: Final = frozenset(REASONS[reason] for reason in _MISSED)
-_ASKED_FOR: Final = (Cause.MANUAL, Cause.BACKFILL)
+_ASKED_FOR: Final = (RunCause.MANUAL, RunCause.BACKFILL)
 REFUSED: Final = ("not-found", "concurrency-limit", "job-finished", "job-not-scheduled", "stale-lease", "name-taken")
 
 
@@ -241,7 +241,7 @@ class Simulation:
         for at_ms in range(start_ms, until_ms + 1, known.every_ms):
             job = await self.node.node.jobs.read(self.node.tenant, occurrence_id(known.schedule_id, at_ms))
             told = (job is not None) + recorded.get(at_ms, 0)
-            made_up_for = job is not None and job.state.run is not None and job.state.run.cause == Cause.BACKFILL
+            made_up_for = job is not None and job.state.run is not None and job.state.run.cause == RunCause.BACKFILL
             assert told, f"never_lost: {known.name} has nothing of {at_ms}"
             assert told == 1 or (told == 2 and made_up_for), f"one_job_per_occurrence: {known.name} {at_ms}: {job} {skipped}"
             if definition is not None:
@@ -254,14 +254,14 @@ class Simulation:
         if job is None:
             reason = next(row.reason for row in skipped if row.from_ms <= at_ms <= row.to_ms)
             _, start_ms = placed(occurrence_id(definition.schedule_id, at_ms), at_ms + definition.offset_ms, definition.window_ms)
-        elif job.state.run is not None and job.state.run.cause == Cause.BACKFILL:
+        elif job.state.run is not None and job.state.run.cause == RunCause.BACKFILL:
             return  # long over when it was asked for
         elif job.status is Status.SKIPPED and (code := msgspec.json.decode(job.error)["code"]) in REASONS:
             reason, start_ms = REASONS.index(code), job.state.fire_at_ms
         else:
             return
         if reason in _MISSED:
-            deadline_ms = definition.starting_deadline_ms if reason == Reason.MISSED_DEADLINE else 0
+            deadline_ms = definition.starting_deadline_ms if reason == SkipReason.MISSED_DEADLINE else 0
             left_ms = start_ms + deadline_ms - self.wall_max_ms
             assert left_ms <= 0, f"left_out_for_cause: {definition.name} {at_ms} as {REASONS[reason]}, {left_ms} ms too soon"
 

@@ -14,7 +14,7 @@ from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.planner import CHANGES_MAX
 from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved
 from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupReport, GroupStep, GroupStepKind, NodeReport, ReplicaReport
-from wheelsched.cluster.membership.table import MemberChanges, MemberTable
+from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
 from wheelsched.cluster.replication.conf_change import check_change
 from wheelsched.cluster.transport import NotConnected
 from wheelsched.core.errors import NotLeader, Unavailable
@@ -22,7 +22,7 @@ from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings,
 from wheelsched.model.cluster import MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
 from wheelsched.model.keys import META, META_GROUP
-from wheelsched.raft import Change, ChangeKind, Configuration, Mode
+from wheelsched.raft import Change, ChangeKind, ConfChangeMode, Configuration
 from wheelsched.raft.configuration import leave_joint, plan
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store.memory import MemoryStore
@@ -105,7 +105,7 @@ class PlayedGroup:
             changes.append(Change(ChangeKind.REMOVE, order.instead))
         matches = {node: self.matches.get(node, 0) for node in self.configuration.members()}
         check_change(self.configuration, changes, matches=matches, last_index=self.last_index, voters_min=3, force=order.force)
-        self.configuration = self.configuration.apply(plan(self.configuration, changes, Mode.AUTO))
+        self.configuration = self.configuration.apply(plan(self.configuration, changes, ConfChangeMode.AUTO))
 
 
 class PlayedLocal:
@@ -136,7 +136,7 @@ class PlayedNode:
         self.table = MemberTable(self.store)
         self.peers: dict[int, Any] = {}
         self.is_removed = False
-        self.changes = MemberChanges(self.table, world.propose, world.clock, is_connected=lambda node: node in world.up)
+        self.changes = MemberTableEditor(self.table, world.propose, world.clock, is_connected=lambda node: node in world.up)
         self.driver = self.new_driver()
 
     def new_driver(self) -> MembershipReconciler:

@@ -17,8 +17,8 @@ from wheelsched.model.commands import (
     Cancel,
     DropSchedule,
     Fire,
-    Occur,
     PauseSchedule,
+    ProcessOccurrence,
     PutSchedule,
     Reply,
     RunNow,
@@ -37,7 +37,7 @@ from wheelsched.model.rows import (
     is_final,
     run_instant_ms,
 )
-from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, NextRun, Overlap, Phase, SkipRow, Successor
+from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, NextOccurrence, Overlap, RunPhase, SkipRow, Successor
 from wheelsched.model.states import Status
 
 TENANT = "acme"
@@ -108,18 +108,18 @@ class ScheduleGroup(EngineGroup):
 
     # What the leader computes.
 
-    def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"") -> NextRun:
+    def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"") -> NextOccurrence:
         """The next multiple that has no job."""
         if not definition.every_ms:
-            return NextRun()
+            return NextOccurrence()
         at_ms = max(after_ms, definition.start_ms - 1)
         while True:
             at_ms = at_ms // definition.every_ms * definition.every_ms + definition.every_ms
             if 0 <= definition.end_ms <= at_ms:
-                return NextRun()
+                return NextOccurrence()
             job_id = occurrence_id(definition.schedule_id, at_ms)
             if job_id == besides or self.state_of(job_id) is None:
-                return NextRun(at_ms)
+                return NextOccurrence(at_ms)
 
     def successor(self, name: str = "s") -> Successor:
         definition, course = self.definition(name), self.course(name)
@@ -135,7 +135,7 @@ class ScheduleGroup(EngineGroup):
         following = self.next_run(stored, max(after_ms, course.decided_ms), besides=course.next_job)
         return PutSchedule(encode_row(wanted), following, **options)
 
-    def occur_command(self, name: str = "s", **changes: Any) -> Occur:
+    def occur_command(self, name: str = "s", **changes: Any) -> ProcessOccurrence:
         """The waiting occurrence, on time, with what `changes` says."""
         definition, course = self.definition(name), self.course(name)
         at_ms = course.next_at_ms
@@ -147,7 +147,7 @@ class ScheduleGroup(EngineGroup):
             "decided_ms": at_ms,
             **changes,
         }
-        return Occur(TENANT, name, **fields)
+        return ProcessOccurrence(TENANT, name, **fields)
 
     def pause_command(self, paused: bool, name: str = "s") -> PauseSchedule:
         if paused:
@@ -232,27 +232,27 @@ class ScheduleGroup(EngineGroup):
         held = [s for s in runs if s.run is not None and s.status == Status.SCHEDULED and s.attempt == s.attempt_base]
         for state in held:
             assert state.run is not None
-            assert state.held or state.run.phase > Phase.BUFFERED, state
+            assert state.held or state.run.phase > RunPhase.BUFFERED, state
 
     def _check_schedule(self, definition: Definition, course: Course, runs: list[JobState]) -> None:
         assert (course.schedule_id, course.version, course.zone) == (definition.schedule_id, definition.version, definition.zone)
-        phases: dict[int, list[JobState]] = {phase: [] for phase in Phase}
+        phases: dict[int, list[JobState]] = {phase: [] for phase in RunPhase}
         for state in runs:
             if not is_final(state):
                 assert state.run is not None
                 phases[state.run.phase].append(state)
-        assert [s.job_id for s in phases[Phase.NEXT]] == [course.next_job] * (course.next_at_ms != -1), "one_next_occurrence"
+        assert [s.job_id for s in phases[RunPhase.NEXT]] == [course.next_job] * (course.next_at_ms != -1), "one_next_occurrence"
         if course.next_at_ms != -1:
-            state, run = phases[Phase.NEXT][0], phases[Phase.NEXT][0].run
+            state, run = phases[RunPhase.NEXT][0], phases[RunPhase.NEXT][0].run
             assert run is not None and run.scheduled_for_ms == course.next_at_ms > course.decided_ms
             assert state.job_id == occurrence_id(definition.schedule_id, course.next_at_ms)
             assert state.fire_at_ms == course.next_fire_at_ms and not definition.paused
-        assert [s.job_id for s in phases[Phase.BUFFERED]] == [course.buffered] * bool(course.buffered)
+        assert [s.job_id for s in phases[RunPhase.BUFFERED]] == [course.buffered] * bool(course.buffered)
         assert not course.buffered or course.runs, "what waits in the buffer waits for something"
-        counted = {s.job_id for s in phases[Phase.COUNTED]}
+        counted = {s.job_id for s in phases[RunPhase.COUNTED]}
         assert len(course.runs) == len(set(course.runs)) and set(course.runs) <= counted, "a run that has ended counts"
-        assert all(s.fire_at_ms <= self.state.time_ms for s in phases[Phase.COUNTED]), "a run counts that is still to begin"
-        replaced = {s.job_id for s in phases[Phase.COUNTED] if s.status == Status.CANCEL_REQUESTED}
+        assert all(s.fire_at_ms <= self.state.time_ms for s in phases[RunPhase.COUNTED]), "a run counts that is still to begin"
+        replaced = {s.job_id for s in phases[RunPhase.COUNTED] if s.status == Status.CANCEL_REQUESTED}
         assert counted - set(course.runs) <= replaced, "a run that goes on does not count"
         for state in runs:
             assert state.run is not None

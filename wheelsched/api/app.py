@@ -19,7 +19,7 @@ from multidict import CIMultiDict, MultiMapping, istr
 from wheelsched import tracing
 from wheelsched.api import console, openapi
 from wheelsched.api.codec import preconditions
-from wheelsched.api.context.fair_queue import RequestLane
+from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
 from wheelsched.api.context.shared_state import SharedState
@@ -164,7 +164,7 @@ class Api:
         """Wait for a slot in the route's fair queue, and dispatch the request while holding it."""
         size = route.item_count(request.body)
         queue, tenant = self.shared.lanes[route.lane], request.tenant
-        if route.lane is RequestLane.WORK and b'"payload_ref"' in request.body:
+        if route.lane is RequestCategory.WORK and b'"payload_ref"' in request.body:
             queue = self.shared.blob_queue
         slot = queue.try_take(tenant, size)
         with slot or await queue.take(tenant, size):
@@ -217,7 +217,7 @@ class Api:
 def is_urgent(method: str, target: str) -> bool:
     """Return whether a request is a health probe, a heartbeat or a completion. These are served even beyond the connection limit."""
     try:
-        return _route(method, target.partition("?")[0])[1].lane is not RequestLane.WORK
+        return _route(method, target.partition("?")[0])[1].lane is not RequestCategory.WORK
     except WheelschedError:
         return False
 

@@ -55,13 +55,13 @@ _TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None)
 _TCP_KEEPIDLE: Final[int] = getattr(socket, "TCP_KEEPIDLE", 0) or getattr(socket, "TCP_KEEPALIVE", 0)
 
 
-class ReleaseOnDisconnect(Protocol):
+class UndeliveredJobReleaser(Protocol):
     """Takes back claimed jobs whose response was not delivered."""
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
 
-class ReleaseUnread(Protocol):
+class UnreadJobReleaser(Protocol):
     """Takes back claimed jobs whose response was written but apparently not read."""
 
     def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None: ...
@@ -72,7 +72,7 @@ class UnconfirmedClaims:
 
     __slots__ = ("_at_s", "_jobs", "_node")
 
-    def __init__(self, node: ReleaseUnread) -> None:
+    def __init__(self, node: UnreadJobReleaser) -> None:
         self._node = node
         self._jobs: Sequence[ClaimedJob] = ()
         self._at_s = 0.0

@@ -42,7 +42,7 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.runtime.containment import Contained
+from wheelsched.runtime.containment import ErrorBoundary
 from wheelsched.scheduler.circuit_breaker import TargetHealth
 from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 
@@ -134,7 +134,7 @@ class ExecutorApi:
         handed_out, encoded = [], []
         for job in jobs:
             if job.state.tenant in signing:
-                with Contained("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
+                with ErrorBoundary("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
                     encoded.append(encode(_render_callback(job, signing[job.state.tenant])))
                     handed_out.append(job)
                     continue

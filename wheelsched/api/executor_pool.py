@@ -18,7 +18,7 @@ from wheelsched.core.schemas.executor import ExecutorSettings
 from wheelsched.model.commands import Expire
 from wheelsched.node import Node
 from wheelsched.services.callbacks.service import CallbackService
-from wheelsched.services.callbacks.supervisor import END_S, ExecutorProcess
+from wheelsched.services.callbacks.supervisor import END_S, ExecutorSupervisor
 
 # The longest path that a Unix socket may have, not counting the terminating NUL (unix(7)).
 _PATH_BYTES_MAX: Final = 103  # the limit on macOS; Linux allows 107
@@ -34,7 +34,7 @@ class ExecutorPool:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._processes: list[ExecutorProcess] = []
+        self._processes: list[ExecutorSupervisor] = []
         self._servers: list[Server] = []
         self._running: asyncio.Task[None] | None = None
 
@@ -53,7 +53,7 @@ class ExecutorPool:
                 for server in self._servers:
                     await server.close()
 
-    async def _prepare(self, number: int, folders: ExitStack) -> ExecutorProcess:
+    async def _prepare(self, number: int, folders: ExitStack) -> ExecutorSupervisor:
         node = self._node
         service = CallbackService(node, node.dispatcher.callbacks, node.metrics, self._expire)
         name = f".executor-{number}.sock"
@@ -72,7 +72,7 @@ class ExecutorPool:
         def on_restart() -> None:
             node.metrics.executor_restarts += 1
 
-        process = ExecutorProcess(self._settings(path), on_end, lambda: service.request_count, on_restart)
+        process = ExecutorSupervisor(self._settings(path), on_end, lambda: service.request_count, on_restart)
         self._processes.append(process)
         return process
 

@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from wheelsched.api import queue_scope
-from wheelsched.api.context.fair_queue import RequestLane
+from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import (
     admin,
@@ -175,7 +175,7 @@ class Route:
     # wait for that slot, and so would everything behind the batch.
     is_long: bool = False
     # Probes, heartbeats and completions have their own lanes, so that they never wait behind other work (`context/fair_queue.py`).
-    lane: RequestLane = RequestLane.WORK
+    lane: RequestCategory = RequestCategory.WORK
     plain: bool = False
     # For a batch, bytes that occur once in each item and rarely elsewhere. They are counted to estimate the number of items.
     item: bytes = b""
@@ -438,22 +438,22 @@ ROUTES: Final = (
           body=ClaimMany, responses={200: Claimed}, errors=(413, 415, 429), is_poll=True,
           body_bytes_max=limits.BATCH_BYTES_MAX),
     Route(method="POST", path="/v1/attempts/{lease_token}:heartbeat", scope=_WORK, check_queue_scope=queue_scope.by_lease,
-          handler=attempts.heartbeat, tag="attempts", operation_id="attempts_heartbeat", lane=RequestLane.HEARTBEATS,
+          handler=attempts.heartbeat, tag="attempts", operation_id="attempts_heartbeat", lane=RequestCategory.HEARTBEATS,
           summary="Send a heartbeat to extend a lease.", body=Heartbeat, body_optional=True, responses={200: HeartbeatInfo},
           errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:complete", scope=_WORK, check_queue_scope=queue_scope.by_lease,
-          handler=attempts.complete, tag="attempts", operation_id="attempts_complete", lane=RequestLane.COMPLETIONS,
+          handler=attempts.complete, tag="attempts", operation_id="attempts_complete", lane=RequestCategory.COMPLETIONS,
           summary="Complete an attempt.", body=Completion, responses={200: CompletionInfo}, errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts/{lease_token}:release", scope=_WORK, check_queue_scope=queue_scope.by_lease,
-          handler=attempts.release, tag="attempts", operation_id="attempts_release", lane=RequestLane.COMPLETIONS,
+          handler=attempts.release, tag="attempts", operation_id="attempts_release", lane=RequestCategory.COMPLETIONS,
           summary="Return a job to its queue, now or after a delay, without counting the attempt.", body=ReleaseRequest,
           body_optional=True, responses={200: ReleaseInfo}, errors=(409, 413, 415)),
     Route(method="POST", path="/v1/attempts:heartbeat", scope=_WORK, check_queue_scope=queue_scope.by_lease,
-          handler=attempts.heartbeat_batch, tag="attempts", operation_id="attempts_heartbeat_batch", lane=RequestLane.HEARTBEATS,
+          handler=attempts.heartbeat_batch, tag="attempts", operation_id="attempts_heartbeat_batch", lane=RequestCategory.HEARTBEATS,
           summary="Extend up to 1,000 leases.", body=HeartbeatBatch, responses={200: HeartbeatResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"'),
     Route(method="POST", path="/v1/attempts:complete", scope=_WORK, check_queue_scope=queue_scope.by_lease,
-          handler=attempts.complete_batch, tag="attempts", operation_id="attempts_complete_batch", lane=RequestLane.COMPLETIONS,
+          handler=attempts.complete_batch, tag="attempts", operation_id="attempts_complete_batch", lane=RequestCategory.COMPLETIONS,
           summary="Complete up to 1,000 attempts.", body=CompletionBatch, responses={200: CompletionResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"'),
     Route(method="POST", path="/v1/schedules", scope=_OPERATE, check_queue_scope=queue_scope.by_handler,
@@ -595,18 +595,18 @@ ROUTES: Final = (
           summary="Start dispatch on a cluster that was restored with --hold.", body=Nothing, body_optional=True,
           responses={200: HoldReleased}, errors=(415,)),
     Route(method="GET", path="/livez", scope=None,
-          handler=admin.livez, tag="node", operation_id="node_livez", lane=RequestLane.PROBES,
+          handler=admin.livez, tag="node", operation_id="node_livez", lane=RequestCategory.PROBES,
           summary="Check that the event loop is running.",
           responses={200: Alive}, strict=False),
     Route(method="GET", path="/readyz", scope=None,
-          handler=admin.readyz, tag="node", operation_id="node_readyz", lane=RequestLane.PROBES,
+          handler=admin.readyz, tag="node", operation_id="node_readyz", lane=RequestCategory.PROBES,
           summary="Check that the node is ready, or get the reasons why it is not.",
           responses={200: Ready, 503: Ready}, strict=False),
     Route(method="GET", path="/status", scope=_READ, level=Level.NODE,
-          handler=admin.status, tag="node", operation_id="node_status", lane=RequestLane.PROBES,
+          handler=admin.status, tag="node", operation_id="node_status", lane=RequestCategory.PROBES,
           summary="Get the node's full state as JSON.", responses={200: None}),
     Route(method="GET", path="/metrics", scope=_READ, level=Level.NODE,
-          handler=admin.metrics, tag="node", operation_id="node_metrics", lane=RequestLane.PROBES, summary="Get Prometheus metrics.",
+          handler=admin.metrics, tag="node", operation_id="node_metrics", lane=RequestCategory.PROBES, summary="Get Prometheus metrics.",
           responses={200: None}, strict=False, plain=True),
     Route(method="GET", path="/openapi.json", scope=None,
           handler=admin.openapi, tag="node", operation_id="node_openapi", summary="This document.", responses={200: None}),

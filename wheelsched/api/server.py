@@ -16,7 +16,7 @@ import structlog
 from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
 from wheelsched.api.context.metrics import ConnectionStatistics
-from wheelsched.api.disconnects import ReleaseOnDisconnect, within_give_back_limit
+from wheelsched.api.disconnects import UndeliveredJobReleaser, within_give_back_limit
 from wheelsched.api.executor_api import ExecutorApi
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
@@ -65,7 +65,7 @@ async def serve_executor(node: Node, service: CallbackService, path: str) -> Ser
 class Server:
     """Serves one node's API on one socket, and owns its connections. `host` and `port` give the address that it listens on."""
 
-    def __init__(self, node: Node, api: Api | ExecutorApi, releaser: ReleaseOnDisconnect) -> None:
+    def __init__(self, node: Node, api: Api | ExecutorApi, releaser: UndeliveredJobReleaser) -> None:
         """Create a server that is not yet listening. `releaser` takes back claimed jobs whose response was not delivered."""
         self.node = node
         self.api = api

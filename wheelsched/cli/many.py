@@ -17,7 +17,7 @@ from typing import IO, Any, Final, Generic, TypeVar, cast
 
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
 from wheelsched.cli.options import Session
-from wheelsched.cli.remote import TEMPORARY_ERRORS, Remote, Result
+from wheelsched.cli.remote import TEMPORARY_ERRORS, BatchItemResult, Remote
 from wheelsched.core import exact
 from wheelsched.core.documents import load_json, load_one_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
@@ -104,7 +104,7 @@ def _stop(error: BaseException, done: str, resume_hint: str) -> CommandFailed:
 
 
 @dataclass
-class Sent(Generic[P]):
+class SendReport(Generic[P]):
     """The result of sending items in batches.
 
     `refused` has (item, problem) pairs. `stopped` is the error that kept the rest from being sent, which the caller should raise.
@@ -124,8 +124,8 @@ def send(
     doing: str,
     done: str,
     resume_hint: str,
-    on_done: Callable[[P, Result], None] = lambda _place, _result: None,
-) -> Sent[P]:
+    on_done: Callable[[P, BatchItemResult], None] = lambda _place, _result: None,
+) -> SendReport[P]:
     """Send JSON items in batches to the endpoint `path`, which must be safe to retry. Return how many succeeded and which were rejected.
 
     `member` is the request field that lists the items.
@@ -133,7 +133,7 @@ def send(
     `doing` is the text of the progress bar, and `on_done` is called for each item that succeeds.
     If sending stops midway, the error message uses `done` to describe the finished items, and `resume_hint` to say how to continue.
     """
-    sent: Sent[P] = Sent()
+    sent: SendReport[P] = SendReport()
     with session.output.progress() as bar:
         task = bar.add_task(doing, total=None) if bar else None
         try:
@@ -166,7 +166,7 @@ def _batches(items: Iterable[tuple[P, bytes]]) -> Iterator[list[tuple[P, bytes]]
         yield batch
 
 
-def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, bytes]]) -> Iterator[tuple[P, Result]]:
+def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, bytes]]) -> Iterator[tuple[P, BatchItemResult]]:
     """Send a batch of (label, JSON) items, and yield (label, result) for each, in order.
 
     If an item still has a temporary error after the retries, raise that error after yielding the other results.
@@ -176,7 +176,7 @@ def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, by
     except (InvalidRequest, PayloadTooLarge) as error:
         # One item can invalidate the whole request, for example by its depth. Bisect the batch so that the other items still succeed.
         if len(batch) == 1:
-            yield batch[0][0], Result(error.status, problem={"code": error.code, "detail": error.detail})
+            yield batch[0][0], BatchItemResult(error.status, problem={"code": error.code, "detail": error.detail})
             return
         for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
             yield from _settled(remote, path, member, half)
@@ -254,7 +254,7 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
         yield last, exact.encode(item), item
 
 
-def report_lines(session: Session, sent: Sent[int], done: str, **more: str) -> None:
+def report_lines(session: Session, sent: SendReport[int], done: str, **more: str) -> None:
     """Print how many lines of an input file succeeded and which were rejected. Then raise the error that stopped the sending, if any.
 
     `done` is the text that follows the count of successes. `more` has extra fields for the `--json` output.

@@ -69,7 +69,7 @@ class _Transport(BlockingTransport):
         return status, headers, content
 
 
-class Result(msgspec.Struct):
+class BatchItemResult(msgspec.Struct):
     """The result of one item in a batch response."""
 
     status: int
@@ -77,8 +77,8 @@ class Result(msgspec.Struct):
     schedule: dict[str, Any] = {}
     problem: dict[str, Any] = {}
 
-    def value(self) -> Result | WheelschedError:
-        """Return the item's error if it is temporary, so that the SDK retries the item. Otherwise return this `Result` itself."""
+    def value(self) -> BatchItemResult | WheelschedError:
+        """Return the item's error if it is temporary, so that the SDK retries the item. Otherwise return this `BatchItemResult` itself."""
         error = None if self.status < 300 else item_error(self.status, self.problem)
         return error if isinstance(error, TEMPORARY_ERRORS) else self
 
@@ -166,12 +166,12 @@ class Remote:
         data = body if body is None or isinstance(body, bytes) else exact.encode(body)
         return self._read(self.client.request(method, path, data, query=params, headers=headers))
 
-    def send_batch(self, path: str, member: str, items: Sequence[bytes]) -> list[Result | WheelschedError]:
+    def send_batch(self, path: str, member: str, items: Sequence[bytes]) -> list[BatchItemResult | WheelschedError]:
         """Send JSON `items` to `path` as the list field `member`. Return each item's result, or its error if retries did not help.
 
         Raise if the whole request fails.
         """
-        return finished(self._calls.send_batch(path, member, items, Result))
+        return finished(self._calls.send_batch(path, member, items, BatchItemResult))
 
     def _read(self, answer: bytes) -> Any:
         try:

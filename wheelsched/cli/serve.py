@@ -28,8 +28,8 @@ from wheelsched.cli.output import Output
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.settings import Settings, own_address
 from wheelsched.node.reload import ReloadHandler
-from wheelsched.node.systemd import Systemd
-from wheelsched.runtime.config import Row, Value, data_dir, load_settings
+from wheelsched.node.systemd import SystemdNotifier
+from wheelsched.runtime.config import ListElement, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.process import allow_open_files
 
@@ -75,7 +75,7 @@ def dev(
         # Fewer groups give larger log entries. The default of 32 is meant for clusters, and this command's data stays on one node.
         "cluster.group_count": None if "WHEELSCHED_CLUSTER__GROUP_COUNT" in os.environ else DEV_GROUP_COUNT,
         # Allow loopback, so that a new user's first callback can reach a receiver on the same machine.
-        "executor.allow_networks": tuple(Row("command line", network) for network in ("127.0.0.0/8", "::1/128")),
+        "executor.allow_networks": tuple(ListElement("command line", network) for network in ("127.0.0.0/8", "::1/128")),
         "scheduler.canary_interval_s": None if "WHEELSCHED_SCHEDULER__CANARY_INTERVAL_S" in os.environ else 0,
         "node.data_dir": None if data_dir is None else str(data_dir),
         "http.port": port,
@@ -185,7 +185,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
             return OK
     node = await opening
     tune_gc()
-    executors, systemd = ExecutorPool(node), Systemd()
+    executors, systemd = ExecutorPool(node), SystemdNotifier()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
         running = tasks.create_task(node.run(), name="node")
@@ -227,7 +227,7 @@ async def _serve_until_stopped(
     settings: Settings,
     output: Output,
     stop: _StopSignal,
-    systemd: Systemd,
+    systemd: SystemdNotifier,
 ) -> int:
     from wheelsched import api
 

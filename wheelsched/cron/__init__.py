@@ -26,7 +26,7 @@ dialects, `zones.py` and `tzif.py` the zone data, and `every.py` intervals. `imp
 from wheelsched.cron.advice import warnings
 from wheelsched.cron.counting import count_between
 from wheelsched.cron.every import count_every, last_every, next_every
-from wheelsched.cron.expression import CronExpression, RunKind, parse
+from wheelsched.cron.expression import CronExpression, DstKind, parse
 from wheelsched.cron.instants import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
 from wheelsched.cron.timing import Timing, jitter_of
 from wheelsched.cron.translation import Translation, translate
@@ -35,7 +35,7 @@ from wheelsched.cron.zones import Transition, Zone, ZoneData, changed_zones
 __all__ = [
     "LIST_MAX",
     "CronExpression",
-    "RunKind",
+    "DstKind",
     "Timing",
     "Transition",
     "Translation",

@@ -28,7 +28,7 @@ _TOKEN: Final = re.compile(r"[^ \t]+")
 _LENGTHS_OF: Final = {month: (28, 29) if month == 2 else (30,) if month in (4, 6, 9, 11) else (31,) for month in range(1, 13)}
 
 
-class RunKind(Enum):
+class DstKind(Enum):
     """How a cron expression behaves when DST skips or repeats a local time.
 
     `INTERVAL` follows elapsed time: a skipped time does not run, and a repeated time runs twice. It applies if the minute or hour field
@@ -51,7 +51,7 @@ class CronExpression:
 
     text: str
     resolved: str
-    kind: RunKind
+    kind: DstKind
     minutes: int = field(repr=False)
     hours: int = field(repr=False)
     months: tuple[int, ...] = field(repr=False)
@@ -114,7 +114,7 @@ def _build(text: str, sets: list[FieldSet]) -> CronExpression:
     return CronExpression(
         text=text,
         resolved=" ".join(part.resolved for part in sets),
-        kind=RunKind.INTERVAL if interval else RunKind.FIXED_TIME,
+        kind=DstKind.INTERVAL if interval else DstKind.FIXED_TIME,
         minutes=minutes.mask,
         hours=hours.mask,
         months=allowed,

@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from wheelsched.core.limits import SINKS_MAX
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
-from wheelsched.model.commands import DropSink, NameFeed, NoteSinkProgress, PutSink, Reply, TellTrouble, TrimFeed
-from wheelsched.model.effects import JobsChanged, SinkChanged, TroubleTold
+from wheelsched.model.commands import DropSink, NoteSinkProgress, PutSink, Reply, ReportTrouble, SetFeedId, TrimFeed
+from wheelsched.model.effects import JobsChanged, SinkChanged, TroubleReported
 from wheelsched.model.events import (
     EVENTS,
     FEED_ID_KEY,
@@ -109,7 +109,7 @@ def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
         yield FeedRow(row.states[start : start + count], records)
 
 
-def tell_trouble(context: ApplyContext, command: TellTrouble) -> Reply:
+def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
     """Record that a problem detected in a queue has started or ended. Each start and end yields at most one event, despite repeats."""
     trouble = command.trouble
     key = key_of(context.group, TROUBLE, command.tenant, trouble.queue, trouble.code)
@@ -122,7 +122,7 @@ def tell_trouble(context: ApplyContext, command: TellTrouble) -> Reply:
         context.txn.put(keys.META, key, encode(trouble))
     if command.is_event:
         _append(context, command.tenant, FeedRow([], {}, trouble), 1)
-        context.effects.append(TroubleTold(command.tenant))
+        context.effects.append(TroubleReported(command.tenant))
     return Reply()
 
 
@@ -141,7 +141,7 @@ def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
     return Reply()
 
 
-def name_feed(context: ApplyContext, command: NameFeed) -> Reply:
+def name_feed(context: ApplyContext, command: SetFeedId) -> Reply:
     """Store the event feed's random id, unless it already has one. Cursors contain the id, to show which feed they belong to."""
     if context.txn.get(keys.META, FEED_ID_KEY) is None:
         context.txn.put(keys.META, FEED_ID_KEY, command.identity)

@@ -11,14 +11,14 @@ from wheelsched.engine import schedules
 from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_found
 from wheelsched.engine.flow_slots import slots_of
 from wheelsched.engine.flows import Flow, flow_of, next_status
-from wheelsched.model.commands import Clear, Reply
+from wheelsched.model.commands import ClearTasks, Reply
 from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow, is_running_flow
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
 
 
-def clear(context: ApplyContext, command: Clear) -> Reply:
+def clear(context: ApplyContext, command: ClearTasks) -> Reply:
     """Run chosen tasks of a flow again. They are reset to BLOCKED (waiting for their dependencies), and start by the usual rules."""
     before = context.find(command.job_id, command.tenant)
     if before is None or not is_flow(before):
@@ -95,7 +95,7 @@ def _reject_out_of_order(flow: Flow, index: int, job: JobState) -> Reply | None:
     return None
 
 
-def _chosen(flow: Flow, command: Clear) -> set[int]:
+def _chosen(flow: Flow, command: ClearTasks) -> set[int]:
     if command.tasks is None:
         return {index for index, task in enumerate(flow.tasks) if task.status not in NOT_FAILED}
     chosen: set[int] = set()

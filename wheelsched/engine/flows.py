@@ -36,10 +36,10 @@ from wheelsched.model.flows import (
     is_flow,
 )
 from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, is_final, split_job
-from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, Phase
+from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, RunPhase
 from wheelsched.model.states import Status
 
-_FREE: Final = int(Phase.FREE)
+_FREE: Final = int(RunPhase.FREE)
 # How many history rows are searched for a task's last error, and how many characters of it the flow's error quotes.
 _VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
 

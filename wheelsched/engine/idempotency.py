@@ -8,11 +8,11 @@ from __future__ import annotations
 from wheelsched.core import limits
 from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.model import keys
-from wheelsched.model.commands import KeepAnswer, Reply
+from wheelsched.model.commands import Reply, StoreBulkResponse
 from wheelsched.model.rows import DoneRow, JobState, decode_done, done_key_of, encode_row
 
 
-def keep_answer(context: ApplyContext, command: KeepAnswer) -> Reply:
+def keep_answer(context: ApplyContext, command: StoreBulkResponse) -> Reply:
     """Record that a bulk request has started, or store its response.
 
     The reply's `state` says when the request started. If it had started before, `replayed` is set and `detail` is the stored response, or

@@ -26,8 +26,8 @@ from wheelsched.engine.context import (
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, Clear, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
-from wheelsched.model.effects import Fired, JobsChanged
+from wheelsched.model.commands import Cancel, ClearTasks, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
+from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
 from wheelsched.model.flows import awaits_slot, is_flow
 from wheelsched.model.rows import (
     DoneRow,
@@ -41,10 +41,10 @@ from wheelsched.model.rows import (
     is_final,
     split_job,
 )
-from wheelsched.model.schedules import Cause, Phase
+from wheelsched.model.schedules import RunCause, RunPhase
 from wheelsched.model.states import Status
 
-_SET, _BUFFERED = int(Phase.SET), int(Phase.BUFFERED)
+_SET, _BUFFERED = int(RunPhase.SET), int(RunPhase.BUFFERED)
 _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "timeout_ms", "labels")
 _WAITING: Final = (SCHEDULED, RETRYING)
 
@@ -133,7 +133,7 @@ def update(context: ApplyContext, command: Update) -> Reply:
     if after == before and new_spec == spec and new_payload == payload:
         return Reply(state=before, replayed=True)
     # `max_due_per_minute` never rejects an occurrence of a schedule.
-    is_manual = before.run is not None and before.run.cause == Cause.MANUAL and context.group_state.format >= 2
+    is_manual = before.run is not None and before.run.cause == RunCause.MANUAL and context.group_state.format >= 2
     is_counted = (
         command.minute_max and (is_manual or not waits_for_schedule) and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
     )
@@ -229,7 +229,7 @@ def fire(context: ApplyContext, command: Fire) -> Reply:
     up_to_ms = min(command.up_to_ms, context.stamp_ms)
     if up_to_ms > group_state.watermark_ms:
         group_state.watermark_ms = up_to_ms
-        context.effects.append(Fired(up_to_ms))
+        context.effects.append(WatermarkAdvanced(up_to_ms))
     for job_id, version in command.held:
         before = context.txn.state(job_id)
         if before is not None and before.held and before.version == version and before.status in _WAITING:
@@ -292,7 +292,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     if before.status != DEAD:
         return finished(before, "redriven")
     if is_flow(before):
-        return flow_rerun.clear(context, Clear(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
+        return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.dedup_id)
     if before.run is not None and not before.job_key:
         if not before.run.flow_run:

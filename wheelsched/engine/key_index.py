@@ -8,7 +8,7 @@ from typing import Final
 from wheelsched.core.ids import key_digest
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
-from wheelsched.model.job_keys import UNFINISHED, KeyRow, Links, entries_of
+from wheelsched.model.job_keys import UNFINISHED, JobKeyLinks, JobKeySummary, entries_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED
 
@@ -16,17 +16,17 @@ from wheelsched.model.states import LEASED
 _PASSED_MAX: Final = 8
 
 
-class KeyIndex:
+class JobKeyIndex:
     """One log entry's view of the index from job keys to their unfinished jobs. It buffers each key's summary row until `finish`."""
 
     def __init__(self, txn: Transaction) -> None:
         self._txn = txn
-        self._rows: dict[bytes, KeyRow] = {}
+        self._rows: dict[bytes, JobKeySummary] = {}
         self._changed: dict[bytes, None] = {}
         # The (digest, section) pairs whose first entry was removed, so that `firsts` is only a lower bound.
         self._lost_first: dict[tuple[bytes, int], None] = {}
 
-    def row(self, digest: bytes) -> KeyRow:
+    def row(self, digest: bytes) -> JobKeySummary:
         row = self._rows.get(digest)
         if row is None:
             stored = self._txn.get(keys.SCHEDULES, job_keys.key_row_key(self._txn.group, digest))
@@ -95,39 +95,39 @@ class KeyIndex:
 
     def _link(self, digest: bytes, state: JobState) -> None:
         row = self._rows[digest]
-        own = Links(older=row.newest)
+        own = JobKeyLinks(older=row.newest)
         if state.version > 1:
             for _, other in zip(range(_PASSED_MAX), self.newest_first(digest), strict=False):
                 if other.serial < state.serial:
                     break
-                own = Links(self._links(other.job_id).older, other.job_id)
+                own = JobKeyLinks(self._links(other.job_id).older, other.job_id)
         if row.counts[UNFINISHED]:
             self._put_links(state.job_id, own)
         self._join(row, own, after_older=state.job_id, before_newer=state.job_id)
 
-    def _unlink(self, row: KeyRow, job_id: bytes) -> None:
+    def _unlink(self, row: JobKeySummary, job_id: bytes) -> None:
         if row.job_count > 1:
             own = self._links(job_id)
-            self._put_links(job_id, Links())
+            self._put_links(job_id, JobKeyLinks())
             self._join(row, own, after_older=own.newer, before_newer=own.older)
         else:
             row.newest = b""
 
-    def _join(self, row: KeyRow, neighbours: Links, *, after_older: bytes, before_newer: bytes) -> None:
+    def _join(self, row: JobKeySummary, neighbours: JobKeyLinks, *, after_older: bytes, before_newer: bytes) -> None:
         """Update the neighbours' links when a job is inserted into, or removed from, its job key's doubly linked list.
 
         `after_older` is the id that now follows the older neighbour, and `before_newer` the id that now precedes the newer one.
         """
         if neighbours.older:
-            self._put_links(neighbours.older, Links(self._links(neighbours.older).older, after_older))
+            self._put_links(neighbours.older, JobKeyLinks(self._links(neighbours.older).older, after_older))
         if neighbours.newer:
-            self._put_links(neighbours.newer, Links(before_newer, self._links(neighbours.newer).newer))
+            self._put_links(neighbours.newer, JobKeyLinks(before_newer, self._links(neighbours.newer).newer))
         else:
             row.newest = before_newer
 
-    def _links(self, job_id: bytes) -> Links:
+    def _links(self, job_id: bytes) -> JobKeyLinks:
         return job_keys.decode_links(self._txn.get(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id)))
 
-    def _put_links(self, job_id: bytes, links: Links) -> None:
+    def _put_links(self, job_id: bytes, links: JobKeyLinks) -> None:
         row = job_keys.encode(links) if links.older or links.newer else None
         self._txn.put(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id), row)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
-from wheelsched.model.commands import PauseQueue, PutQueue, RecordChange, ReleaseHold, Reply
+from wheelsched.model.commands import PauseQueue, PutQueue, RecordAudit, ReleaseHold, Reply
 from wheelsched.model.effects import HoldReleased, QueueChanged
 from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
 
@@ -54,6 +54,6 @@ def _write(context: ApplyContext, command: PutQueue | PauseQueue, existing: Queu
     return Reply()
 
 
-def record_change(context: ApplyContext, command: RecordChange) -> Reply:
+def record_change(context: ApplyContext, command: RecordAudit) -> Reply:
     context.record_audit(command.author, command.tenant, command.thing)
     return Reply()

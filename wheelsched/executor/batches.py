@@ -17,7 +17,7 @@ from wheelsched.core.schemas.callbacks import OutgoingCall
 from wheelsched.core.schemas.executor import BatchReport
 from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpResponse, NoResponse, requested_wait_s
-from wheelsched.runtime.containment import Contained
+from wheelsched.runtime.containment import ErrorBoundary
 
 _RETRY_S: Final = 0.5
 
@@ -27,14 +27,14 @@ async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
 
     async def send(number: int, raw: msgspec.Raw) -> None:
         report = _report(number, INTERNAL_ERROR)
-        with Contained("sink batch"):
+        with ErrorBoundary("sink batch"):
             report = _report(number, await caller.call(decode(bytes(raw), OutgoingCall)))
-        with Contained("sink report"), suppress(WheelschedError):
+        with ErrorBoundary("sink report"), suppress(WheelschedError):
             await client.request("POST", "/v1/batches:report", report)
 
     async with asyncio.TaskGroup() as calls:
         while True:
-            with Contained("sink poll"), suppress(WheelschedError):  # claims fail too in this case, and they log the reason
+            with ErrorBoundary("sink poll"), suppress(WheelschedError):  # claims fail too in this case, and they log the reason
                 response = await client.request("POST", "/v1/batches:take", b"{}", repeat=Repeat.NEVER)
                 for number, raw in decode(response, dict[int, msgspec.Raw]).items():
                     calls.create_task(send(number, raw), name=f"batch {number}")

@@ -13,7 +13,7 @@ from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackClaim, ClaimedCallback
-from wheelsched.runtime.containment import Contained
+from wheelsched.runtime.containment import ErrorBoundary
 
 # How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
 WAIT_S: Final = 1.0
@@ -45,7 +45,7 @@ async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) ->
 
 
 def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UnreadableCallback:
-    with Contained("callback decoding"):
+    with ErrorBoundary("callback decoding"):
         return decoded(raw, ClaimedCallback)
     return decoded(raw, UnreadableCallback)
 

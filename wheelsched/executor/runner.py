@@ -22,7 +22,7 @@ from wheelsched.executor.batches import send_batches
 from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallReport, end_of
 from wheelsched.executor.protocol import UnreadableCallback, claim_callbacks
-from wheelsched.runtime.containment import Contained
+from wheelsched.runtime.containment import ErrorBoundary
 from wheelsched.worker.reporter import Answer, Reporter
 
 log = structlog.get_logger("wheelsched.executor")
@@ -102,7 +102,7 @@ class Executor:
                 return
             for job in jobs:
                 if isinstance(job, ClaimedCallback):
-                    with Contained("callback", job_id=job.job_id):
+                    with ErrorBoundary("callback", job_id=job.job_id):
                         self._begin(job, work)
                         continue
                 self._reporter.submit(_internal_failure(job.lease_token))
@@ -113,7 +113,7 @@ class Executor:
             await self._wait_stopping(self._backoff.wait_s(failures, self._rng))
 
     async def _claim_once(self, jobs_max: int) -> Sequence[ClaimedCallback | UnreadableCallback]:
-        with Contained("callback claim"):
+        with ErrorBoundary("callback claim"):
             try:
                 return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max)
             except WheelschedError as error:
@@ -134,7 +134,7 @@ class Executor:
 
     async def _work_on(self, call: _Call) -> None:
         job, end = call.job, None
-        with Contained("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
+        with ErrorBoundary("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
             response = await self._caller.call(job)
             end = end_of(job.lease_token, response, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
@@ -149,7 +149,7 @@ class Executor:
             now_s = time.monotonic()
             due = [call for call in self._calls.values() if call.beat_at_s <= now_s]
             if due:
-                with Contained("callback heartbeat"):
+                with ErrorBoundary("callback heartbeat"):
                     await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_Call], now_s: float) -> None:
@@ -166,7 +166,7 @@ class Executor:
     # Reports
 
     async def _send_reports(self, completions: Sequence[Completion]) -> Sequence[Answer]:
-        with Contained("callback report"):
+        with ErrorBoundary("callback report"):
             return await self._client.complete_many(completions)
         # On this error the reporter sends each report alone, and then sends the bad one without its details.
         return [InvalidRequest("the executor could not send the report")] * len(completions)
@@ -205,7 +205,7 @@ class Executor:
                 releasing.create_task(self._give_back(job), name=f"release {job.job_id}")
 
     async def _give_back(self, job: ClaimedCallback | UnreadableCallback) -> None:
-        with Contained("callback release", job_id=job.job_id):
+        with ErrorBoundary("callback release", job_id=job.job_id):
             try:
                 await self._client.release(job.lease_token)
             except WheelschedError as error:

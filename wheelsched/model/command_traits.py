@@ -13,14 +13,14 @@ from typing import Any, Final
 from wheelsched.model import commands as c
 
 
-class Repeat(Enum):
+class RepeatSafety(Enum):
     """Whether a command may be proposed again when the outcome of the first proposal is unknown."""
 
     SAFE = auto()  # applying it twice has the same result as applying it once
     WITH_KEY = auto()  # safe only if it has a `fingerprint`, which means that the request had an idempotency key
 
 
-class Due(Enum):
+class MakesJobDue(Enum):
     """Whether a command can leave a job that is due at once, so that a `Fire` should follow it in the same log entry."""
 
     NEVER = auto()
@@ -42,8 +42,8 @@ class Traits:
     no addition for one that has `one_job`.
     """
 
-    repeat: Repeat
-    due: Due = Due.NEVER
+    repeat: RepeatSafety
+    due: MakesJobDue = MakesJobDue.NEVER
     one_job: bool = False
     needs_lease: bool = False
     new_work: bool = False
@@ -52,66 +52,66 @@ class Traits:
 
 TRAITS: Final[dict[type[c.Command], Traits]] = {
     # Jobs
-    c.Create: Traits(Repeat.WITH_KEY, Due.UNLESS_LATER, new_work=True, constant_work=True),
-    c.CreateFlow: Traits(Repeat.WITH_KEY, Due.UNLESS_LATER, new_work=True),
-    c.CreateWithKey: Traits(Repeat.WITH_KEY, Due.UNLESS_LATER, new_work=True),
-    c.Update: Traits(Repeat.SAFE, Due.UNLESS_LATER, one_job=True),
-    c.Cancel: Traits(Repeat.SAFE, one_job=True),
-    c.Clear: Traits(Repeat.SAFE, one_job=True),
-    c.RunNow: Traits(Repeat.SAFE, Due.ALWAYS, one_job=True),
-    c.Redrive: Traits(Repeat.SAFE, Due.UNLESS_DELAYED, one_job=True),
-    c.Discard: Traits(Repeat.SAFE, one_job=True, constant_work=True),
-    c.KeepAnswer: Traits(Repeat.SAFE, one_job=True, constant_work=True),
-    c.Fire: Traits(Repeat.SAFE, needs_lease=True),
-    c.Purge: Traits(Repeat.SAFE),
+    c.Create: Traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, constant_work=True),
+    c.CreateFlow: Traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True),
+    c.CreateWithKey: Traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True),
+    c.Update: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER, one_job=True),
+    c.Cancel: Traits(RepeatSafety.SAFE, one_job=True),
+    c.ClearTasks: Traits(RepeatSafety.SAFE, one_job=True),
+    c.RunNow: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, one_job=True),
+    c.Redrive: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_DELAYED, one_job=True),
+    c.Discard: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
+    c.StoreBulkResponse: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
+    c.Fire: Traits(RepeatSafety.SAFE, needs_lease=True),
+    c.Purge: Traits(RepeatSafety.SAFE),
     # Attempts
-    c.Claim: Traits(Repeat.SAFE, needs_lease=True),
-    c.Complete: Traits(Repeat.SAFE, one_job=True),
-    c.Extend: Traits(Repeat.SAFE, one_job=True, constant_work=True),
-    c.Expire: Traits(Repeat.SAFE, one_job=True, needs_lease=True),
-    c.Release: Traits(Repeat.SAFE, one_job=True),
+    c.Claim: Traits(RepeatSafety.SAFE, needs_lease=True),
+    c.Complete: Traits(RepeatSafety.SAFE, one_job=True),
+    c.Extend: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
+    c.Expire: Traits(RepeatSafety.SAFE, one_job=True, needs_lease=True),
+    c.Release: Traits(RepeatSafety.SAFE, one_job=True),
     # Queues
-    c.PutQueue: Traits(Repeat.SAFE, constant_work=True),
-    c.PauseQueue: Traits(Repeat.SAFE, constant_work=True),
+    c.PutQueue: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.PauseQueue: Traits(RepeatSafety.SAFE, constant_work=True),
     # Schedules
-    c.PutSchedule: Traits(Repeat.SAFE, new_work=True),
-    c.DropSchedule: Traits(Repeat.SAFE, constant_work=True),
-    c.PauseSchedule: Traits(Repeat.SAFE, constant_work=True),
-    c.Occur: Traits(Repeat.SAFE, Due.ALWAYS, needs_lease=True),
-    c.Rezone: Traits(Repeat.SAFE, constant_work=True),
-    c.StartRun: Traits(Repeat.SAFE, Due.UNLESS_LATER),
-    c.Backfill: Traits(Repeat.SAFE, Due.ALWAYS),
+    c.PutSchedule: Traits(RepeatSafety.SAFE, new_work=True),
+    c.DropSchedule: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.PauseSchedule: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.ProcessOccurrence: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, needs_lease=True),
+    c.ApplyZoneUpdate: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.StartRun: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER),
+    c.Backfill: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS),
     # Events
-    c.TrimFeed: Traits(Repeat.SAFE),
-    c.NameFeed: Traits(Repeat.SAFE, constant_work=True),
-    c.TellTrouble: Traits(Repeat.SAFE, constant_work=True),
-    c.PutSink: Traits(Repeat.SAFE),
-    c.DropSink: Traits(Repeat.SAFE, constant_work=True),
-    c.NoteSinkProgress: Traits(Repeat.SAFE, constant_work=True),
+    c.TrimFeed: Traits(RepeatSafety.SAFE),
+    c.SetFeedId: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.ReportTrouble: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.PutSink: Traits(RepeatSafety.SAFE),
+    c.DropSink: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.NoteSinkProgress: Traits(RepeatSafety.SAFE, constant_work=True),
     # Tenants
-    c.PutTenant: Traits(Repeat.SAFE, constant_work=True),
-    c.DropTenant: Traits(Repeat.SAFE),
-    c.WipeTenant: Traits(Repeat.SAFE),
-    c.CreateToken: Traits(Repeat.SAFE),
-    c.RotateToken: Traits(Repeat.SAFE),
-    c.RevokeToken: Traits(Repeat.SAFE, constant_work=True),
-    c.NoteTokensUsed: Traits(Repeat.SAFE),
-    c.PutSigningKey: Traits(Repeat.SAFE, constant_work=True),
-    c.RecordChange: Traits(Repeat.SAFE, constant_work=True),
+    c.PutTenant: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.DropTenant: Traits(RepeatSafety.SAFE),
+    c.WipeTenant: Traits(RepeatSafety.SAFE),
+    c.CreateToken: Traits(RepeatSafety.SAFE),
+    c.RotateToken: Traits(RepeatSafety.SAFE),
+    c.RevokeToken: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.NoteTokensUsed: Traits(RepeatSafety.SAFE),
+    c.PutSigningKey: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.RecordAudit: Traits(RepeatSafety.SAFE, constant_work=True),
     # Cluster
-    c.ChangeMembers: Traits(Repeat.SAFE),
-    c.RaiseFormat: Traits(Repeat.SAFE, constant_work=True),
-    c.ReleaseHold: Traits(Repeat.SAFE, constant_work=True),
+    c.ChangeMembers: Traits(RepeatSafety.SAFE),
+    c.RaiseFormat: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.ReleaseHold: Traits(RepeatSafety.SAFE, constant_work=True),
 }
 
 ONE_JOB: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.one_job)
 NEEDS_LEASE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.needs_lease)
 NEW_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.new_work)
 CONSTANT_WORK: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.constant_work)
-_SAFE_TO_REPEAT: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.repeat is Repeat.SAFE)
-_ALWAYS_DUE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is Due.ALWAYS)
-_DUE_UNLESS_DELAYED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is Due.UNLESS_DELAYED)
-_DUE_UNLESS_LATER: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is Due.UNLESS_LATER)
+_SAFE_TO_REPEAT: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.repeat is RepeatSafety.SAFE)
+_ALWAYS_DUE: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is MakesJobDue.ALWAYS)
+_DUE_UNLESS_DELAYED: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is MakesJobDue.UNLESS_DELAYED)
+_DUE_UNLESS_LATER: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.due is MakesJobDue.UNLESS_LATER)
 
 
 def is_safe_to_repeat(command: Any) -> bool:

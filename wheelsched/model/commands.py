@@ -13,7 +13,7 @@ from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.cluster import GroupRow, MemberRow
 from wheelsched.model.events import SinkProgress, SinkRow, TroubleRow
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import NextRun, Successor
+from wheelsched.model.schedules import NextOccurrence, Successor
 from wheelsched.model.tenants import TenantRow
 
 
@@ -60,7 +60,7 @@ class CreateWithKey(CreateFlow, frozen=True, tag="key"):
     actor: str = ""
 
 
-class Clear(Command, frozen=True, tag="clear"):
+class ClearTasks(Command, frozen=True, tag="clear"):
     """Run tasks of a flow again. If `tasks` is None, run all that ended without succeeding."""
 
     job_id: bytes
@@ -194,7 +194,7 @@ class Discard(Command, frozen=True, tag="w"):
     finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
 
-class KeepAnswer(Command, frozen=True, tag="k"):
+class StoreBulkResponse(Command, frozen=True, tag="k"):
     """Record the start of a bulk request that has an idempotency key (if `answer` is empty), or store its response."""
 
     job_id: bytes  # derived from the idempotency key; see `ids.keyed_call_id`
@@ -256,7 +256,7 @@ class PutSchedule(Command, frozen=True, tag="S"):
     """Create or replace a schedule, and replace its next occurrence with `next`."""
 
     definition: bytes  # an encoded `Definition`; an existing schedule keeps its id, and apply sets version, times and `paused`
-    next: NextRun
+    next: NextOccurrence
     create: bool = False  # reject the command if the name is taken
     if_version: int = 0  # the schedule's expected version; 0 for any
     paused: int = -1  # 1 to pause, 0 to resume, -1 for no change (a new schedule is then active)
@@ -282,13 +282,13 @@ class PauseSchedule(Command, frozen=True, tag="P"):
     name: str
     paused: bool
     version: int = 0  # when resuming, the version of the definition that `next` was computed from
-    next: NextRun = NextRun()
+    next: NextOccurrence = NextOccurrence()
     left_out: tuple[int, int, int] | None = None  # (first, last, count)
     author: Author = NOBODY
     note: str = ""
 
 
-class Occur(Command, frozen=True, tag="O"):
+class ProcessOccurrence(Command, frozen=True, tag="O"):
     """Process a schedule's occurrence that came due at `at_ms`, along with any that were missed since.
 
     `runs`: the occurrences to start, subject to the overlap policy. If `at_ms` is not among them, it is skipped for `reason`.
@@ -301,7 +301,7 @@ class Occur(Command, frozen=True, tag="O"):
     name: str
     version: int
     at_ms: int
-    next: NextRun
+    next: NextOccurrence
     runs: list[tuple[int, str]]  # (time, `Run.nominal`), oldest first
     missed: bool = False
     reason: int = 0
@@ -309,14 +309,14 @@ class Occur(Command, frozen=True, tag="O"):
     decided_ms: int = 0  # all occurrences up to this time are decided by this command
 
 
-class Rezone(Command, frozen=True, tag="Z"):
+class ApplyZoneUpdate(Command, frozen=True, tag="Z"):
     """Update a schedule for new time zone data: record the data's version, and move the next occurrence from `at_ms` to `next`."""
 
     tenant: str
     name: str
     version: int
     at_ms: int
-    next: NextRun
+    next: NextOccurrence
 
 
 class StartRun(Command, frozen=True, tag="M"):
@@ -398,13 +398,13 @@ class TrimFeed(Command, frozen=True, tag="trim"):
     before_ms: int
 
 
-class NameFeed(Command, frozen=True, tag="feed"):
+class SetFeedId(Command, frozen=True, tag="feed"):
     """Set the event feed's random id, unless it already has one (meta group). Cursors contain the id, to show which feed they belong to."""
 
     identity: bytes
 
 
-class TellTrouble(Command, frozen=True, tag="trouble"):
+class ReportTrouble(Command, frozen=True, tag="trouble"):
     """Record that a problem was detected in a queue or, if `trouble.until_ms` is set, that the problem has ended.
 
     The command goes to the group that the queue's name maps to. It writes an event unless `is_event` is False, which means that nobody is
@@ -500,7 +500,7 @@ class RevokeToken(Command, frozen=True, tag="revoke"):
     author: Author = NOBODY
 
 
-class RecordChange(Command, frozen=True, tag="note"):
+class RecordAudit(Command, frozen=True, tag="note"):
     """Write an audit row on its own (meta group). It is for a request that makes its change through many commands, or through none."""
 
     author: Author
@@ -534,20 +534,20 @@ AnyCommand = (
     | PutSchedule
     | DropSchedule
     | PauseSchedule
-    | Occur
-    | Rezone
+    | ProcessOccurrence
+    | ApplyZoneUpdate
     | StartRun
     | Backfill
     | ChangeMembers
     | ReleaseHold
-    | KeepAnswer
+    | StoreBulkResponse
     | PutSigningKey
     | CreateFlow
     | CreateWithKey
-    | Clear
+    | ClearTasks
     | TrimFeed
-    | NameFeed
-    | TellTrouble
+    | SetFeedId
+    | ReportTrouble
     | PutSink
     | DropSink
     | NoteSinkProgress
@@ -558,7 +558,7 @@ AnyCommand = (
     | RotateToken
     | RevokeToken
     | NoteTokensUsed
-    | RecordChange
+    | RecordAudit
     | RaiseFormat
 )
 

@@ -32,7 +32,7 @@ class JobsChanged(msgspec.Struct, frozen=True, gc=False):
         return zip_longest(self.befores, self.afters)
 
 
-class Fired(msgspec.Struct, frozen=True, gc=False):
+class WatermarkAdvanced(msgspec.Struct, frozen=True, gc=False):
     """The group's watermark advanced to `watermark_ms`."""
 
     watermark_ms: int
@@ -63,11 +63,11 @@ class OccurrencesSkipped(msgspec.Struct, frozen=True, gc=False):
     to_ms: int
 
 
-class CaughtUp(msgspec.Struct, frozen=True, gc=False):
+class MissedRunCreated(msgspec.Struct, frozen=True, gc=False):
     """A schedule created a run for an occurrence that it had missed, for example during an outage."""
 
 
-class CancelLeft(msgspec.Struct, frozen=True, gc=False):
+class CancelDeferred(msgspec.Struct, frozen=True, gc=False):
     """A cancellation was deferred, and the leader must now propose `command`.
 
     The policy `overlap: replace` cancels a schedule's earlier runs. It defers some of them to limit the work of one command.
@@ -97,7 +97,7 @@ class TokenChanged(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
 
 
-class TroubleTold(msgspec.Struct, frozen=True, gc=False):
+class TroubleReported(msgspec.Struct, frozen=True, gc=False):
     """An event about a problem in a queue was added to the tenant's feed. It needs its own effect, because no job changed."""
 
     tenant: str
@@ -112,16 +112,16 @@ class SinkChanged(msgspec.Struct, frozen=True, gc=False):
 
 Effect = (
     JobsChanged
-    | Fired
+    | WatermarkAdvanced
     | QueueChanged
     | ScheduleChanged
     | OccurrencesSkipped
-    | CaughtUp
-    | CancelLeft
+    | MissedRunCreated
+    | CancelDeferred
     | HoldReleased
     | FormatRaised
     | TenantChanged
     | TokenChanged
     | SinkChanged
-    | TroubleTold
+    | TroubleReported
 )

@@ -8,7 +8,7 @@ i digest section position   empty: a job's entry in one of the key's sections
 l job id                    Links to the key's next older and newer job, unless the job is alone
 
 A busy key leaves many deleted entries behind, which a range scan has to skip one by one. So conflicts are decided by point reads along the
-links, and `KeyRow` records where each section starts and how long it is.
+links, and `JobKeySummary` records where each section starts and how long it is.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ UNFINISHED, FRESH, RETRIES = 0, 1, 4
 SECTION_COUNT: Final = 7
 
 
-class KeyRow(msgspec.Struct, array_like=True, gc=False):
+class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     """The summary of the unfinished jobs that share one job key: the newest, how many are leased, and where their index entries start."""
 
     newest: bytes = b""  # job id
@@ -51,7 +51,7 @@ class KeyRow(msgspec.Struct, array_like=True, gc=False):
         return self.counts[UNFINISHED]
 
 
-class Links(msgspec.Struct, array_like=True, gc=False):
+class JobKeyLinks(msgspec.Struct, array_like=True, gc=False):
     """A job's links in the doubly linked list of unfinished jobs with its job key, in creation order. Each is a job id, or empty."""
 
     older: bytes = b""
@@ -87,19 +87,19 @@ def links_key(group: int, job_id: bytes) -> bytes:
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_key_row: Final = msgspec.msgpack.Decoder(KeyRow).decode
-_decode_links: Final = msgspec.msgpack.Decoder(Links).decode
+_decode_key_row: Final = msgspec.msgpack.Decoder(JobKeySummary).decode
+_decode_links: Final = msgspec.msgpack.Decoder(JobKeyLinks).decode
 
 
-def encode(row: KeyRow | Links) -> bytes:
+def encode(row: JobKeySummary | JobKeyLinks) -> bytes:
     return FORMAT + _encode(row)
 
 
-def decode_key_row(row: bytes | None) -> KeyRow:
+def decode_key_row(row: bytes | None) -> JobKeySummary:
     """Decode the summary row of a job key. If `row` is None, return the summary of a key without jobs."""
-    return KeyRow() if row is None else _decode_key_row(row_body(row))
+    return JobKeySummary() if row is None else _decode_key_row(row_body(row))
 
 
-def decode_links(row: bytes | None) -> Links:
+def decode_links(row: bytes | None) -> JobKeyLinks:
     """Decode a job's links to the next older and newer jobs with its job key. If `row` is None, the job has no such neighbours."""
-    return Links() if row is None else _decode_links(row_body(row))
+    return JobKeyLinks() if row is None else _decode_links(row_body(row))

@@ -95,7 +95,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     run_at_ms: int = 0  # the requested time; `fire_at_ms` is the time chosen within the window
     serial: int = 0  # encodes the job's creation order and partition; see `core/ids.py`
     run: Run | None = None  # set for a schedule's run, a flow, a flow's task or a job with a key
-    change: int = 0  # the `dedup_id` of the last `Update`, `RunNow`, `Redrive` or `Clear`
+    change: int = 0  # the `dedup_id` of the last `Update`, `RunNow`, `Redrive` or `ClearTasks`
     callback: bool = False  # the spec has an HTTP target, which the cluster calls
     stored_bytes: int = 0  # the size of spec and payload, plus result and error once finished
 

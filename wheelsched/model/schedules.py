@@ -24,7 +24,7 @@ class Overlap(IntEnum):
     BUFFER_ONE = 3
 
 
-class Missed(IntEnum):
+class MissedRunPolicy(IntEnum):
     """What happens to occurrences that came due while the cluster could not fire them."""
 
     RUN_LATEST = 0
@@ -32,7 +32,7 @@ class Missed(IntEnum):
     SKIP = 2
 
 
-class Phase(IntEnum):
+class RunPhase(IntEnum):
     """Where a schedule's run stands: waiting (NEXT, SET, BUFFERED) or fired (FREE, COUNTED).
 
     A waiting run is marked `held`: the watermark does not fire it, so that a command can apply the overlap policy first.
@@ -45,7 +45,7 @@ class Phase(IntEnum):
     COUNTED = 5  # fired under another policy, and listed in `Course.runs` until it ends
 
 
-class Cause(IntEnum):
+class RunCause(IntEnum):
     """Why a run was created."""
 
     ON_TIME = 0
@@ -54,7 +54,7 @@ class Cause(IntEnum):
     BACKFILL = 3
 
 
-class Reason(IntEnum):
+class SkipReason(IntEnum):
     """Why an occurrence did not run."""
 
     OVERLAP = 0
@@ -68,7 +68,7 @@ class Reason(IntEnum):
     SHADOW = 8
 
 
-REASONS: Final = tuple(reason.name.lower() for reason in Reason)
+REASONS: Final = tuple(reason.name.lower() for reason in SkipReason)
 # After an outage, `run_all` runs at most this many of the newest missed occurrences.
 CATCH_UP_MAX: Final = 100
 # An occurrence that is processed within this delay is still on time. Beyond it, the starting deadline applies.
@@ -91,7 +91,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     schedule: str  # the schedule's name, or empty
     scheduled_for_ms: int  # the time of the occurrence; -1 for a manual run
     phase: int
-    cause: int = Cause.ON_TIME
+    cause: int = RunCause.ON_TIME
     from_ms: int = -1  # the interval the run covers is [from, to); -1: none
     nominal: str = ""  # the intended local time, such as `2026-03-08T02:30`, if a clock change skipped it
     to_ms: int = -1  # -1 to use `scheduled_for_ms`
@@ -103,7 +103,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload_queue: str = ""  # for a task that inherits its flow's payload, the flow's queue, which may be private
 
 
-NO_RUN: Final = Run(b"", "", -1, int(Phase.FREE))
+NO_RUN: Final = Run(b"", "", -1, int(RunPhase.FREE))
 
 
 class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -125,7 +125,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     start_ms: int = -1  # inclusive
     end_ms: int = -1  # exclusive
     paused: bool = False
-    missed: int = Missed.RUN_LATEST
+    missed: int = MissedRunPolicy.RUN_LATEST
     starting_deadline_ms: int = -1
     overlap: int = Overlap.ALLOW
     max_concurrency: int = -1
@@ -160,7 +160,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     last_at_ms: int = -1  # the last run's `run_instant_ms`
     last_job: bytes = b""
     covered_ms: int = -1  # the end of the interval that was assigned to the last run
-    skipped: list[int] = []  # the number of skipped occurrences, indexed by `Reason`
+    skipped: list[int] = []  # the number of skipped occurrences, indexed by `SkipReason`
     skip_row_count: int = 0
     # The latest `SkipRow`, which further skips extend until a run comes in between.
     skip_from_ms: int = -1
@@ -178,7 +178,7 @@ class SkipRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reason: int
 
 
-class NextRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class NextOccurrence(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The next occurrence as the leader computed it, and the time zone data that it used. `at_ms` is -1 if there is none left."""
 
     at_ms: int = -1
@@ -196,7 +196,7 @@ class Successor(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     version: int
     at_ms: int
-    next: NextRun
+    next: NextOccurrence
 
 
 def same_definition(one: Definition, other: Definition) -> bool:

@@ -22,7 +22,7 @@ from wheelsched.cluster.membership.table import MemberTable
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peers import NoPeers
 from wheelsched.cluster.replication.settings import ReplicaSettings
-from wheelsched.cluster.transport import Handlers, Transport, follow_tls, make_transport
+from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.invariants import InvariantBroken
@@ -32,7 +32,7 @@ from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import Canaries
 from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.components import ArchiveLine, Components, Network
+from wheelsched.node.components import ArchiveLine, Components, PeerNetwork
 from wheelsched.node.gauges import Gauges
 from wheelsched.node.node import Node
 from wheelsched.node.peer_handler import PeerHandler
@@ -134,7 +134,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             await identity.found(InitialCluster.of(settings, single_node=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
         peer_handler = PeerHandler(BootstrapHandler(identity, settings))
-        handlers = Handlers(
+        handlers = TransportCallbacks(
             on_raft=peer_handler.on_raft,
             on_request=format0.answering_sources(store, peer_handler.on_request),
             on_snapshot_chunk=peer_handler.on_chunk,
@@ -230,7 +230,7 @@ def _build_member(
     def peers() -> list[int]:
         return [peer.node for peer in transport.statistics().peers]
 
-    network = Network(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format)
+    network = PeerNetwork(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format)
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)
     _add_monitoring(node)
     return node

@@ -27,24 +27,24 @@ from wheelsched.runtime.files import FileWatcher
 from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.remote.allowances import Allowances
+from wheelsched.scheduler.remote.allowances import LimitShareClient
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backup.service import BackupService, read_at_leaders
-from wheelsched.services.blobs.archive import Archive
+from wheelsched.services.blobs.archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.callbacks.signing import SigningKeys
-from wheelsched.services.callbacks.targets import TargetAdmin
+from wheelsched.services.callbacks.targets import TargetHealthService
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGroups
 from wheelsched.services.diagnostics.overview import OverviewService
-from wheelsched.services.diagnostics.wait_reasons import WaitReasons
+from wheelsched.services.diagnostics.wait_reasons import WaitExplainer
 from wheelsched.services.events.alerts import TroubleMonitor
 from wheelsched.services.events.reader import FeedReader
-from wheelsched.services.events.retention import FeedRetention
+from wheelsched.services.events.retention import FeedMaintenance
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.forecast import ForecastService
-from wheelsched.services.job_selection import JobSelector
+from wheelsched.services.job_selection import BulkJobSelector
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
 from wheelsched.services.results import ResultWaiter
@@ -63,7 +63,7 @@ ArchiveLine = Callable[[JobService, JobState], bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class Network:
+class PeerNetwork:
     """A cluster member's connection to the other nodes.
 
     Args:
@@ -104,7 +104,7 @@ class Components:
     metrics: Metrics
     read_zones: Callable[[], ZoneData]
     make_replicas: Callable[[Components], MultiRaft]
-    network: Network | None = None
+    network: PeerNetwork | None = None
     archive_line: ArchiveLine | None = None
 
     def __post_init__(self) -> None:
@@ -133,7 +133,7 @@ class Components:
             group_count=self.group_count,
             callback_slots=settings.executor.max_concurrency,
             weight_of=self._weight_of,
-            make_purger=partial(Archive, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
+            make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
         leaders = self.leaders = LeaderRouter(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
@@ -158,10 +158,10 @@ class Components:
         self.complete_many = attempts.complete_many
 
         # Callbacks, blobs and backups.
-        self.targets = TargetAdmin(dispatcher.callbacks, leaders, clock)
+        self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock)
         self.signing = SigningKeys(store, clock, leaders.propose_meta, leaders.catch_up)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
-        self.archive = dispatcher.purger if isinstance(dispatcher.purger, Archive) else None
+        self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
 
         # Tenants.
@@ -172,8 +172,8 @@ class Components:
         self.quotas = Quotas(leaders, self.access, dispatcher)
 
         # Bulk selection and diagnostics.
-        self.selections = JobSelector(store, replicas, jobs, leaders)
-        self.waits = WaitReasons(dispatcher, jobs, queues, leaders, clock)
+        self.selections = BulkJobSelector(store, replicas, jobs, leaders)
+        self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
 
@@ -181,7 +181,7 @@ class Components:
         self.feed = FeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
         alerts = TroubleMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
-        feed_retention = FeedRetention(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
+        feed_retention = FeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
         timed = (
             TimedWork(self.blobs.run_once),
@@ -207,11 +207,11 @@ class Components:
 
         # Claims and queue limits across nodes.
         self.remote_claims: RemoteClaims | None = None
-        self.allowances: Allowances | None = None
+        self.allowances: LimitShareClient | None = None
         if network is not None:
             claims = self.remote_claims = RemoteClaims(dispatcher, attempts.claim, request, peers, clock, rng, attempts.release_later)
             self.claim = claims.claim
-            self.allowances = Allowances(dispatcher, replicas, request, peers, clock, rng, group_count=self.group_count)
+            self.allowances = LimitShareClient(dispatcher, replicas, request, peers, clock, rng, group_count=self.group_count)
             leaders.serve(CLAIM_NOW, claims.claim_now)
             leaders.serve_raw(claims.METHODS, claims.answer)
             leaders.serve_raw(self.allowances.METHODS, self.allowances.answer)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import Settings, SettingsError, changed_settings
-from wheelsched.node.systemd import Systemd
+from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.logs import setup_logs
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class ReloadHandler:
             os.close(nowhere)
         self._wanted.set()
 
-    async def run(self, node: Node, systemd: Systemd, reload_executors: Callable[[], None]) -> None:
+    async def run(self, node: Node, systemd: SystemdNotifier, reload_executors: Callable[[], None]) -> None:
         """Reload after each SIGHUP, until cancelled. Only this node reloads; each cluster member needs its own signal."""
         while True:
             await self._wanted.wait()

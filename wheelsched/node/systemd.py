@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _INTERVAL_S: Final = 0.5
 
 
-class Systemd:
+class SystemdNotifier:
     """Reports a node's state to systemd. It does nothing if the process has no notification socket."""
 
     def __init__(self) -> None:

@@ -32,7 +32,7 @@ class ChangeKind(StrEnum):
     REMOVE = "remove"
 
 
-class Mode(StrEnum):
+class ConfChangeMode(StrEnum):
     """Whether a membership change is proposed as a single step or through joint consensus.
 
     `AUTO`: a single step if one node changes, and otherwise as `JOINT_AUTO`.
@@ -45,7 +45,7 @@ class Mode(StrEnum):
     JOINT_MANUAL = "joint_manual"
 
 
-class Step(IntEnum):
+class ConfChangeType(IntEnum):
     """Whether a membership change takes effect directly, enters a joint configuration or leaves one."""
 
     SIMPLE = 0
@@ -64,7 +64,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ConfChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of a configuration entry. Its changes are applied in order."""
 
-    step: Step
+    step: ConfChangeType
     changes: tuple[Change, ...] = ()
 
 
@@ -96,18 +96,18 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def apply(self, change: ConfChange) -> Configuration:
         """Return the configuration after the change, or raise `ChangeRefused` if the change is not valid."""
         match change.step:
-            case Step.SIMPLE:
+            case ConfChangeType.SIMPLE:
                 return simple(self, change.changes)
-            case Step.ENTER_JOINT_AUTO | Step.ENTER_JOINT_MANUAL:
-                return enter_joint(self, change.changes, auto_leave=change.step is Step.ENTER_JOINT_AUTO)
-            case Step.LEAVE_JOINT:
+            case ConfChangeType.ENTER_JOINT_AUTO | ConfChangeType.ENTER_JOINT_MANUAL:
+                return enter_joint(self, change.changes, auto_leave=change.step is ConfChangeType.ENTER_JOINT_AUTO)
+            case ConfChangeType.LEAVE_JOINT:
                 return leave_joint(self)
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
 
-LEAVE_JOINT = ConfChange(Step.LEAVE_JOINT)
+LEAVE_JOINT = ConfChange(ConfChangeType.LEAVE_JOINT)
 
 _CONFIGURATION = msgspec.msgpack.Decoder(Configuration)
 _CHANGE = msgspec.msgpack.Decoder(ConfChange)
@@ -138,17 +138,17 @@ def make_configuration(
     return Configuration(_ids(voters), _ids(outgoing), _ids(learners), _ids(learners_next), auto_leave)
 
 
-def plan(configuration: Configuration, changes: Sequence[Change], mode: Mode) -> ConfChange:
+def plan(configuration: Configuration, changes: Sequence[Change], mode: ConfChangeMode) -> ConfChange:
     """Build the `ConfChange` to propose for `changes`, or raise `ChangeRefused` if they are not valid for `configuration`.
 
     An empty `changes` is a request to leave the joint configuration.
     """
     if not changes:
         change = LEAVE_JOINT
-    elif mode is Mode.AUTO and len(changes) == 1:
-        change = ConfChange(Step.SIMPLE, tuple(changes))
+    elif mode is ConfChangeMode.AUTO and len(changes) == 1:
+        change = ConfChange(ConfChangeType.SIMPLE, tuple(changes))
     else:
-        step = Step.ENTER_JOINT_MANUAL if mode is Mode.JOINT_MANUAL else Step.ENTER_JOINT_AUTO
+        step = ConfChangeType.ENTER_JOINT_MANUAL if mode is ConfChangeMode.JOINT_MANUAL else ConfChangeType.ENTER_JOINT_AUTO
         change = ConfChange(step, tuple(changes))
     configuration.apply(change)
     return change

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from wheelsched.raft.config import RaftConfig, ReadMode
-from wheelsched.raft.configuration import LEAVE_JOINT, Change, ChangeRefused, ConfChange, Configuration, Mode, encode_change, plan
+from wheelsched.raft.configuration import LEAVE_JOINT, Change, ChangeRefused, ConfChange, ConfChangeMode, Configuration, encode_change, plan
 from wheelsched.raft.errors import fault
 from wheelsched.raft.log import Log
 from wheelsched.raft.messages import (
@@ -25,7 +25,7 @@ from wheelsched.raft.messages import (
     TimeoutNow,
     make_entry,
 )
-from wheelsched.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress, Window
+from wheelsched.raft.progress import PROBE, REPLICATE, SNAPSHOT, InflightWindow, Progress
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 from wheelsched.raft.reads import ReadResult, WaitingReads
 from wheelsched.raft.ready import ACCEPTED, Verdict
@@ -101,8 +101,8 @@ class Leadership:
         """Append an empty entry in the new term. Entries of earlier terms can only be committed through it (thesis 3.6.2)."""
         self._append(EntryKind.EMPTY, (b"",))
 
-    def _window(self) -> Window:
-        return Window(self._config.max_inflight, self._config.max_inflight_bytes)
+    def _window(self) -> InflightWindow:
+        return InflightWindow(self._config.max_inflight, self._config.max_inflight_bytes)
 
     @property
     def has_committed_own(self) -> bool:
@@ -129,7 +129,7 @@ class Leadership:
         self._append(EntryKind.EMPTY, (payload,))
         return Verdict.ACCEPTED
 
-    def propose_conf(self, changes: Sequence[Change], mode: Mode) -> Verdict:
+    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode) -> Verdict:
         if self.transferee:
             return Verdict.DROPPED
         if self._raft.applied_index < self.pending_conf_index:

@@ -25,7 +25,7 @@ class PeerState(StrEnum):
 PROBE, REPLICATE, SNAPSHOT = PeerState
 
 
-class Window:
+class InflightWindow:
     """The unacknowledged appends to one peer, oldest first, as (last index, payload bytes)."""
 
     __slots__ = ("_inflight", "bytes", "max_bytes", "max_count")
@@ -71,7 +71,7 @@ class Progress:
 
     __slots__ = ("is_waiting", "match", "next", "read_seq", "recent_active", "sent_commit", "snapshot_index", "state", "window")
 
-    def __init__(self, *, match: int, next: int, window: Window, recent_active: bool = False) -> None:
+    def __init__(self, *, match: int, next: int, window: InflightWindow, recent_active: bool = False) -> None:
         self.state = PROBE
         self.match = match
         self.next = next

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from wheelsched.raft.config import RaftConfig, TimeoutSource
-from wheelsched.raft.configuration import Change, ChangeRefused, ConfChange, Configuration, Mode
+from wheelsched.raft.configuration import Change, ChangeRefused, ConfChange, ConfChangeMode, Configuration
 from wheelsched.raft.errors import fault
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log, LogReader
@@ -133,7 +133,7 @@ class Raft:
         """
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
-    def propose_conf(self, changes: Sequence[Change], mode: Mode = Mode.AUTO) -> Verdict:
+    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> Verdict:
         """Propose a membership change; an empty list leaves the joint configuration. Nothing is appended unless it is accepted."""
         return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
 

@@ -41,14 +41,14 @@ _SERVICE_LINK: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class ListElement:
     """One element of a list setting. `value` is a string or a mapping of strings, and `where` is its source location for errors."""
 
     where: str
     value: str | Mapping[str, str]
 
 
-Rows = tuple[Row, ...]
+Rows = tuple[ListElement, ...]
 Value = str | int | float | Rows
 Check = Callable[[Settings], Iterator[tuple[str, str]]]  # yields (key, message)
 
@@ -336,7 +336,7 @@ def _rows(node: yaml.Node, key: SettingKey, file: str, fault: _Fault) -> Rows:
         for place, text in errors:
             fault(place, text)
         if not errors:
-            rows.append(Row(f"{file}:{element.start_mark.line + 1}", value))
+            rows.append(ListElement(f"{file}:{element.start_mark.line + 1}", value))
     return tuple(rows)
 
 
@@ -380,7 +380,7 @@ def _rows_of_text(key: SettingKey, text: str, where: str, faults: list[Fault]) -
     if node is None:
         return ()
     rows = _rows(node, key, where, lambda _, message: faults.append(Fault(where, message)))
-    return tuple(Row(where, row.value) for row in rows)
+    return tuple(ListElement(where, row.value) for row in rows)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from typing import Final
 from prometheus_client import ProcessCollector, generate_latest
 
 from wheelsched._native import NATIVE
-from wheelsched.model.schedules import REASONS, Reason
+from wheelsched.model.schedules import REASONS, SkipReason
 from wheelsched.model.states import Lane, Outcome, Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metric_families import FAMILIES, PREFIX
@@ -94,7 +94,7 @@ class Histogram:
         return out
 
 
-class HistogramByClass:
+class HistogramByLabel:
     """One histogram for each value of a label that has a few fixed values. Callers select a histogram by index."""
 
     __slots__ = ("classes", "labels")
@@ -180,13 +180,13 @@ class Metrics:
     executor_restarts: int = 0
     callback_addresses_refused: int = 0
     callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # finished callbacks, by outcome
-    occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(Reason))
+    occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(SkipReason))
 
     queue_labels: QueueLabels = field(default_factory=QueueLabels)
     jobs_finished: CounterByQueue = field(init=False)
     attempts: list[int] = field(default_factory=lambda: [0] * len(Outcome))
 
-    lateness: HistogramByClass = field(default_factory=lambda: HistogramByClass(LANE_LABELS, LATENESS_BOUNDS_S))
+    lateness: HistogramByLabel = field(default_factory=lambda: HistogramByLabel(LANE_LABELS, LATENESS_BOUNDS_S))
     claim_wait: Histogram = field(default_factory=lambda: Histogram(WAIT_BOUNDS_S))
     call_turn: Histogram = field(default_factory=lambda: Histogram(WAIT_BOUNDS_S))
     run_duration: Histogram = field(default_factory=lambda: Histogram(RUN_BOUNDS_S))

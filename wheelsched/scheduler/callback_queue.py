@@ -56,7 +56,7 @@ class CallbackClaimer(Protocol):
     def serve(self, queue: QueueState) -> None: ...
 
 
-class _Choice(NamedTuple):
+class _QueueCandidate(NamedTuple):
     """A queue that one claim may take callbacks from, with its remaining capacity and the records taken so far."""
 
     queue: QueueState
@@ -226,9 +226,9 @@ class CallbackQueue:
                 self._delay_began.set()
         self._parked_surplus.clear()
 
-    def _choices(self) -> dict[str, list[_Choice]]:
+    def _choices(self) -> dict[str, list[_QueueCandidate]]:
         """Return, by tenant, the queues that have ready callbacks and capacity for them."""
-        by_tenant: dict[str, list[_Choice]] = {}
+        by_tenant: dict[str, list[_QueueCandidate]] = {}
         for queue in self._next_queues(
             tenant for tenant in self._ready if tenant not in self._delayed and self.targets.tenant_capacity(tenant) > 0
         ):
@@ -237,7 +237,7 @@ class CallbackQueue:
                 continue
             capacity = queue.callback_capacity()
             if capacity > 0:
-                by_tenant.setdefault(queue.tenant, []).append(_Choice(queue, [capacity], CallbackReservation.under(queue.epoch)))
+                by_tenant.setdefault(queue.tenant, []).append(_QueueCandidate(queue, [capacity], CallbackReservation.under(queue.epoch)))
             elif not queue.own_capacity():  # if only the tenant's cap is full, stay listed: the next slot goes to its oldest job
                 self._forget(queue)  # `on_capacity` lists it again
                 self._claims.arm_rate(queue)
@@ -260,7 +260,7 @@ class CallbackQueue:
         if not ready:
             del self._ready[queue.tenant]
 
-    def _take_of(self, choices: Sequence[_Choice], shares: PriorityShares, lane: int, count: int) -> int:
+    def _take_of(self, choices: Sequence[_QueueCandidate], shares: PriorityShares, lane: int, count: int) -> int:
         """Reserve up to `count` callbacks of one lane from one tenant's queues, split among priorities by `shares`. Return how many."""
         ready = [_ready_in(choice.queue, lane) for choice in choices]
         critical, default, bulk = (sum(of_queue[priority] for of_queue in ready) for priority in range(PRIORITY_COUNT))
@@ -377,7 +377,7 @@ def _ready_in(queue: QueueState, lane: int) -> tuple[int, int, int]:
     return critical, default, bulk
 
 
-def _take_first(choices: Sequence[_Choice], lane: int, priority: int, count: int, *, in_turn: bool) -> int:
+def _take_first(choices: Sequence[_QueueCandidate], lane: int, priority: int, count: int, *, in_turn: bool) -> int:
     """Reserve up to `count` callbacks of one priority, earliest first across the queues or round robin if `in_turn`. Return how many."""
     heads: list[tuple[tuple[int, int], int]] = []
     for number, choice in enumerate(choices):

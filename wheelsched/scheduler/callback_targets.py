@@ -31,7 +31,7 @@ from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import Lane
 from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CircuitBreaker, TargetHealth
-from wheelsched.scheduler.parked import Parked, ReadyQueueRef
+from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityShares
 
@@ -149,7 +149,7 @@ class Target:
         self.breaker = CircuitBreaker()
         self.answers = answers
         self.in_flight = 0
-        self.parked = Parked()
+        self.parked = ParkedJobs()
         # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargets.sweep` resets it. Without it the
         # same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to park
         # them again.
@@ -440,7 +440,7 @@ class CallbackTargets:
             self._forget(target)
             self._parked.pop(target, None)
             self._parked_count -= target.parked.count
-            target.parked = Parked()
+            target.parked = ParkedJobs()
 
     def _forget(self, target: Target) -> None:
         del self._known[target], target.host.routes[target.key]

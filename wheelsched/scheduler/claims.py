@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import Batch, MultiRaft
+from wheelsched.cluster.replication import MultiRaft, ReplyBatch
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
@@ -23,7 +23,7 @@ from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, read
 from wheelsched.scheduler.claim_lookup import ReservedJob
 from wheelsched.scheduler.fast_path import find, hand_over
 from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
-from wheelsched.scheduler.schedule_limits import Cap, Caps
+from wheelsched.scheduler.schedule_limits import Cap, ConcurrencyCaps
 from wheelsched.store import Store
 
 # A group without a quorum must not delay the jobs claimed from other groups. Those are handed over after this long at the latest, and
@@ -33,14 +33,14 @@ STRAGGLERS_S: Final = 1.0
 _PARKED_AT_ONCE: Final = 256
 
 
-class _Part(NamedTuple):
+class _ClaimPart(NamedTuple):
     """The jobs that one claim takes from one queue in one group."""
 
     queue: QueueState
     jobs: list[ReservedJob]
 
 
-_Proposal = tuple["asyncio.Future[list[Reply]]", list[_Part]]  # a pending proposal, and the parts that it claims
+_Proposal = tuple["asyncio.Future[list[Reply]]", list[_ClaimPart]]  # a pending proposal, and the parts that it claims
 
 
 class RemoteClaimHook(Protocol):
@@ -94,7 +94,12 @@ class Claims:
     """Leases jobs from this node's ready queues to the workers that ask for them. No job is handed out before `open` is called."""
 
     def __init__(
-        self, store: Store, replicas: MultiRaft, group_count: int, caps: Caps, on_started: Callable[[QueueState, list[JobState]], None]
+        self,
+        store: Store,
+        replicas: MultiRaft,
+        group_count: int,
+        caps: ConcurrencyCaps,
+        on_started: Callable[[QueueState, list[JobState]], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._store = store
@@ -362,7 +367,7 @@ class Claims:
     async def _claim(self, reserved: list[tuple[QueueState, Reservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """Propose a `Claim` for each queue and group in `reserved`, and return the jobs that were leased."""
         commands: list[tuple[int, AnyCommand]] = []
-        parts: list[_Part] = []
+        parts: list[_ClaimPart] = []
         for queue, reservation in reserved:
             if reservation.epoch != queue.epoch:
                 # The reservation was made under a share of the limit that this node has since lost. `_serve_all` serves the queue below.
@@ -374,7 +379,7 @@ class Claims:
                 commands.append(
                     (group, Claim(names, settings.lease_ms if lease_ms is None else lease_ms, worker, settings.rate_burst >= 0))
                 )
-                parts.append(_Part(queue, of_group))
+                parts.append(_ClaimPart(queue, of_group))
         inflight, refused = self._propose(commands, parts)
         try:
             if inflight:
@@ -386,7 +391,7 @@ class Claims:
                 future.add_done_callback(partial(self._undo, of_proposal))
             self._serve_all(reserved)
             raise
-        claimed: list[_Part] = []
+        claimed: list[_ClaimPart] = []
         replies: list[Reply] = []
         for future, of_proposal in inflight:
             if not future.done():
@@ -404,7 +409,7 @@ class Claims:
             raise refused
         return handed
 
-    def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_Part]) -> tuple[list[_Proposal], Exception | None]:
+    def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_ClaimPart]) -> tuple[list[_Proposal], Exception | None]:
         """Propose the claims, and end the reservations of any that are rejected at once.
 
         Return the pending proposals, and the error to raise if the caller ends up with no jobs.
@@ -440,7 +445,7 @@ class Claims:
         if not done:
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
 
-    def _undo(self, parts: list[_Part], future: asyncio.Future[list[Reply]]) -> None:
+    def _undo(self, parts: list[_ClaimPart], future: asyncio.Future[list[Reply]]) -> None:
         """Clean up after a proposal that no caller awaits any more, releasing any jobs that it leased."""
         if (error := future.exception()) is not None:
             self._end_unclaimed(parts, error)
@@ -449,7 +454,7 @@ class Claims:
         for part in parts:
             self.serve(part.queue)
 
-    def _end_unclaimed(self, parts: list[_Part], error: BaseException) -> None:
+    def _end_unclaimed(self, parts: list[_ClaimPart], error: BaseException) -> None:
         """End the reservations of a failed claim.
 
         Jobs that were rejected before reaching the log return to their ready queues. The records are dropped in two cases: another node
@@ -471,7 +476,7 @@ class Claims:
         for queue, _ in reserved:
             self.serve(queue)
 
-    def _hand_over(self, parts: list[_Part], replies: Sequence[Reply]) -> list[ClaimedJob]:
+    def _hand_over(self, parts: list[_ClaimPart], replies: Sequence[Reply]) -> list[ClaimedJob]:
         """End the reservations of applied claims, and return the leased jobs.
 
         They are sorted by queue preference, then lane (precise first), priority, `fire_at` and creation order.
@@ -572,7 +577,7 @@ class Claims:
             queue.drop_reserved()
         return admitted
 
-    def _end_reservations(self, parts: Sequence[_Part]) -> None:
+    def _end_reservations(self, parts: Sequence[_ClaimPart]) -> None:
         for part in parts:
             for job in part.jobs:
                 if job.cap is not None:
@@ -588,7 +593,7 @@ class Claims:
         else:
             self.release([job.state for job in jobs])
 
-    def release(self, states: Sequence[JobState]) -> Batch | None:
+    def release(self, states: Sequence[JobState]) -> ReplyBatch | None:
         """Propose the release of undelivered jobs, without counting the attempt.
 
         Return None if nothing was proposed. Any such jobs then return to their queues when their leases expire.

@@ -17,15 +17,15 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index_of, status_of
-from wheelsched.model.schedules import Phase
+from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.callback_targets import CallbackTargets
-from wheelsched.scheduler.key_limits import LargeKeys
+from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.loader import TimerLoader
-from wheelsched.scheduler.occurrences import Occurrences
+from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.schedule_limits import Caps
+from wheelsched.scheduler.schedule_limits import ConcurrencyCaps
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
@@ -49,12 +49,12 @@ class ConsistencyCheck:
         replicas: MultiRaft,
         timers: Timers,
         queues: QueueRegistry,
-        caps: Caps,
-        large_keys: LargeKeys,
+        caps: ConcurrencyCaps,
+        large_keys: LargeKeyFilter,
         targets: CallbackTargets,
         leases: Leases,
         loader: TimerLoader,
-        occurrences: Occurrences,
+        occurrences: OccurrenceLoop,
         *,
         led: Sequence[int],
         interval_s: float,
@@ -133,9 +133,9 @@ class ConsistencyCheck:
             if self._caps.has_parked(state) or self._large_keys.has_unsorted(group):
                 return False  # parked behind its cap, or about to be
             return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state)
-        is_buffered = state.run is not None and state.run.phase == Phase.BUFFERED
+        is_buffered = state.run is not None and state.run.phase == RunPhase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
-            return False  # it needs no timer, or `Occurrences` is already handling it
+            return False  # it needs no timer, or `OccurrenceLoop` is already handling it
         if self._settled_ms(group) <= due_at_ms(state) <= self._timers.hand_ms:
             return False  # swept, and its `Fire` is in flight
         return self._timers.details_of(group, state.serial) is None

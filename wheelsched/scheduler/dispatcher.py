@@ -20,16 +20,16 @@ from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
-    CancelLeft,
-    CaughtUp,
+    CancelDeferred,
     Effect,
-    Fired,
     HoldReleased,
     JobsChanged,
+    MissedRunCreated,
     OccurrencesSkipped,
     QueueChanged,
     ScheduleChanged,
     TenantChanged,
+    WatermarkAdvanced,
 )
 from wheelsched.model.rates import last_start_key, latest_start_ms
 from wheelsched.model.rows import (
@@ -52,7 +52,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler import early_claim
 from wheelsched.scheduler.active_jobs import ActiveJobs
-from wheelsched.scheduler.backlog import Backlog
+from wheelsched.scheduler.backlog import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
@@ -61,15 +61,15 @@ from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.job_tracker import Ready
-from wheelsched.scheduler.key_limits import KeyReader, LargeKeys
+from wheelsched.scheduler.key_limits import KeyReader, LargeKeyFilter
 from wheelsched.scheduler.leases import Lease, Leases
 from wheelsched.scheduler.loader import TimerLoader
-from wheelsched.scheduler.occurrences import Occurrences
+from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.refill import Refiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
-from wheelsched.scheduler.schedule_limits import Caps
+from wheelsched.scheduler.schedule_limits import ConcurrencyCaps
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack
@@ -140,8 +140,8 @@ class Dispatcher:
         self.key_reader = KeyReader(
             store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
         )
-        self.caps = Caps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
-        self._large_keys = LargeKeys(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
+        self.caps = ConcurrencyCaps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
+        self._large_keys = LargeKeyFilter(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
         self.claims = Claims(store, replicas, group_count, self.caps, recorder.on_started)
         self.callbacks = self.claims.callback_hook = CallbackQueue(
@@ -165,9 +165,9 @@ class Dispatcher:
             parks=self._large_keys.parks,
         )
         self.active_jobs = ActiveJobs(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
-        self.backlog = Backlog(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
+        self.backlog = BacklogInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
         self.timetable = Timetable(store, zones, group_count=group_count)
-        self.occurrences = Occurrences(
+        self.occurrences = OccurrenceLoop(
             store,
             replicas,
             clock,
@@ -358,15 +358,15 @@ class Dispatcher:
             match effect:
                 case JobsChanged():
                     self._tracker.on_change(group, effect, ready, packed, touched)
-                case Fired():
+                case WatermarkAdvanced():
                     self.firing.on_watermark(group, effect.watermark_ms)
                 case QueueChanged():
                     self._queue_changed(effect.tenant, effect.queue)
                 case OccurrencesSkipped():
                     self._metrics.occurrences_skipped[effect.reason] += effect.count
-                case CaughtUp():
+                case MissedRunCreated():
                     self._metrics.catch_up_runs += 1
-                case CancelLeft():
+                case CancelDeferred():
                     self._propose(effect.command.job_id, effect.command)
                 case HoldReleased():
                     self._refresh_hold()

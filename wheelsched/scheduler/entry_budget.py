@@ -49,7 +49,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
 }
 _ENDS: Final = (c.Complete, c.Expire, c.Release)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
-_OF_A_SCHEDULE: Final = (c.StartRun, c.Backfill, c.Occur)
+_OF_A_SCHEDULE: Final = (c.StartRun, c.Backfill, c.ProcessOccurrence)
 WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey})
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
@@ -101,7 +101,7 @@ class EntryBudget:
             # Changing a schedule's overlap policy away from `allow` scans its last 1,000 runs.
             return WORK_MAX if existing is not None and existing.overlap == Overlap.ALLOW else 0
         if isinstance(command, _OF_A_SCHEDULE):
-            runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.Occur) else ()
+            runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.ProcessOccurrence) else ()
             return self._work_of_runs(group, command.tenant, command.name, max(len(runs), 1))
         assert type(command) in _OF_ONE_JOB
         if (cached := self._job_cache.by_id.get(command.job_id)) is not None:

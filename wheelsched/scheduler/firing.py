@@ -18,7 +18,7 @@ from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
 from wheelsched.runtime.alarm import alarm
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.inflight import PATIENCE_S, InflightProposals
-from wheelsched.scheduler.occurrences import OUTAGE_MS, Occurrences
+from wheelsched.scheduler.occurrences import OUTAGE_MS, OccurrenceLoop
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
 from wheelsched.scheduler.wakeup import Wakeup
 
@@ -63,7 +63,7 @@ class FireLoop:
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
         on_named: Callable[[int, Sequence[TimerDetails]], None],
-        occurrences: Occurrences,
+        occurrences: OccurrenceLoop,
     ) -> None:
         self._clock = clock
         self._timers = timers

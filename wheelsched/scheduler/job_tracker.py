@@ -16,12 +16,12 @@ from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.key_limits import LargeKeys
+from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.schedule_limits import Caps
+from wheelsched.scheduler.schedule_limits import ConcurrencyCaps
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store.scan_bounds import ScanBounds
 
@@ -42,8 +42,8 @@ class JobTracker:
         queues: QueueRegistry,
         timers: Timers,
         leases: Leases,
-        caps: Caps,
-        large_keys: LargeKeys,
+        caps: ConcurrencyCaps,
+        large_keys: LargeKeyFilter,
         loader: TimerLoader,
         firing: FireLoop,
         callbacks: CallbackQueue,

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 from wheelsched.core.ids import PARTITION_COUNT, group_of, group_of_serial, key_digest
 from wheelsched.engine import JobCache
 from wheelsched.model import job_keys, keys
-from wheelsched.model.job_keys import FRESH, RETRIES, KeyRow
+from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.schedule_limits import Cap, Caps, cap_name
+from wheelsched.scheduler.schedule_limits import Cap, ConcurrencyCaps, cap_name
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers import pack
 from wheelsched.store import Store
@@ -51,14 +51,14 @@ class KeyReader:
     def new_cap(self, queue: QueueState, state: JobState) -> KeyCap:
         return KeyCap(self, queue, state, group_of(state.job_id, self._group_count))
 
-    def row_of(self, state: JobState) -> KeyRow:
+    def row_of(self, state: JobState) -> JobKeySummary:
         """Return the stored row of a job's key, which counts the key's leased and waiting jobs."""
         return self.row(group_of(state.job_id, self._group_count), key_digest(state.tenant, state.queue, state.job_key))
 
-    def row(self, group: int, digest: bytes) -> KeyRow:
+    def row(self, group: int, digest: bytes) -> JobKeySummary:
         return job_keys.decode_key_row(self._store.get(keys.SCHEDULES, job_keys.key_row_key(group, digest)))
 
-    def queued(self, group: int, digest: bytes, row: KeyRow, priority: int, count: int) -> list[bytes]:
+    def queued(self, group: int, digest: bytes, row: JobKeySummary, priority: int, count: int) -> list[bytes]:
         """Return the sort keys of the first `count` QUEUED jobs of a job key and priority, in order of `fire_at` and creation."""
         retries = self._due(group, digest, row, RETRIES + priority, max(RETRIES_COMPARED, count))
         return sorted(self._due(group, digest, row, FRESH + priority, count) + retries)[:count]
@@ -68,7 +68,7 @@ class KeyReader:
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
         return [state for row in rows if row is not None and not self._will_read(group, state := decode_state(row))]
 
-    def _due(self, group: int, digest: bytes, row: KeyRow, section: int, count: int) -> list[bytes]:
+    def _due(self, group: int, digest: bytes, row: JobKeySummary, section: int, count: int) -> list[bytes]:
         first, end = row.firsts[section], keys.time_prefix(self._watermark_ms(group) + 1)
         count = min(count, row.counts[section])
         if not count or first >= end:
@@ -138,14 +138,14 @@ class KeyCap(Cap):
         self._has_parked = False
         self.unparked.clear()
 
-    def _row(self) -> KeyRow:
+    def _row(self) -> JobKeySummary:
         return self._reader.row(self.group, self._digest)
 
     def _is_next(self, state: JobState) -> bool:
         row = self._row()
         return row.job_count == 1 or self._next(row, state.priority, 1) == [place_of(state)]
 
-    def _next(self, row: KeyRow, priority: int, count: int) -> list[bytes]:
+    def _next(self, row: JobKeySummary, priority: int, count: int) -> list[bytes]:
         sort_keys = self._reader.queued(self.group, self._digest, row, priority, count + len(self._reserved_ids))
         return [sort_key for sort_key in sort_keys if keys.parse_place(sort_key)[2] not in self._reserved_ids][:count]
 
@@ -171,7 +171,7 @@ class KeyCap(Cap):
         return bool(states)
 
 
-class _Unsorted(NamedTuple):
+class _UncheckedRecords(NamedTuple):
     """Records of due jobs that stay out of their ready queue until it is known whether their job key has a large backlog."""
 
     queue: QueueState
@@ -181,7 +181,7 @@ class _Unsorted(NamedTuple):
     records: memoryview
 
 
-class LargeKeys:
+class LargeKeyFilter:
     """Keeps the backlog of a job key with many jobs out of the ready queues, where other keys' jobs would have to wait behind it.
 
     A key is *large* if it has more than `LARGE_KEY_JOBS` unfinished jobs. Its due jobs are *parked*: they stay on disk until the key's
@@ -191,13 +191,13 @@ class LargeKeys:
     if a sample of a batch shows a large key, the records of that partition are set aside and looked up in the background.
     """
 
-    def __init__(self, store: Store, job_cache: JobCache, caps: Caps, reader: KeyReader, *, group_count: int) -> None:
+    def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyCaps, reader: KeyReader, *, group_count: int) -> None:
         self._store = store
         self._job_cache = job_cache
         self._caps = caps
         self._reader = reader
         self._group_count = group_count
-        self._unsorted: deque[_Unsorted] = deque()
+        self._unsorted: deque[_UncheckedRecords] = deque()
         self.changed: dict[Cap, None] = {}  # caps that `unpark_changed` has to look at
 
     def on_change(self, state: JobState) -> None:
@@ -244,7 +244,7 @@ class LargeKeys:
             if others:
                 records = without_partitions(without_partitions(records, 0, partition - 1), partition + 1, PARTITION_COUNT - 1)
             group = group_of_serial(sample[0].serial, self._group_count)
-            self._unsorted.append(_Unsorted(queue, group, lane, ready_index, memoryview(records)))
+            self._unsorted.append(_UncheckedRecords(queue, group, lane, ready_index, memoryview(records)))
             records = others
         return records
 

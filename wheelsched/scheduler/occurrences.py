@@ -23,7 +23,7 @@ from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import TIMER, JobState, decode_course, decode_definition, decode_state
-from wheelsched.model.schedules import Course, Definition, Overlap, Phase
+from wheelsched.model.schedules import Course, Definition, Overlap, RunPhase
 from wheelsched.scheduler.inflight import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.timers import TimerDetails, Timers
 from wheelsched.scheduler.timetable import Timetable
@@ -43,7 +43,7 @@ IDLE_MS: Final = 1_000
 # A pause in firing longer than this is an outage: occurrences that fell due during it count as missed, not late.
 OUTAGE_MS: Final = 30_000
 
-_NEXT = int(Phase.NEXT)
+_NEXT = int(RunPhase.NEXT)
 
 log = structlog.get_logger()
 
@@ -58,7 +58,7 @@ class _Waiting:
     was_delayed: bool = False
 
 
-class Occurrences:
+class OccurrenceLoop:
     """The loop that decides what to do about each due occurrence in the led groups (run or skip it), and proposes that."""
 
     def __init__(

@@ -20,7 +20,7 @@ class ReadyQueueRef(NamedTuple):
     ready_index: int
 
 
-class Parked(dict[ReadyQueueRef, bytearray]):
+class ParkedJobs(dict[ReadyQueueRef, bytearray]):
     """The packed records of due jobs that are waiting for a limit, keyed by the ready queue that they were taken from.
 
     Each value has its records in the order in which they were added, and is never empty.

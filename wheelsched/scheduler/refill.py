@@ -10,7 +10,7 @@ import asyncio
 from wheelsched.model.rows import CALLBACK_INDEX_BASE
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.key_limits import LargeKeys
+from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Lease
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -25,14 +25,14 @@ REFILL_INTERVAL_S = 0.02
 class Refiller:
     """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
 
-    It also looks up the jobs that `LargeKeys` has set aside because their job key may have a large backlog.
+    It also looks up the jobs that `LargeKeyFilter` has set aside because their job key may have a large backlog.
     """
 
     def __init__(
         self,
         queues: QueueRegistry,
         loader: TimerLoader,
-        large_keys: LargeKeys,
+        large_keys: LargeKeyFilter,
         claims: Claims,
         firing: FireLoop,
         suspended: SuspendedLeases[Lease],
@@ -81,7 +81,7 @@ class Refiller:
         self._claims.serve(queue)
 
 
-def unpark_keys(large_keys: LargeKeys, claims: Claims) -> None:
+def unpark_keys(large_keys: LargeKeyFilter, claims: Claims) -> None:
     """Requeue the next jobs of the job keys that have changed, and give them to waiting workers at the end of this loop iteration."""
     for queue in large_keys.unpark_changed():
         claims.serve_soon(queue)

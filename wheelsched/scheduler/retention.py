@@ -41,7 +41,7 @@ _LAST: Final = b"\xff" * 24  # a position after every job in a range
 _PURGED = sorted((*FINAL, Status.DISCARDED))
 
 
-class _Stretch(NamedTuple):
+class _ScannedRange(NamedTuple):
     """Consecutive rows of finished jobs that were already scanned, and need no new scan before `check_at_ms`.
 
     `end` is the key at which they end, without its range's prefix. `job_count` is how many unexpired jobs the scan saw.
@@ -77,7 +77,7 @@ class JobPurger:
         self._next_ms = 0
         self._next_scans: dict[QueueState, _NextScan] = {}
         self._begun: set[int] = set()  # newly led groups, which have not been scanned yet
-        self._stretches: dict[tuple[int, int, int], list[_Stretch]] = {}  # by (group, queue number, status), in key order
+        self._stretches: dict[tuple[int, int, int], list[_ScannedRange]] = {}  # by (group, queue number, status), in key order
         self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._lock = asyncio.Lock()
         self._wakeup = Wakeup(clock)
@@ -169,10 +169,10 @@ class JobPurger:
         # A job finishes at or after its `fire_at`, so jobs that were due later cannot have expired. The exceptions are cancelled and
         # discarded jobs, which may finish earlier.
         end = _LAST if status in (Status.CANCELLED, Status.DISCARDED) else keys.time_prefix(max(now_ms - retention_ms, 0))
-        stretches: list[_Stretch] = []
+        stretches: list[_ScannedRange] = []
         removed = 0
         # The extra stretch at the end stands for the rows that have never been scanned.
-        for known in (*known_stretches, _Stretch(end, 0, 0)):
+        for known in (*known_stretches, _ScannedRange(end, 0, 0)):
             if known.check_at_ms > now_ms:
                 _append(stretches, known)
                 continue
@@ -186,7 +186,7 @@ class JobPurger:
         at_ms = [keys.parse_place(key[-keys.PLACE_BYTES :])[0] + retention_ms + 1 for key, _ in later]
         return removed, min((*at_ms, *(stretch.check_at_ms for stretch in stretches)), default=_NEVER_MS)
 
-    async def _scan_stretch(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_Stretch]) -> int:
+    async def _scan_stretch(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_ScannedRange]) -> int:
         """Remove the expired jobs with keys between `command.after` and `end`, and return how many were removed.
 
         Append the key ranges of the remaining jobs to `stretches`, each with the time at which to scan it again.
@@ -211,11 +211,11 @@ class JobPurger:
             if left_ms:
                 # Jobs that finish later may land among these rows; see `STRETCH_MS_MIN`.
                 check_at_ms = min(*left_ms, now_ms + max(retention_ms, STRETCH_MS_MIN))
-                _append(stretches, _Stretch(command.after, check_at_ms, len(left_ms)))
+                _append(stretches, _ScannedRange(command.after, check_at_ms, len(left_ms)))
             if len(rows) < SLICE_JOBS:
                 return removed
             await asyncio.sleep(0)  # yield, since there may be millions of rows
-        _append(stretches, _Stretch(end, now_ms, 0))  # the next sweep continues here
+        _append(stretches, _ScannedRange(end, now_ms, 0))  # the next sweep continues here
         return removed
 
     @staticmethod
@@ -246,11 +246,11 @@ class JobPurger:
             await self._wakeup.wait_until(self._clock.mono_ms() + self._interval_ms)
 
 
-def _append(stretches: list[_Stretch], stretch: _Stretch) -> None:
+def _append(stretches: list[_ScannedRange], stretch: _ScannedRange) -> None:
     """Append a stretch, merging it with the previous one if both are small, so that the list stays short."""
     if stretches and stretches[-1].job_count + stretch.job_count <= SLICE_JOBS:
         last = stretches.pop()
-        stretch = _Stretch(stretch.end, min(last.check_at_ms, stretch.check_at_ms), last.job_count + stretch.job_count)
+        stretch = _ScannedRange(stretch.end, min(last.check_at_ms, stretch.check_at_ms), last.job_count + stretch.job_count)
     stretches.append(stretch)
 
 

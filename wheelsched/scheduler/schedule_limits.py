@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
 from wheelsched.model.rows import JobState, ready_index_of
-from wheelsched.scheduler.parked import Parked, ReadyQueueRef
+from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
@@ -93,7 +93,7 @@ class ScheduleCap(Cap):
         super().__init__(name, group)
         self.definition_limit = limit
         self._count_runs = count_runs
-        self._parked = Parked()
+        self._parked = ParkedJobs()
 
     @property
     def limit(self) -> int:
@@ -127,7 +127,7 @@ class ScheduleCap(Cap):
         self._parked.clear()
 
 
-class Caps:
+class ConcurrencyCaps:
     """The concurrency limits (*caps*) of schedules and job keys, in the groups that this node leads.
 
     Methods that free capacity return the queues that have ready jobs again.

@@ -27,7 +27,7 @@ LeaseT = TypeVar("LeaseT", bound=_HasDeadline)
 
 
 @dataclass(slots=True)
-class _Lapse(Generic[LeaseT]):
+class _SavedLeases(Generic[LeaseT]):
     """The job leases of one group, saved when this node stopped acting as its leader in `term`."""
 
     term: int
@@ -45,7 +45,7 @@ class SuspendedLeases(Generic[LeaseT]):
         self._clock = clock
         self._term_of = term_of
         self._group_count = group_count
-        self._lapses: dict[int, _Lapse[LeaseT]] = {}
+        self._lapses: dict[int, _SavedLeases[LeaseT]] = {}
         self._tick_ms = self._stall_began_ms = self._stall_ended_ms = clock.mono_ms()
 
     def tick(self) -> None:
@@ -62,7 +62,7 @@ class SuspendedLeases(Generic[LeaseT]):
         kept.update((lease.job_id, lease) for lease in leases)
         self.tick()
         since_ms = self._stall_began_ms if self._tick_ms - self._stall_ended_ms < STALL_MS else self._tick_ms
-        self._lapses[group] = _Lapse(term, since_ms, kept)
+        self._lapses[group] = _SavedLeases(term, since_ms, kept)
 
     def resume(self, group: int) -> None:
         """Extend a group's saved job leases by the time in which this node could not lead it, or drop them if there was an election."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, due_at_ms, timer_flags
-from wheelsched.model.schedules import Phase
+from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.running_flows import RunningFlows
@@ -22,7 +22,7 @@ from wheelsched.scheduler.structures import TimingWheel, WheelSet
 # The most records that one sweep returns. About 64 wheels share this budget, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
 SWEEP_DETAILS_MAX = 2_048
-_NEXT, _BUFFERED = int(Phase.NEXT), int(Phase.BUFFERED)
+_NEXT, _BUFFERED = int(RunPhase.NEXT), int(RunPhase.BUFFERED)
 # The timer's kind is in the low byte of the record's flags, at this offset.
 _FLAGS_AT = 20
 _KINDS = bytes(byte & 7 for byte in range(256))

@@ -9,9 +9,9 @@ from wheelsched.core.ids import group_of, occurrence_id
 from wheelsched.cron import CronExpression, Timing, Zone, ZoneData, parse, warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
-from wheelsched.model.commands import Occur
+from wheelsched.model.commands import ProcessOccurrence
 from wheelsched.model.rows import decode_course, decode_definition
-from wheelsched.model.schedules import CATCH_UP_MAX, LATE_ALLOWED_MS, Course, Definition, Missed, NextRun, Reason
+from wheelsched.model.schedules import CATCH_UP_MAX, LATE_ALLOWED_MS, Course, Definition, MissedRunPolicy, NextOccurrence, SkipReason
 from wheelsched.store import Store
 
 # The size of the cache of parsed schedules. Each takes a few hundred bytes, and saves about 20 us of parsing.
@@ -109,7 +109,7 @@ class Timetable:
                 raise
             raise Unavailable(f"the time zone data cannot be read: {error}", retry_after_s=10) from error
 
-    def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"", check: bool = True) -> NextRun:
+    def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"", check: bool = True) -> NextOccurrence:
         """Return the first occurrence after `after_ms` that has no job yet.
 
         Args:
@@ -123,9 +123,9 @@ class Timetable:
             if at_ms == -1:
                 break
             if not check or not self.has_job(definition, at_ms, besides):
-                return NextRun(at_ms, timing.nominal(at_ms), version, digest)
+                return NextOccurrence(at_ms, timing.nominal(at_ms), version, digest)
             after_ms = at_ms
-        return NextRun(-1, "", version, digest)
+        return NextOccurrence(-1, "", version, digest)
 
     def has_job(self, definition: Definition, at_ms: int, besides: bytes = b"") -> bool:
         """Return whether the occurrence at `at_ms` already has a job, other than the one with the id `besides`."""
@@ -156,7 +156,7 @@ class Timetable:
                 at_ms = timing.last_before(at_ms)
         return at_ms
 
-    def decide(self, definition: Definition, course: Course, *, now_ms: int, began_ms: int, check: bool) -> Occur:
+    def decide(self, definition: Definition, course: Course, *, now_ms: int, began_ms: int, check: bool) -> ProcessOccurrence:
         """Return the command that runs or skips a schedule's due occurrence. `course` is the schedule's stored progress.
 
         `began_ms` is when this leader began firing. If the occurrence should have started before then, it and the following ones up to then
@@ -168,8 +168,10 @@ class Timetable:
         at_ms = course.next_at_ms
         if course.next_fire_at_ms > began_ms - LATE_ALLOWED_MS:
             following = self.next_run(definition, at_ms, check=check)
-            return Occur(definition.tenant, definition.name, definition.version, at_ms, following, [(at_ms, "")], decided_ms=at_ms)
-        return _Recovery(self, definition, course, now_ms, began_ms).command(check=check)
+            return ProcessOccurrence(
+                definition.tenant, definition.name, definition.version, at_ms, following, [(at_ms, "")], decided_ms=at_ms
+            )
+        return _MissedRunPlanner(self, definition, course, now_ms, began_ms).command(check=check)
 
 
 def start_ms(definition: Definition, at_ms: int) -> int:
@@ -177,7 +179,7 @@ def start_ms(definition: Definition, at_ms: int) -> int:
     return placed(occurrence_id(definition.schedule_id, at_ms), at_ms + definition.offset_ms, definition.window_ms)[1]
 
 
-class _Recovery:
+class _MissedRunPlanner:
     """Decides which of the occurrences that a schedule missed in one outage run and which are skipped, without enumerating them.
 
     The rules are in tests/vectors/README.md, "At one instant", item 4.
@@ -193,7 +195,7 @@ class _Recovery:
         self._reason = 0  # why the pending occurrence is skipped; 0 if it runs
         self._left_out: list[tuple[int, int, int, int]] = []
 
-    def command(self, *, check: bool) -> Occur:
+    def command(self, *, check: bool) -> ProcessOccurrence:
         definition, timetable = self._definition, self._timetable
         # The pending occurrence counts as missed even if newer time-zone data would move it.
         last_ms = max(timetable.last_started(definition, self._began_ms - LATE_ALLOWED_MS + 1), self._at_ms)
@@ -201,23 +203,23 @@ class _Recovery:
         first_ms = self._at_ms
         if definition.starting_deadline_ms >= 0:
             in_time_ms = min(self._last_too_late(), last_ms) + 1
-            self._leave(first_ms, in_time_ms, Reason.MISSED_DEADLINE)
+            self._leave(first_ms, in_time_ms, SkipReason.MISSED_DEADLINE)
             first_ms = max(first_ms, in_time_ms)
         runs: list[int] = []
-        if definition.missed == Missed.SKIP:
-            self._leave(first_ms, last_ms + 1, Reason.MISSED)
-        elif definition.missed == Missed.RUN_LATEST:
+        if definition.missed == MissedRunPolicy.SKIP:
+            self._leave(first_ms, last_ms + 1, SkipReason.MISSED)
+        elif definition.missed == MissedRunPolicy.RUN_LATEST:
             # An occurrence that falls exactly on the time of recovery is the latest one, and runs on time.
             is_latest = following.at_ms == -1 or start_ms(definition, following.at_ms) > self._began_ms
             if is_latest and first_ms <= last_ms:
                 runs = [last_ms]
-            self._leave(first_ms, last_ms if is_latest else last_ms + 1, Reason.SUPERSEDED)
+            self._leave(first_ms, last_ms if is_latest else last_ms + 1, SkipReason.SUPERSEDED)
         elif first_ms <= last_ms:
             runs = self._timing.last_few(last_ms + 1, CATCH_UP_MAX, first_ms)
             if first_ms == self._at_ms and first_ms not in runs and len(runs) < CATCH_UP_MAX:
                 runs.insert(0, first_ms)  # it fell due, although newer time-zone data no longer has this instant
-            self._leave(first_ms, runs[0], Reason.CATCH_UP_CAP)
-        return Occur(
+            self._leave(first_ms, runs[0], SkipReason.CATCH_UP_CAP)
+        return ProcessOccurrence(
             definition.tenant,
             definition.name,
             definition.version,
@@ -236,7 +238,7 @@ class _Recovery:
         last_ms = self._timetable.last_started(self._definition, before_ms)
         return max(last_ms, self._at_ms) if self._fire_at_ms < before_ms else last_ms
 
-    def _leave(self, from_ms: int, to_ms: int, reason: Reason) -> None:
+    def _leave(self, from_ms: int, to_ms: int, reason: SkipReason) -> None:
         """Skip the occurrences in [from_ms, to_ms) for `reason`.
 
         Only the first missed occurrence already has a job, which records the reason itself. The others are recorded together as one range.

@@ -43,14 +43,14 @@ _Range = tuple[str, bytes, bytes, bytes]  # (column family, prefix, start sort k
 
 
 @dataclass(slots=True)
-class Span:
+class SortKeyRange:
     """A half-open range of job sort keys: start <= key < end."""
 
     start: bytes
     end: bytes
 
     @classmethod
-    def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> Span:
+    def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> SortKeyRange:
         """Return the range of sort keys that a listing has yet to read: the filter's time range, without the part up to `cursor`."""
         start, end = keys.time_prefix(wanted.from_ms), keys.time_prefix(wanted.to_ms)
         if cursor is None:
@@ -73,7 +73,7 @@ class JobScanner:
 
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
         """Return the sort keys of the first `count` candidates after `cursor`, in the filter's order."""
-        span = Span.of(wanted, cursor)
+        span = SortKeyRange.of(wanted, cursor)
         best: list[bytes] = []
         known: set[bytes] = set()
         sorted_count = 0
@@ -89,7 +89,7 @@ class JobScanner:
                     span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
         return sorted(best, reverse=wanted.descending)[:count]
 
-    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: Span, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
+    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
         """Yield batches of (sort key, row if the job is finished) for all jobs in `span` that may match the filter, in no particular order.
 
         The caller may narrow `span` between batches. If the filter has labels, about one in `one_in` of the rows without the label is
@@ -121,7 +121,7 @@ class JobScanner:
                         cost = 0
                         await asyncio.sleep(0)
 
-    def _of_key(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> Iterator[Rows]:
+    def _of_key(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> Iterator[Rows]:
         """Yield batches of index entries for the unfinished jobs that have the filter's job key (`wanted.job_key`)."""
         digest = key_digest(wanted.tenant, wanted.queue, wanted.job_key)
         group = group_of(digest, self._group_count)
@@ -145,7 +145,7 @@ class JobScanner:
         only_queued = wanted.statuses & _UNFINISHED == {Status.QUEUED}
         return [(sort_key, None) for sort_key in sort_keys if not (only_queued and self._active_jobs.is_active(sort_key))]
 
-    def _scan_batches(self, where: _Range, span: Span, descending: bool) -> Iterator[Rows]:
+    def _scan_batches(self, where: _Range, span: SortKeyRange, descending: bool) -> Iterator[Rows]:
         """Yield the rows of one range in batches that start small and grow, since most ranges contribute few rows."""
         family, prefix, start, end = where
         size = _BATCH_ROWS_MIN
@@ -167,7 +167,7 @@ class JobScanner:
             size = max(_BATCH_ROWS_MIN, min(size * 4, _BATCH_ROWS_MAX, _BATCH_BYTES // max(1, *(len(row) for _, row in rows))))
 
     async def _unfinished(
-        self, wanted: JobFilter, groups: Sequence[int], span: Span, *, fired: bool, unfired: bool
+        self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, fired: bool, unfired: bool
     ) -> AsyncIterator[_Range]:
         queues = await self._holding(wanted, [_UNFINISHED_CELLS])
         by_time = await self._is_cheaper_by_time(wanted, queues)
@@ -194,7 +194,7 @@ class JobScanner:
         seeks = len(queues) * len(self._dispatcher.led) + (own if wanted.labels else 0)
         return await _count_unfinished(list(self._dispatcher.queues)) - own < seeks * _SEEK_ROWS
 
-    async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: Span, finals: list[Status]) -> AsyncIterator[_Range]:
+    async def _finished(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, finals: list[Status]) -> AsyncIterator[_Range]:
         if all(span.start >= keys.time_prefix(self._watermark_ms(group) + 1) for group in groups):
             # Jobs with any other final status must have fired.
             finals = [status for status in finals if status in (Status.CANCELLED, Status.SKIPPED)]

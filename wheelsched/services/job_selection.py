@@ -17,7 +17,7 @@ from wheelsched.core.ids import group_of, order_of
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
 from wheelsched.model.states import FINAL, Status
-from wheelsched.services.job_listing import Span
+from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.views import JobFilter
 from wheelsched.store import Store
@@ -39,7 +39,7 @@ COUNT: Final[Rpc[tuple[int, bool]]] = Rpc("bulk_count", tuple[JobFilter, int, Ma
 LOOK_UP: Final[Rpc[_Named]] = Rpc("bulk_look_up", tuple[str, list[int], list[bytes]], _Named, is_safe=True)
 
 
-class JobSelector:
+class BulkJobSelector:
     """Finds and counts the jobs of a bulk change across all groups."""
 
     def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, leaders: LeaderRouter) -> None:
@@ -109,7 +109,7 @@ class JobSelector:
 
     async def _count_here(self, wanted: JobFilter, group: int, mark: Mark, cursor: bytes | None, most: int) -> tuple[int, bool]:
         count = scanned = 0
-        async for record in self._jobs.each(wanted, [group], Span.of(wanted, cursor)):
+        async for record in self._jobs.each(wanted, [group], SortKeyRange.of(wanted, cursor)):
             count += record is not None and (cursor is None or self._matched_at(mark, record.state, wanted))
             scanned += 1
             if count > most or scanned > _SCANNED_MAX:

@@ -39,7 +39,7 @@ from wheelsched.model.schedules import Successor
 from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
-from wheelsched.services.job_listing import JobScanner, Span
+from wheelsched.services.job_listing import JobScanner, SortKeyRange
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds
@@ -260,7 +260,7 @@ class JobService:
                 return JobPage(jobs, None)
         return JobPage(jobs, cursor)
 
-    async def each(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> AsyncIterator[JobRecord | None]:
+    async def each(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> AsyncIterator[JobRecord | None]:
         """Yield every job in `span` that matches the filter, in no particular order.
 
         None is yielded for each job that was examined but did not match, so that the caller can limit the work done.

@@ -33,7 +33,7 @@ from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Backfill, DropSchedule, PauseSchedule, PutSchedule, Reply, StartRun
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
-from wheelsched.model.schedules import REASONS, Course, Definition, NextRun, Phase, SkipRow, same_timing
+from wheelsched.model.schedules import REASONS, Course, Definition, NextOccurrence, RunPhase, SkipRow, same_timing
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
@@ -186,7 +186,7 @@ class ScheduleService:
         reply = await self._propose_with_retry(tenant, name, command)
         return self._required(tenant, name), reply.count == 1
 
-    def _first_run(self, definition: Definition, found: tuple[Definition, Course] | None) -> NextRun:
+    def _first_run(self, definition: Definition, found: tuple[Definition, Course] | None) -> NextOccurrence:
         """Compute the first occurrence of a new definition. `found` is the schedule that it replaces, if any."""
         now_ms = self._clock.wall_ms()
         if found is None:
@@ -202,7 +202,7 @@ class ScheduleService:
             after_ms = max(after_ms, course.decided_ms)
         return self._with_interval_start(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
 
-    def _with_interval_start(self, definition: Definition, first: NextRun) -> NextRun:
+    def _with_interval_start(self, definition: Definition, first: NextOccurrence) -> NextOccurrence:
         return first if first.at_ms == -1 else replace(first, before_ms=self._timetable.timing(definition).stretch_from(first.at_ms))
 
     def _skipped_by_pause(self, existing: Definition, course: Course, wanted: Definition) -> tuple[int, int, int] | None:
@@ -484,7 +484,7 @@ def _runs_with_job(store: Store, complete: Complete, group: int, schedule_id: by
     for key, _ in store.scan_back(keys.SCHEDULES, start, end, count + 1):
         row = store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
         record = None if row is None else complete(decode_state(row))
-        if record is None or (run := record.state.run) is None or (run.phase == Phase.NEXT and record.status is Status.SCHEDULED):
+        if record is None or (run := record.state.run) is None or (run.phase == RunPhase.NEXT and record.status is Status.SCHEDULED):
             continue
         reason = msgspec.json.decode(record.error)["code"] if record.status is Status.SKIPPED and record.error else ""
         yield RecentRun(record.state.fire_at_ms, run.scheduled_for_ms, record.status, reason, record.state.job_id, record.state.queue)

@@ -17,7 +17,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.model.commands import Rezone
+from wheelsched.model.commands import ApplyZoneUpdate
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
 from wheelsched.scheduler.dispatcher import Dispatcher
@@ -167,7 +167,7 @@ class TimeZoneService:
             except InvalidSchedule as error:  # the expression was accepted by a release with a grammar that this one lacks
                 log.error("occurrence_not_moved", schedule=name, error=str(error), remedy="run the newest release on all nodes")
                 return False
-            reply = await self._propose(group, Rezone(tenant, name, definition.version, course.next_at_ms, following))
+            reply = await self._propose(group, ApplyZoneUpdate(tenant, name, definition.version, course.next_at_ms, following))
             if not reply.refusal:  # a rejection means that the schedule changed, so retry
                 return not reply.replayed
         raise Unavailable(f"schedule {name} kept changing while its next run was being recomputed; retry the reload", retry_after_s=1)

@@ -20,7 +20,7 @@ log = structlog.get_logger()
 EXIT_STORAGE_FAILED = 70  # EX_SOFTWARE of sysexits.h
 
 
-class Faults(Protocol):
+class FaultHooks(Protocol):
     """Fault-injection hooks for tests. The store calls them before each write or sync, and they may raise to make it fail."""
 
     def on_write(self) -> None: ...
@@ -28,7 +28,7 @@ class Faults(Protocol):
     def on_sync(self) -> None: ...
 
 
-class NoFaults:
+class NoFaultHooks:
     """The hooks that are used outside tests. They do nothing."""
 
     def on_write(self) -> None:

@@ -14,7 +14,7 @@ from typing import NoReturn
 from wheelsched.model.keys import FAMILIES, prefix_end
 from wheelsched.store import Rows, StoreStatistics
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.fail_stop import FailStop, Faults, NoFaults, exit_now
+from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.write_buffer import WriteBuffer
 
 CHUNK_ROWS = 512
@@ -25,10 +25,10 @@ _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, byt
 class MemoryStore(WriteBuffer):
     """A `Store` in memory. Tests may set `disk_free_bytes`, `writable` and `must_stop`, which `check_disk` does not change."""
 
-    def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: Faults | None = None) -> None:
+    def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: FaultHooks | None = None) -> None:
         super().__init__()
         self._failure = FailStop(fatal)
-        self._faults = faults or NoFaults()
+        self._faults = faults or NoFaultHooks()
         self._families = {family: SortedRows() for family in FAMILIES}
         self._synced = self._image()
         self._unsynced: list[_Batch] = []  # the batches written since the last sync, in order

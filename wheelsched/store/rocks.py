@@ -33,7 +33,7 @@ from wheelsched.store import Rows, StoreStatistics, wal
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
-from wheelsched.store.fail_stop import FailStop, Faults, NoFaults, exit_now
+from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.mark import SyncedMark
 from wheelsched.store.syncer import Syncer
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, EmptySpans, attempt_keys_in
@@ -61,7 +61,7 @@ class RocksStore(WriteBuffer):
         *,
         identity: DirectoryIdentity = DEFAULT_IDENTITY,
         fatal: Callable[[str], NoReturn] = exit_now,
-        faults: Faults | None = None,
+        faults: FaultHooks | None = None,
         disk: Callable[[Path], tuple[int, int]] = measure_disk,
         on_sync_s: Callable[[float], None] | None = None,
     ) -> None:
@@ -72,7 +72,7 @@ class RocksStore(WriteBuffer):
         """
         super().__init__()
         self._failure = FailStop(fatal)
-        self._faults = faults or NoFaults()
+        self._faults = faults or NoFaultHooks()
         self._cache = rocksdict.Cache(settings.block_cache_mib * MIB)
         # The buffer manager must not stall writes, because a stalled write holds the GIL and blocks the whole process.
         self._buffers = rocksdict.WriteBufferManager(settings.write_buffer_mib * MIB, False)

@@ -21,7 +21,7 @@ from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
-from wheelsched.model.schedules import Definition, Missed, Overlap, SkipRow
+from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.runtime.clock import VirtualClock
@@ -368,7 +368,7 @@ class EarlierTestNode(ABC):
             offset_ms=jitter_of(name, jitter_ms),
             start_ms=-1 if start_ms is None else start_ms,
             end_ms=-1 if end_ms is None else end_ms,
-            missed=Missed[missed.upper()],
+            missed=MissedRunPolicy[missed.upper()],
             starting_deadline_ms=-1 if starting_deadline_s is None else _ms(starting_deadline_s),
             overlap=Overlap[overlap.upper()],
             max_concurrency=max_concurrency,

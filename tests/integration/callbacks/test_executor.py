@@ -32,7 +32,7 @@ from wheelsched.executor.host_secrets import HostSecretStore
 from wheelsched.executor.protocol import NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.node.build import open_alone
-from wheelsched.services.callbacks.supervisor import SILENT_CHECKS_MAX, ExecutorProcess
+from wheelsched.services.callbacks.supervisor import SILENT_CHECKS_MAX, ExecutorSupervisor
 from wheelsched.store.memory import MemoryStore
 
 
@@ -264,7 +264,7 @@ async def test_the_process_ends_with_its_node(tmp_path: Path, monkeypatch: pytes
 
 async def test_a_process_that_was_just_being_started_when_the_node_stops_ends_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with FakeNode(tmp_path) as node:
-        watched = ExecutorProcess(msgspec.to_builtins(settings(node)), lambda: None)
+        watched = ExecutorSupervisor(msgspec.to_builtins(settings(node)), lambda: None)
         start = asyncio.create_subprocess_exec
 
         async def start_slowly(*arguments: Any, **options: Any) -> asyncio.subprocess.Process:
@@ -288,7 +288,7 @@ async def test_a_frozen_process_is_replaced_and_a_responsive_one_is_not(tmp_path
         return min(checks, responsive_checks)
 
     async with FakeNode(tmp_path) as node:
-        watched = ExecutorProcess(msgspec.to_builtins(settings(node)), ended.set, request_count)
+        watched = ExecutorSupervisor(msgspec.to_builtins(settings(node)), ended.set, request_count)
         running = asyncio.create_task(watched.run())
         await asyncio.wait_for(ended.wait(), 20)
         assert (checks, watched.restarts) == (responsive_checks + SILENT_CHECKS_MAX, 1)
@@ -302,10 +302,10 @@ async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_e
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "read-only"))
     begun = asyncio.Event()
 
-    async def begin(_process: ExecutorProcess) -> None:
+    async def begin(_process: ExecutorSupervisor) -> None:
         begun.set()
 
-    monkeypatch.setattr(ExecutorProcess, "run", begin)
+    monkeypatch.setattr(ExecutorSupervisor, "run", begin)
     node = await open_alone(make_settings({"store": {"kind": "rocksdb"}, "node": {"data_dir": str(tmp_path)}}), store=MemoryStore())
     running = asyncio.create_task(node.run())
     node.dispatcher.callbacks.any_seen.set()

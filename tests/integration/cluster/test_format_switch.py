@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.harness.cluster import open_test_cluster
 from tests.harness.socket_cluster import SocketCluster, all_there, create, in_memory, is_settled, member
 from tests.support.builders import EngineGroup
-from wheelsched.cluster.transport.handshake import Identity, find_refusal, make_hello
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, find_refusal, make_hello
 from wheelsched.model import keys
 from wheelsched.model.commands import ChangeMembers, RaiseFormat
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -154,7 +154,7 @@ async def test_the_switch_is_rejected_if_the_members_changed_after_they_were_ask
 
 async def test_a_peer_of_the_first_release_is_rejected_although_it_claims_format_1():
     def hello(number, release, settings):
-        identity = Identity("c", f"n{number}", number, b"i" * 16, 4, 1_024, release=release, settings=settings)
+        identity = HandshakeIdentity("c", f"n{number}", number, b"i" * 16, 4, 1_024, release=release, settings=settings)
         return make_hello(identity, expects=3 - number, nonce=b"n" * 16, bulk=False)
 
     mine = hello(1, "0.2.0", {"feed.keep_s": "1"})

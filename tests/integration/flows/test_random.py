@@ -20,7 +20,7 @@ from tests.harness.socket_cluster import cluster_of, in_memory, is_settled
 from tests.support.builders import EngineGroup, a_completion, a_create, must
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Cancel, Clear, CreateFlow, Redrive, Reply, WipeTenant
+from wheelsched.model.commands import AnyCommand, Cancel, ClearTasks, CreateFlow, Redrive, Reply, WipeTenant
 from wheelsched.model.flows import BLOCKED, NOT_NEEDED, STARTED, UPSTREAM_FAILED, FlowTask, TaskState, decode_flow, encode_graph, flow_key
 from wheelsched.model.rows import JobSpec, encode_spec, status_of
 from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status
@@ -118,7 +118,7 @@ def story(rng: random.Random) -> None:
             model.known |= {place: Status.CANCELLED for place, status in enumerate(statuses) if status in (BLOCKED, STARTED)}
         else:
             named, following = rng.sample(order, min(count, rng.randint(0, 2))), rng.random() < 0.5
-            reply = group.do(Clear(flow_id, "acme", list(map(str, named)) or None, following))
+            reply = group.do(ClearTasks(flow_id, "acme", list(map(str, named)) or None, following))
             assert reply.refusal == ("" if model.clear(named, following) else "task-running")
     EngineGroup.check(group)
 

@@ -15,7 +15,7 @@ from tests.harness.http import Body, call, open_api
 from tests.harness.node import DirectNode
 from tests.harness.serving import NOW_MS, ServedNode, serving
 from wheelsched.api import app, server
-from wheelsched.api.context.fair_queue import HOLD_S_MAX, ITEMS_MAX, RequestLane
+from wheelsched.api.context.fair_queue import HOLD_S_MAX, ITEMS_MAX, RequestCategory
 from wheelsched.api.routes import ROUTES
 from wheelsched.cluster.routing.router import CALL_MS
 
@@ -79,7 +79,7 @@ async def hanging(monkeypatch, api, routes, count):
 
 
 def test_exactly_the_urgent_routes_are_outside_the_work_lane():
-    assert [name_of(route) for route in ROUTES if route.lane is not RequestLane.WORK] == [name_of(route) for route in URGENT]
+    assert [name_of(route) for route in ROUTES if route.lane is not RequestCategory.WORK] == [name_of(route) for route in URGENT]
     assert not [route for route in OTHERS if re.search("heartbeat|complete|livez|readyz", route.path)]
 
 

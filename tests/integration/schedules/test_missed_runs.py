@@ -21,7 +21,7 @@ from tests.harness.node import DirectNode, open_test_node
 from tests.harness.zone_data import zone_data
 from wheelsched.core.errors import ConcurrencyLimit, InvalidSchedule, Unavailable
 from wheelsched.cron import ZoneData
-from wheelsched.model.schedules import Reason
+from wheelsched.model.schedules import SkipReason
 from wheelsched.model.states import Status
 from wheelsched.node.status import node_status
 from wheelsched.services.views import JobRecord
@@ -56,7 +56,7 @@ async def told(node: DirectNode, name: str = "schedule", step_ms: int = MINUTE_M
     for row in skipped:
         for at_ms in range(row.from_ms, row.to_ms + 1, step_ms):
             assert at_ms not in found, "an occurrence with a job has a record, too"
-            found[at_ms] = Reason(row.reason).name.lower()
+            found[at_ms] = SkipReason(row.reason).name.lower()
     return dict(sorted(found.items()))
 
 
@@ -113,7 +113,7 @@ async def test_a_stall_makes_runs_late_and_drops_none_without_a_deadline() -> No
         assert await node.status(job) == "QUEUED"
         assert await told(node, "patient") == {START_MS + MINUTE_MS: "QUEUED", START_MS + 2 * MINUTE_MS: "SCHEDULED"}
         assert await told(node, "strict") == {START_MS + MINUTE_MS: "missed_deadline", START_MS + 2 * MINUTE_MS: "SCHEDULED"}
-        assert (await node.schedule("strict")).course.skipped[Reason.MISSED_DEADLINE] == 1
+        assert (await node.schedule("strict")).course.skipped[SkipReason.MISSED_DEADLINE] == 1
         assert b'wheelsched_occurrences_skipped_total{reason="missed_deadline"} 1.0' in await node.node.metrics.render()
         skipped, _ = (await node.runs("strict"))[0]
         (row,) = await node.attempts(skipped)

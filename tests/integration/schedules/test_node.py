@@ -10,7 +10,7 @@ import pytest
 from tests.harness.checks import check_audit, check_rows, check_schedules
 from tests.harness.node import open_test_node
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import Reason
+from wheelsched.model.schedules import SkipReason
 from wheelsched.model.states import Status
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
@@ -37,7 +37,7 @@ async def test_a_run_that_was_leased_under_allow_counts_until_its_end_when_the_p
         (first,) = await node.claim(lease_s=600)
         await node.put_schedule(cron="* * * * *", overlap="forbid")
         await node.advance(s=60)
-        assert (await node.schedule()).course.skipped[Reason.OVERLAP] == 1
+        assert (await node.schedule()).course.skipped[SkipReason.OVERLAP] == 1
         await node.complete(first)
         await node.advance(s=60)
         assert Counter(job.status.name for job in (await node.runs())[0]) == {"SUCCEEDED": 1, "SKIPPED": 1, "QUEUED": 1, "SCHEDULED": 1}
@@ -82,7 +82,7 @@ async def test_pauses_are_on_record_whole_also_where_the_schedule_was_changed_in
         await node.advance(s=180)
         await node.resume_schedule()
         _, (row,) = await node.runs()
-        assert (row.from_ms, row.to_ms, row.count, row.reason) == (START_MS + 2 * MINUTE_MS, START_MS + 7 * MINUTE_MS, 6, Reason.PAUSED)
+        assert (row.from_ms, row.to_ms, row.count, row.reason) == (START_MS + 2 * MINUTE_MS, START_MS + 7 * MINUTE_MS, 6, SkipReason.PAUSED)
 
 
 async def test_an_instant_that_was_backfilled_runs_once() -> None:
@@ -217,7 +217,7 @@ async def test_a_pause_between_an_instant_and_its_start_loses_no_run_silently(sp
         await (node.resume_schedule() if how == "pause" else node.put_schedule(**options, paused=False))
         await node.advance(to=at_ms + HOUR_MS)
         _, skipped = await node.runs()
-        assert [(row.from_ms, row.to_ms, row.count, row.reason) for row in skipped] == [(at_ms, at_ms, 1, Reason.PAUSED)] * until_start
+        assert [(row.from_ms, row.to_ms, row.count, row.reason) for row in skipped] == [(at_ms, at_ms, 1, SkipReason.PAUSED)] * until_start
         assert len(await node.claim()) == (not until_start)
         check_schedules(node.store, node.settings.cluster.group_count)
 

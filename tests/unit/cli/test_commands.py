@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 from tests.harness.commands import Call, ScriptedNode, problem
 from wheelsched.cli.demo.plan import KIND_BY_NAME, planned_jobs
-from wheelsched.cli.demo.report import DemoResults, DemoRun, JobOutcome, Outage
+from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage
 from wheelsched.cli.main import cli
 from wheelsched.cli.options import Duration
 from wheelsched.client import Client
@@ -370,7 +370,7 @@ def finished(
 ) -> JobOutcome:
     job = None if status == "GONE" else {"status": status, "fire_at": "2026-11-01T07:00:00Z"}
     attempts = [{"attempt": number, "outcome": outcome} for number, outcome in enumerate(outcomes, start=1)]
-    return JobOutcome(KIND_BY_NAME[kind], "job_1", job, attempts, [DemoRun("job_1", attempt, 0.0) for attempt in runs])
+    return JobOutcome(KIND_BY_NAME[kind], "job_1", job, attempts, [HandlerStart("job_1", attempt, 0.0) for attempt in runs])
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES, check_change
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.replica import BandedTimeouts
+from wheelsched.cluster.replication.replica import StaggeredElectionTimeouts
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotRefused, SnapshotView
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
@@ -534,7 +534,7 @@ async def test_election_timeouts_of_the_voters_that_may_follow_keep_apart(voters
     for group in (0, 1):
         drawn = []
         for node_id in range(2, voters + 1):
-            source = BandedTimeouts(node_id, group, random.Random(node_id))
+            source = StaggeredElectionTimeouts(node_id, group, random.Random(node_id))
             source.raft = Core()  # type: ignore[assignment]
             drawn.append({10 + source.randrange(10) for _ in range(500)})
         assert sorted(drawn, key=min) == wanted

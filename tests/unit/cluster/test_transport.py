@@ -18,11 +18,20 @@ import structlog
 
 from tests.harness.certificates import Authority
 from wheelsched.cluster.replication.peers import Peers
-from wheelsched.cluster.transport import Busy, Handlers, Identity, NotConnected, PeerAddress, Tls, Transport, TransportOptions
+from wheelsched.cluster.transport import (
+    Busy,
+    HandshakeIdentity,
+    NotConnected,
+    PeerAddress,
+    Tls,
+    Transport,
+    TransportCallbacks,
+    TransportOptions,
+)
 from wheelsched.cluster.transport import peer as peer_module
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
-    Abandon,
+    AbandonSnapshot,
     CancelFrame,
     Confirm,
     FrameKind,
@@ -83,7 +92,7 @@ class Node:
             "cluster_id": CLUSTER_ID,
             "release": "0.1",
         }
-        handlers = Handlers(
+        handlers = TransportCallbacks(
             on_raft=lambda sender, batch: self.batches.put_nowait((sender, list(batch))),
             on_request=lambda *arguments: self.answer(*arguments),
             on_snapshot_chunk=self._on_piece,
@@ -93,7 +102,7 @@ class Node:
             admit=self._admit,
         )
         self.transport = Transport(
-            Identity(**{**fields, **identity}),
+            HandshakeIdentity(**{**fields, **identity}),
             ("127.0.0.1", 0),
             {},
             handlers,
@@ -795,7 +804,9 @@ async def test_state_from_a_node_that_is_no_member_yet_is_not_taken(kind: FrameK
         two.peers[1] = PeerAddress("n1", "127.0.0.1", 1)
         two.transport.set_peers(two.peers)
         reader, writer, _ = await greet_by_hand(two, cluster_id=b"")
-        writer.write(encode_frame(kind, encode_raft_batch(beats(1, 2, 0)) if kind is FrameKind.RAFT else encode_body(Abandon(1, 1)), 1))
+        writer.write(
+            encode_frame(kind, encode_raft_batch(beats(1, 2, 0)) if kind is FrameKind.RAFT else encode_body(AbandonSnapshot(1, 1)), 1)
+        )
         with contextlib.suppress(OSError):
             assert await reader.read() == b""
         writer.close()

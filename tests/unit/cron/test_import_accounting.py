@@ -13,7 +13,7 @@ from tests.harness.commands import Call
 from tests.support.imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, PlannedSchedule, read_crontab, read_kubernetes, read_log
-from wheelsched.cron.importers.plan import Collector, Rejected
+from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 
 # The collector
 
@@ -25,7 +25,7 @@ def a_schedule(payload: Any) -> PlannedSchedule:
 
 
 def test_an_entry_that_a_reader_forgets_is_a_problem() -> None:
-    collector = Collector("crontab", the_settings())
+    collector = PlanBuilder("crontab", the_settings())
     with collector.entry("line 1"):
         collector.add(a_schedule(Decimal("1.10")))
     with collector.entry("line 2"):
@@ -42,7 +42,7 @@ def test_an_entry_that_a_reader_forgets_is_a_problem() -> None:
 
 
 def test_a_payload_that_is_not_json_is_a_problem_of_its_entry() -> None:
-    collector = Collector("crontab", the_settings())
+    collector = PlanBuilder("crontab", the_settings())
     with collector.entry("line 1"):
         collector.add(a_schedule({1, 2}))
     assert "a value that JSON cannot represent" in refusal(collector.plan())

@@ -13,7 +13,7 @@ from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model import keys
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import Cancel, Claim, Discard, Fire, Purge, Redrive, RunNow, Update, WipeTenant
-from wheelsched.model.effects import Fired
+from wheelsched.model.effects import WatermarkAdvanced
 from wheelsched.model.rows import JobState, decode_spec, idempotency_instant_ms, job_key_of, split_job
 from wheelsched.model.states import Lane, Outcome, Status
 
@@ -178,7 +178,7 @@ def test_a_key_is_kept_for_a_day_after_the_end_whatever_the_retention(group: Eng
 
 def test_the_watermark_never_goes_back(group: EngineGroup) -> None:
     group.fire()
-    assert group.effects == [Fired(NOW_MS)]
+    assert group.effects == [WatermarkAdvanced(NOW_MS)]
     group.advance(-5_000)
     group.fire()
     assert group.effects == [] and group.state.watermark_ms == NOW_MS

@@ -21,25 +21,25 @@ from wheelsched.engine import schedules
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     AnyCommand,
+    ApplyZoneUpdate,
     Backfill,
     Cancel,
     Discard,
     DropSchedule,
     Expire,
     Fire,
-    Occur,
+    ProcessOccurrence,
     Purge,
     PutSchedule,
     Redrive,
     Release,
-    Rezone,
     RunNow,
     StartRun,
     Update,
 )
 from wheelsched.model.effects import JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.rows import JobState, encode_row
-from wheelsched.model.schedules import Cause, NextRun, Overlap, Phase, Reason, SkipRow, Successor
+from wheelsched.model.schedules import NextOccurrence, Overlap, RunCause, RunPhase, SkipReason, SkipRow, Successor
 from wheelsched.model.states import Outcome, Status
 
 POLICIES = [Overlap.FORBID, Overlap.REPLACE, Overlap.BUFFER_ONE]
@@ -82,7 +82,7 @@ def test_a_new_schedule_has_its_next_occurrence_waiting(group: ScheduleGroup) ->
     assert (course.next_at_ms, course.decided_ms, course.runs) == (at(1), START_MS, [])
     assert (state.job_id, state.fire_at_ms) == (occurrence_id(definition.schedule_id, at(1)), at(1))
     assert (state.status, state.held, state.queue, state.priority, state.max_attempts) == (Status.SCHEDULED, True, "mail", 2, 3)
-    assert state.run is not None and (state.run.schedule, state.run.scheduled_for_ms, state.run.phase) == ("s", at(1), Phase.NEXT)
+    assert state.run is not None and (state.run.schedule, state.run.scheduled_for_ms, state.run.phase) == ("s", at(1), RunPhase.NEXT)
 
 
 def test_jitter_and_a_window_move_the_start_and_not_the_occurrence(group: ScheduleGroup) -> None:
@@ -193,21 +193,21 @@ def test_another_tenants_schedule_is_none(group: ScheduleGroup) -> None:
 def outdated_commands(group: ScheduleGroup) -> dict[str, AnyCommand]:
     """As a leader would propose them that has not seen the last change."""
     definition, successor, waiting = group.definition(), group.successor(), group.waiting()
-    following = NextRun(at(30))
+    following = NextOccurrence(at(30))
     elsewhere = Successor(definition.version, at(7), following)
     return {
         "occur of an old version": group.occur_command(version=definition.version - 1),
         "occur of another instant": group.occur_command(at_ms=at(7)),
-        "occur with a successor that has a job": group.occur_command(next=NextRun(at(20))),
-        "occur of no schedule": Occur(TENANT, "none", 1, at(1), following, [(at(1), "")]),
-        "rezone of an old version": Rezone(TENANT, "s", definition.version - 1, successor.at_ms, following),
-        "rezone of another instant": Rezone(TENANT, "s", definition.version, at(7), following),
-        "rezone to an instant that has a job": Rezone(TENANT, "s", definition.version, successor.at_ms, NextRun(at(20))),
-        "put with a next that has a job": PutSchedule(encode_row(a_definition(priority=0)), NextRun(at(20))),
+        "occur with a successor that has a job": group.occur_command(next=NextOccurrence(at(20))),
+        "occur of no schedule": ProcessOccurrence(TENANT, "none", 1, at(1), following, [(at(1), "")]),
+        "rezone of an old version": ApplyZoneUpdate(TENANT, "s", definition.version - 1, successor.at_ms, following),
+        "rezone of another instant": ApplyZoneUpdate(TENANT, "s", definition.version, at(7), following),
+        "rezone to an instant that has a job": ApplyZoneUpdate(TENANT, "s", definition.version, successor.at_ms, NextOccurrence(at(20))),
+        "put with a next that has a job": PutSchedule(encode_row(a_definition(priority=0)), NextOccurrence(at(20))),
         "cancel without a successor": Cancel(waiting.job_id, TENANT),
         "cancel with another occurrence's successor": Cancel(waiting.job_id, TENANT, successor=elsewhere),
         "cancel with a successor of an old version": Cancel(waiting.job_id, TENANT, successor=replace(successor, version=1)),
-        "cancel with a successor that has a job": Cancel(waiting.job_id, TENANT, successor=replace(successor, next=NextRun(at(20)))),
+        "cancel with a successor that has a job": Cancel(waiting.job_id, TENANT, successor=replace(successor, next=NextOccurrence(at(20)))),
         "run without a successor": RunNow(waiting.job_id, TENANT),
         "run with another occurrence's successor": RunNow(waiting.job_id, TENANT, successor=elsewhere),
         "move without a successor": Update(waiting.job_id, TENANT, run_at_ms=at(5)),
@@ -285,7 +285,7 @@ def test_an_occurrence_fires_at_its_instant_and_its_successor_stands(group: Sche
     assert group.course().last_job == state.job_id and group.course().covered_ms == at(1)
     third = group.occur()
     assert third is not None and third.run is not None
-    assert (third.run.from_ms, third.run.scheduled_for_ms, third.run.cause) == (at(1), at(2), Cause.ON_TIME)
+    assert (third.run.from_ms, third.run.scheduled_for_ms, third.run.cause) == (at(1), at(2), RunCause.ON_TIME)
 
 
 def test_decided_a_little_late_it_still_has_its_instant(group: ScheduleGroup) -> None:
@@ -304,7 +304,7 @@ def test_decided_later_than_the_deadline_allows_it_is_skipped(group: ScheduleGro
     group.advance(5_001)
     group.occur()
     assert why(group, waiting) == "missed_deadline"
-    assert group.course().skipped[Reason.MISSED_DEADLINE] == 1
+    assert group.course().skipped[SkipReason.MISSED_DEADLINE] == 1
     assert group.course().next_at_ms == at(2)
 
 
@@ -330,7 +330,7 @@ def test_what_was_backfilled_before_it_was_decided_is_not_made_again(group: Sche
     go_to(group, 4.5)
     group.backfill(2, 3, 4)
     before = {minute: group.job_at(at(minute)) for minute in (2, 3, 4)}
-    group.occur(missed=True, runs=[(at(minute), "") for minute in (1, 2, 3, 4)], decided_ms=at(4), next=NextRun(at(5)))
+    group.occur(missed=True, runs=[(at(minute), "") for minute in (1, 2, 3, 4)], decided_ms=at(4), next=NextOccurrence(at(5)))
     after = {minute: group.job_at(at(minute)) for minute in (2, 3, 4)}
     assert [state.version for state in after.values() if state] == [state.version for state in before.values() if state]
 
@@ -355,7 +355,7 @@ def test_what_takes_the_next_one_away_puts_its_successor_there(group: ScheduleGr
         assert group.seen(waiting) is Status.QUEUED
     else:
         moved = group.move(waiting, at(30), successor=successor)
-        assert moved.held and moved.run is not None and moved.run.phase == Phase.SET
+        assert moved.held and moved.run is not None and moved.run.phase == RunPhase.SET
     assert group.course().next_at_ms == at(2)
     assert group.course().decided_ms == at(1), "the first minute is decided, and does not come again"
     group.occur()
@@ -378,7 +378,7 @@ def test_a_change_that_moves_nothing_leaves_it_the_next_one(group: ScheduleGroup
     group.put()
     state = must(group.act(Update(group.waiting().job_id, TENANT, priority=0, spec_changes={"max_attempts": 2})))
     assert state.held and state.priority == 0
-    assert phase_of(group, state) == Phase.NEXT
+    assert phase_of(group, state) == RunPhase.NEXT
     fired = group.occur()
     assert fired is not None and (fired.priority, fired.max_attempts) == (0, 2)
 
@@ -409,7 +409,7 @@ def test_a_start_deadline_does_not_end_the_next_one(group: ScheduleGroup) -> Non
     waiting = group.waiting()
     go_to(group, 1.5)
     assert group.do(Expire(waiting.job_id, 0, 0, 0, 0)).replayed
-    assert phase_of(group, waiting) == Phase.NEXT
+    assert phase_of(group, waiting) == RunPhase.NEXT
     group.occur()
     group.do(Expire(waiting.job_id, 0, 0, 0, 0))
     assert group.seen(waiting) is Status.SKIPPED
@@ -446,7 +446,7 @@ def test_forbid_skips_for_good_while_a_run_goes_on(group: ScheduleGroup) -> None
     assert group.statuses() == {1: "SUCCEEDED", 2: "SKIPPED", 3: "SCHEDULED"}
     group.occur()
     assert group.statuses()[3] == "QUEUED"
-    assert group.course().skipped[Reason.OVERLAP] == 1
+    assert group.course().skipped[SkipReason.OVERLAP] == 1
 
 
 @pytest.mark.parametrize("end", ["succeeded", "fatal", "cancelled", "exhausted", "expired", "cancel by hand", "released after cancel"])
@@ -503,7 +503,7 @@ def test_of_two_at_one_instant_the_later_replaces_the_earlier_before_it_started(
     second = group.occur()
     assert second is not None
     assert why(group, first) == "replaced" and group.course().runs == [second.job_id]
-    assert group.course().skipped[Reason.REPLACED] == 1
+    assert group.course().skipped[SkipReason.REPLACED] == 1
 
 
 def test_one_waits_and_starts_when_the_run_ends(group: ScheduleGroup) -> None:
@@ -511,7 +511,7 @@ def test_one_waits_and_starts_when_the_run_ends(group: ScheduleGroup) -> None:
     first, second = group.started(), group.occur()
     third = group.occur()
     assert second is not None and third is not None
-    assert phase_of(group, second) == Phase.BUFFERED and group.seen(second) is Status.SCHEDULED
+    assert phase_of(group, second) == RunPhase.BUFFERED and group.seen(second) is Status.SCHEDULED
     assert why(group, third) == "buffer_full"
     group.advance(7_000)
     ended(group, first)
@@ -545,7 +545,7 @@ def test_one_that_was_missed_and_waits_is_as_late_as_its_own_time_says(group: Sc
     group.put(overlap=Overlap.BUFFER_ONE, starting_deadline_ms=100_000)
     first = group.started()
     go_to(group, 3.5)
-    group.occur(missed=True, reason=int(Reason.SUPERSEDED), runs=[(at(3), "")], decided_ms=at(3), next=NextRun(at(20)))
+    group.occur(missed=True, reason=int(SkipReason.SUPERSEDED), runs=[(at(3), "")], decided_ms=at(3), next=NextOccurrence(at(20)))
     waits = group.job_at(at(3))
     assert waits is not None and group.course().buffered == waits.job_id
     moved = group.move(waits, at(6))
@@ -571,7 +571,7 @@ def test_one_that_waits_can_be_cancelled_moved_and_not_be_run(group: ScheduleGro
     third = group.occur()
     assert third is not None and group.course().buffered == third.job_id
     moved = group.move(third, at(50))
-    assert moved.run is not None and moved.run.phase == Phase.SET
+    assert moved.run is not None and moved.run.phase == RunPhase.SET
     assert group.course().buffered == b""
     ended(group, first)
     assert group.course().runs == []
@@ -693,7 +693,7 @@ def test_what_counts_and_waits_is_seen_through_when_the_policy_becomes_allow(gro
     assert second is not None
     group.put(overlap=Overlap.ALLOW)
     third = group.occur()
-    assert third is not None and phase_of(group, third) == Phase.FREE
+    assert third is not None and phase_of(group, third) == RunPhase.FREE
     ended(group, first)
     assert group.seen(second) is Status.QUEUED
 
@@ -705,14 +705,21 @@ def test_at_a_recovery_one_job_and_one_record_tell_of_what_was_missed(group: Sch
     group.put()
     waiting = group.waiting()
     go_to(group, 10.5)
-    left_out = [(at(2), at(9), 8, int(Reason.SUPERSEDED))]
-    group.occur(missed=True, reason=int(Reason.SUPERSEDED), runs=[(at(10), "")], left_out=left_out, decided_ms=at(10), next=NextRun(at(11)))
+    left_out = [(at(2), at(9), 8, int(SkipReason.SUPERSEDED))]
+    group.occur(
+        missed=True,
+        reason=int(SkipReason.SUPERSEDED),
+        runs=[(at(10), "")],
+        left_out=left_out,
+        decided_ms=at(10),
+        next=NextOccurrence(at(11)),
+    )
     assert why(group, waiting) == "superseded"
     caught_up = group.job_at(at(10))
     assert caught_up is not None and caught_up.run is not None
-    assert (caught_up.fire_at_ms, caught_up.run.cause, caught_up.run.phase) == (at(10.5), Cause.CATCH_UP, Phase.FREE)
-    assert group.skips() == [SkipRow(at(2), at(9), 8, Reason.SUPERSEDED)]
-    assert group.course().skipped[Reason.SUPERSEDED] == 9
+    assert (caught_up.fire_at_ms, caught_up.run.cause, caught_up.run.phase) == (at(10.5), RunCause.CATCH_UP, RunPhase.FREE)
+    assert group.skips() == [SkipRow(at(2), at(9), 8, SkipReason.SUPERSEDED)]
+    assert group.course().skipped[SkipReason.SUPERSEDED] == 9
     skipped = [effect for effect in group.effects if isinstance(effect, OccurrencesSkipped)]
     assert sum(effect.count for effect in skipped) == 9
     assert group.statuses() == {1: "SKIPPED", 10: "QUEUED", 11: "SCHEDULED"}
@@ -722,10 +729,10 @@ def test_the_record_grows_while_nothing_runs_in_between(group: ScheduleGroup) ->
     group.put(shadow=True)
     for _ in range(5):
         group.occur()
-    assert group.skips() == [SkipRow(at(1), at(5), 5, Reason.SHADOW)]
+    assert group.skips() == [SkipRow(at(1), at(5), 5, SkipReason.SHADOW)]
     must(group.start("now"))
     group.occur()
-    assert group.skips() == [SkipRow(at(1), at(5), 5, Reason.SHADOW), SkipRow(at(6), at(6), 1, Reason.SHADOW)]
+    assert group.skips() == [SkipRow(at(1), at(5), 5, SkipReason.SHADOW), SkipRow(at(6), at(6), 1, SkipReason.SHADOW)]
     assert group.statuses() == {7: "SCHEDULED"}, "what would have run leaves no job"
 
 
@@ -758,14 +765,14 @@ def test_records_are_kept_up_to_their_number_and_the_oldest_go_first(group: Sche
         go_to(group, first + 3.5)
         group.occur(
             missed=True,
-            reason=int(Reason.SUPERSEDED),
+            reason=int(SkipReason.SUPERSEDED),
             runs=[(at(first + 2), "")],
-            left_out=[(at(first + 1), at(first + 1), 1, int(Reason.SUPERSEDED))],
+            left_out=[(at(first + 1), at(first + 1), 1, int(SkipReason.SUPERSEDED))],
             decided_ms=at(first + 3),
-            next=NextRun(at(first + 4)),
+            next=NextOccurrence(at(first + 4)),
         )
     assert [skip.from_ms for skip in group.skips()] == [at(2 + number * 4) for number in range(3, 8)]
-    assert group.course().skipped[Reason.SUPERSEDED] == 16, "counted for ever"
+    assert group.course().skipped[SkipReason.SUPERSEDED] == 16, "counted for ever"
 
 
 # --- pause, resume --------------------------------------------------------------------------------------------------------------
@@ -781,7 +788,7 @@ def test_a_pause_withdraws_the_next_one_and_going_on_records_what_it_left_out(gr
     assert group.statuses() == {1: "QUEUED"}, "gone, not CANCELLED"
     go_to(group, 8.3)
     group.resume()
-    assert group.skips() == [SkipRow(at(2), at(8), 7, Reason.PAUSED)]
+    assert group.skips() == [SkipRow(at(2), at(8), 7, SkipReason.PAUSED)]
     assert group.statuses() == {1: "QUEUED", 9: "SCHEDULED"}
     assert group.course().decided_ms == at(8.3)
 
@@ -831,7 +838,7 @@ def test_a_run_by_hand_moves_nothing(group: ScheduleGroup) -> None:
     group.put(payload=b'"template"')
     go_to(group, 0.3)
     run = must(group.start("now", payload=b'"mine"'))
-    assert run.run is not None and (run.run.cause, run.run.scheduled_for_ms) == (Cause.MANUAL, -1)
+    assert run.run is not None and (run.run.cause, run.run.scheduled_for_ms) == (RunCause.MANUAL, -1)
     assert (run.fire_at_ms, group.seen(run)) == (at(0.3), Status.QUEUED)
     assert group.course().next_at_ms == at(1)
     group.occur()
@@ -862,7 +869,7 @@ def test_a_run_by_hand_waits_in_the_buffer_and_a_second_is_refused(group: Schedu
 def test_a_run_set_for_later_meets_the_policy_when_its_time_comes(group: ScheduleGroup) -> None:
     group.put(overlap=Overlap.FORBID)
     run = must(group.start("later", delay_ms=90_000))
-    assert run.held and phase_of(group, run) == Phase.SET
+    assert run.held and phase_of(group, run) == RunPhase.SET
     group.started()
     go_to(group, 1.5)
     group.fire(run)
@@ -905,16 +912,16 @@ def test_a_backfill_makes_each_occurrence_once(group: ScheduleGroup) -> None:
     go_to(group, 20)
     group.occur(
         missed=True,
-        reason=int(Reason.MISSED),
+        reason=int(SkipReason.MISSED),
         runs=[],
-        left_out=[(at(2), at(20), 19, int(Reason.MISSED))],
+        left_out=[(at(2), at(20), 19, int(SkipReason.MISSED))],
         decided_ms=at(20),
-        next=NextRun(at(21)),
+        next=NextOccurrence(at(21)),
     )
     assert group.backfill(1, 2, 3) == (2, 0, 1), "the first has its job already, a skipped one"
     run = group.job_at(at(2))
     assert run is not None and run.run is not None
-    assert (run.run.cause, run.run.from_ms, run.fire_at_ms) == (Cause.BACKFILL, at(1), at(20))
+    assert (run.run.cause, run.run.from_ms, run.fire_at_ms) == (RunCause.BACKFILL, at(1), at(20))
     before = group.rows()
     assert group.backfill(1, 2, 3) == (0, 0, 3)
     assert group.rows()[keys.STATE] == before[keys.STATE]
@@ -972,20 +979,20 @@ def test_newer_zone_data_moves_the_waiting_occurrence(group: ScheduleGroup) -> N
     """Neither an extra run nor a lost one."""
     group.put()
     version = group.definition().version
-    group.do(Rezone(TENANT, "s", version, at(1), NextRun(at(1), "", "2026b", "d1")))
+    group.do(ApplyZoneUpdate(TENANT, "s", version, at(1), NextOccurrence(at(1), "", "2026b", "d1")))
     assert (group.course().zone_version, group.course().zone_digest, group.statuses()) == ("2026b", "d1", {1: "SCHEDULED"})
-    reply = group.do(Rezone(TENANT, "s", version, at(1), NextRun(at(4), "", "2026c", "d2")))
+    reply = group.do(ApplyZoneUpdate(TENANT, "s", version, at(1), NextOccurrence(at(4), "", "2026c", "d2")))
     assert not reply.refusal and not reply.replayed
     assert group.statuses() == {4: "SCHEDULED"}
     assert (group.course().zone_version, group.course().decided_ms) == ("2026c", START_MS)
-    reply = group.do(Rezone(TENANT, "s", version, at(4), NextRun(-1, "", "2026d", "d3")))
+    reply = group.do(ApplyZoneUpdate(TENANT, "s", version, at(4), NextOccurrence(-1, "", "2026d", "d3")))
     assert not reply.refusal and group.statuses() == {} and group.course().zone_version == "2026d"
 
 
 def test_a_paused_schedule_is_not_moved(group: ScheduleGroup) -> None:
     group.put()
     group.pause()
-    assert group.do(Rezone(TENANT, "s", 2, -1, NextRun(at(4)))).refusal == "outdated"
+    assert group.do(ApplyZoneUpdate(TENANT, "s", 2, -1, NextOccurrence(at(4)))).refusal == "outdated"
 
 
 # --- effects --------------------------------------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from tests.support.schedule_builders import MINUTE_MS, START_MS, TENANT, Schedul
 from wheelsched.core.ids import occurrence_id
 from wheelsched.model.commands import (
     AnyCommand,
+    ApplyZoneUpdate,
     Backfill,
     Cancel,
     Claim,
@@ -28,11 +29,10 @@ from wheelsched.model.commands import (
     EntryPayload,
     Expire,
     Fire,
-    Occur,
+    ProcessOccurrence,
     Purge,
     Redrive,
     Reply,
-    Rezone,
     RunNow,
     StartRun,
     Update,
@@ -42,7 +42,7 @@ from wheelsched.model.commands import (
 from wheelsched.model.effects import OccurrencesSkipped
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import JobState, is_final
-from wheelsched.model.schedules import Cause, Overlap, Phase, Reason
+from wheelsched.model.schedules import Overlap, RunCause, RunPhase, SkipReason
 from wheelsched.model.states import Outcome, Status
 
 NAMES = ("a", "b")
@@ -150,7 +150,7 @@ class Story:
         replies = self.group.apply_entry(decode_entry(payload))
         for effect in self.group.effects:
             if isinstance(effect, OccurrencesSkipped):
-                self.reasons[Reason(effect.reason).name] += effect.count
+                self.reasons[SkipReason(effect.reason).name] += effect.count
         return replies
 
     def _check_accounts(self, decided_before: dict[str, int]) -> None:
@@ -170,7 +170,7 @@ class Story:
                 job_id = occurrence_id(definition.schedule_id, at_ms)
                 state = group.state_of(job_id)
                 records = sum(skip.from_ms <= at_ms <= skip.to_ms for skip in skips)
-                made_up_for = state is not None and state.run is not None and state.run.cause == Cause.BACKFILL
+                made_up_for = state is not None and state.run is not None and state.run.cause == RunCause.BACKFILL
                 told = (state is not None) + records + (job_id in self.purged)
                 assert told == 1 or (told > 1 and (made_up_for or job_id in self.purged)), (name, (at_ms - START_MS) // MINUTE_MS, told)
             assert sum(skip.count for skip in skips) == sum((skip.to_ms - skip.from_ms) // MINUTE_MS + 1 for skip in skips)
@@ -221,11 +221,11 @@ class Story:
             missed.append(missed[-1] + MINUTE_MS)
         late, rest = missed[: step.number // 8 % 3], missed[step.number // 8 % 3 :]
         runs = rest if step.number % 3 == 0 else rest[-1:] if step.number % 3 == 1 else []
-        why = Reason.MISSED if step.number % 3 == 2 else Reason.SUPERSEDED
-        left_out = [(late, Reason.MISSED_DEADLINE), ([at for at in rest if at not in runs], why)]
+        why = SkipReason.MISSED if step.number % 3 == 2 else SkipReason.SUPERSEDED
+        left_out = [(late, SkipReason.MISSED_DEADLINE), ([at for at in rest if at not in runs], why)]
         reason = next((int(why) for instants, why in left_out if at_ms in instants), 0)
         records = [([at for at in instants if at != at_ms], why) for instants, why in left_out]
-        return Occur(
+        return ProcessOccurrence(
             TENANT,
             step.name,
             definition.version,
@@ -248,7 +248,7 @@ class Story:
 
     def _successor(self, state: JobState) -> dict[str, object]:
         assert state.run is not None
-        is_next = state.run.phase == Phase.NEXT
+        is_next = state.run.phase == RunPhase.NEXT
         return {"successor": self.group.successor(state.run.schedule)} if is_next else {}
 
     def _cancel(self, step: Step) -> AnyCommand | None:
@@ -316,14 +316,20 @@ class Story:
         if course.next_at_ms == -1:
             return None
         following = group.next_run(definition, course.decided_ms, besides=course.next_job)
-        return Rezone(TENANT, step.name, definition.version, course.next_at_ms, replace(following, zone_version=f"2026{step.number}"))
+        return ApplyZoneUpdate(
+            TENANT, step.name, definition.version, course.next_at_ms, replace(following, zone_version=f"2026{step.number}")
+        )
 
     def _purge(self, step: Step) -> AnyCommand:
         return Purge(TENANT, "mail", int(FINAL[step.number % 4]), self.group.now_ms - step.number * 10_000)
 
     def _again(self, step: Step) -> AnyCommand | None:
         """A command of long ago, of a leader that does not know how it ended. Those that a client sends twice would act twice."""
-        repeated = [command for command in self.commands if isinstance(command, Occur | Rezone | StartRun | Backfill | RunNow | Cancel)]
+        repeated = [
+            command
+            for command in self.commands
+            if isinstance(command, ProcessOccurrence | ApplyZoneUpdate | StartRun | Backfill | RunNow | Cancel)
+        ]
         return repeated[step.number % len(repeated)] if repeated else None
 
 
@@ -361,9 +367,9 @@ def test_random_stories_get_everywhere() -> None:
         story = told([Step(rng.choice(KINDS), rng.choice(NAMES), rng.choice(clocks), rng.randrange(64)) for _ in range(60)])
         seen += story.seen
         reasons += story.reasons
-        phases.update(Phase(s.run.phase).name for s in story.group.jobs() if s.run is not None and not is_final(s))
+        phases.update(RunPhase(s.run.phase).name for s in story.group.jobs() if s.run is not None and not is_final(s))
     wanted = {kind for kind in KINDS if kind != "again"}
     assert not [kind for kind in wanted if not seen[f"{kind} done"]], seen
     assert seen["postpone done"] and seen["again outdated"] and seen["pause occurrence-due"] and seen["start concurrency-limit"], seen
-    assert not [reason.name for reason in Reason if not reasons[reason.name] and reason is not Reason.CATCH_UP_CAP], reasons
-    assert not [phase.name for phase in Phase if not phases[phase.name]], phases
+    assert not [reason.name for reason in SkipReason if not reasons[reason.name] and reason is not SkipReason.CATCH_UP_CAP], reasons
+    assert not [phase.name for phase in RunPhase if not phases[phase.name]], phases

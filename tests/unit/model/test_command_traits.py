@@ -4,7 +4,7 @@ from typing import get_args
 
 import pytest
 
-from wheelsched.model.command_traits import TRAITS, Due, Repeat, is_safe_to_repeat, may_be_due
+from wheelsched.model.command_traits import TRAITS, MakesJobDue, RepeatSafety, is_safe_to_repeat, may_be_due
 from wheelsched.model.commands import AnyCommand, Cancel, Command, Create, Redrive, RunNow
 
 JOB_ID = bytes(16)
@@ -21,12 +21,12 @@ def test_every_command_has_a_row():
 
 
 def test_a_command_has_the_fields_that_its_traits_read():
-    due_fields = {Due.UNLESS_DELAYED: {"delay_ms"}, Due.UNLESS_LATER: {"delay_ms", "run_at_ms"}}
+    due_fields = {MakesJobDue.UNLESS_DELAYED: {"delay_ms"}, MakesJobDue.UNLESS_LATER: {"delay_ms", "run_at_ms"}}
     for kind, traits in TRAITS.items():
         needed = set(due_fields.get(traits.due, ()))
         if traits.one_job:
             needed.add("job_id")
-        if traits.repeat is Repeat.WITH_KEY:
+        if traits.repeat is RepeatSafety.WITH_KEY:
             needed.add("fingerprint")
         assert needed <= set(kind.__struct_fields__), kind.__name__
 

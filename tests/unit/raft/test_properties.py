@@ -47,7 +47,7 @@ from wheelsched.raft import (
     make_configuration,
     make_entry,
 )
-from wheelsched.raft.configuration import ChangeRefused, ConfChange, Step, enter_joint, leave_joint, simple
+from wheelsched.raft.configuration import ChangeRefused, ConfChange, ConfChangeType, enter_joint, leave_joint, simple
 from wheelsched.raft.log import Log
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 
@@ -227,7 +227,7 @@ def check_configuration(conf: Configuration) -> None:
 @given(conf=configurations(), batch=changes)
 def test_a_refused_change_leaves_no_trace(conf: Configuration, batch: list[Change]) -> None:
     before = conf.encode()
-    for step in Step:
+    for step in ConfChangeType:
         with suppress(ChangeRefused):
             check_configuration(conf.apply(ConfChange(step, tuple(batch))))
         assert conf.encode() == before
@@ -349,7 +349,7 @@ def test_a_checksum_belongs_to_group_place_and_content() -> None:
 
 
 def test_a_change_survives_the_log() -> None:
-    change = ConfChange(Step.ENTER_JOINT_AUTO, (Change(ChangeKind.ADD_VOTER, 4), Change(ChangeKind.REMOVE, 1)))
+    change = ConfChange(ConfChangeType.ENTER_JOINT_AUTO, (Change(ChangeKind.ADD_VOTER, 4), Change(ChangeKind.REMOVE, 1)))
     assert decode_change(encode_change(change)) == change
 
 

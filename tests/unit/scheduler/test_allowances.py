@@ -23,11 +23,11 @@ from wheelsched.scheduler.remote.coordinator import (
     TOKENS_MS,
     TURN_MS,
     AllowanceResponse,
-    Coordinator,
+    LimitCoordinator,
     QueueReport,
     UsageReport,
-    _Allotment,
     _Ledger,
+    _NodeShare,
 )
 
 GROUPS = 4
@@ -84,7 +84,7 @@ class World:
 
     def new_home(self) -> None:
         self.coordinators += 1
-        self.coordinator = Coordinator(self.coordinators, GROUPS, lambda _tenant, _queue: (self.cap, -1.0), self.now_ms)
+        self.coordinator = LimitCoordinator(self.coordinators, GROUPS, lambda _tenant, _queue: (self.cap, -1.0), self.now_ms)
 
     def elect(self, group: int, node: int) -> None:
         """Another leader, or the same one again; who led before may learn it later. What was under way is in the new log, or never."""
@@ -284,8 +284,8 @@ def test_never_do_more_run_than_the_cap_and_all_run_in_the_end(seed: int, cap: i
 
 
 def forgets_what_was_lost(
-    ledger: _Ledger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
-) -> _Allotment | None:
+    ledger: _Ledger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _NodeShare | None
+) -> _NodeShare | None:
     ledger.allotments.pop(node, None)
     return begin(ledger, node, run_id, epoch, led, entry, None)
 
@@ -303,7 +303,7 @@ def goes_on(node: Node) -> None:
         pytest.param(World, "change_epoch", staticmethod(goes_on), id="a node goes on under its allowance when it won or lost a group"),
         pytest.param(_Ledger, "is_blind", False, id="a new coordinator gives out room before every group was told of"),
         pytest.param(_Ledger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"),
-        pytest.param(_Allotment, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"),
+        pytest.param(_NodeShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"),
     ],
 )
 def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, broken: object) -> None:
@@ -323,7 +323,12 @@ def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: typ
 
 
 def report(
-    coordinator: Coordinator, number: int, *entries: QueueReport, led: list[tuple[int, int]] | None = None, epoch: int = 1, run_id: int = 1
+    coordinator: LimitCoordinator,
+    number: int,
+    *entries: QueueReport,
+    led: list[tuple[int, int]] | None = None,
+    epoch: int = 1,
+    run_id: int = 1,
 ) -> UsageReport:
     return UsageReport(coordinator.token, run_id, number, epoch, led, list(entries))
 
@@ -332,11 +337,11 @@ def entry(allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int
     return QueueReport("t", "q", allowance, running, reserved, ready, tokens, returned)
 
 
-def a_coordinator(cap: int = 6, rate: float = -1.0, groups: int = 3) -> Coordinator:
-    return Coordinator(7, groups, lambda _tenant, _queue: (cap, rate), 0)
+def a_coordinator(cap: int = 6, rate: float = -1.0, groups: int = 3) -> LimitCoordinator:
+    return LimitCoordinator(7, groups, lambda _tenant, _queue: (cap, rate), 0)
 
 
-def all_reported(coordinator: Coordinator) -> None:
+def all_reported(coordinator: LimitCoordinator) -> None:
     for node in NODES:
         coordinator.on_report(node, report(coordinator, 1, entry(), led=[(node - 1, 1)]), 0)
     coordinator.take_asks()
@@ -443,7 +448,7 @@ def test_nodes_that_do_not_know_of_a_cap_keep_it_from_being_given_out() -> None:
 
 def test_a_lower_cap_takes_back_what_is_over() -> None:
     cap = 9
-    coordinator = Coordinator(7, 3, lambda _tenant, _queue: (cap, -1.0), 0)
+    coordinator = LimitCoordinator(7, 3, lambda _tenant, _queue: (cap, -1.0), 0)
     all_reported(coordinator)
     for number in range(2, 5):
         for node in NODES:
@@ -500,13 +505,13 @@ def test_idle_nodes_hold_what_nobody_wants_and_give_it_to_who_does() -> None:
 def test_a_rate_holds_over_all_nodes_whatever_is_lost(seed: int, rate: float, moves: int) -> None:
     """In no stretch of time do more start than the rate allows in it and one second's worth."""
     rng = random.Random(seed)
-    coordinator = Coordinator(1, 3, lambda _tenant, _queue: (-1, rate), 0)
+    coordinator = LimitCoordinator(1, 3, lambda _tenant, _queue: (-1, rate), 0)
     now_ms, tokens, until, numbers, started = 0, dict.fromkeys(NODES, 0), dict.fromkeys(NODES, 0), dict.fromkeys(NODES, 0), []
     told = False
     for _ in range(moves):
         now_ms += rng.choice((0, 1, 20, 100, 700))
         if rng.random() < 0.02:
-            coordinator, told = Coordinator(coordinator.token + 1, 3, lambda _tenant, _queue: (-1, rate), now_ms), False
+            coordinator, told = LimitCoordinator(coordinator.token + 1, 3, lambda _tenant, _queue: (-1, rate), now_ms), False
         for node in NODES:
             if now_ms >= until[node]:
                 tokens[node] = 0

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from wheelsched.cluster.replication import Batch
+from wheelsched.cluster.replication import ReplyBatch
 from wheelsched.core.errors import NotLeader, OutcomeUnknown
 from wheelsched.model.commands import AnyCommand, Fire, Reply
 from wheelsched.scheduler.inflight import InflightProposals
@@ -20,13 +20,13 @@ class Groups:
     """Of three: one answers when it is told to, one at once, and one is led by another node."""
 
     def __init__(self) -> None:
-        self.held_back: list[Batch] = []
+        self.held_back: list[ReplyBatch] = []
 
-    def propose_many(self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False) -> Batch:
+    def propose_many(self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False) -> ReplyBatch:
         ((group, _),) = commands
         if group == ELSEWHERE:
             raise NotLeader("led elsewhere")
-        batch = Batch(1, asyncio.get_running_loop())
+        batch = ReplyBatch(1, asyncio.get_running_loop())
         if group == HELD_BACK:
             self.held_back.append(batch)
         else:

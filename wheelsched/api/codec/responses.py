@@ -26,7 +26,7 @@ from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import Pause
 from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, Graph, TaskState, decode_graph
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
-from wheelsched.model.schedules import REASONS, Cause, Definition, Missed, Overlap, Phase, SkipRow
+from wheelsched.model.schedules import REASONS, Definition, MissedRunPolicy, Overlap, RunCause, RunPhase, SkipRow
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.services.trouble import trouble_of
@@ -41,7 +41,7 @@ _TASK_STATUS_NAMES: Final[dict[int, TaskStatusName]] = {
     NOT_NEEDED: "SKIPPED",
 }
 OUTCOME_NAMES: Final = cast(tuple[OutcomeShown, ...], tuple(outcome.name.lower() for outcome in Outcome))
-_TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() for cause in Cause))
+_TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() for cause in RunCause))
 _SHOWN_STATUSES: Final = tuple(status for status in Status if status is not Status.DISCARDED)
 
 _TASK: Final = Raw(b'{"type":"task"}')
@@ -179,7 +179,7 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
     if run.scheduled_for_ms >= 0:
         fields["scheduled_for"] = format_instant(run.scheduled_for_ms)
     # An occurrence that was skipped or cancelled early has no data interval, because the next run covers it.
-    was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == Phase.NEXT)
+    was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == RunPhase.NEXT)
     if run.from_ms >= 0 and (run.flow_run or not was_no_run):
         to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
         fields["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
@@ -308,7 +308,7 @@ def schedule(record: ScheduleRecord, *, has_content: bool = True) -> schedule_sc
         job_template=_template(definition, has_content),
         jitter_s=to_seconds(definition.jitter_ms),
         missed_runs=schedule_schemas.MissedRunsInfo(
-            policy=cast(MissedPolicy, Missed(definition.missed).name.lower()),
+            policy=cast(MissedPolicy, MissedRunPolicy(definition.missed).name.lower()),
             starting_deadline_s=to_seconds(deadline_ms) if deadline_ms >= 0 else None,
         ),
         overlap=cast(OverlapPolicy, Overlap(definition.overlap).name.lower()),

@@ -21,11 +21,11 @@ from wheelsched.core.schemas.schedules import Interval, MissedRuns, ScheduleCrea
 from wheelsched.cron import jitter_of
 from wheelsched.cron.holidays import parse_day
 from wheelsched.model.flows import task_queues
-from wheelsched.model.schedules import Definition, Missed, Overlap
+from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap
 from wheelsched.node import Node
 
 _OVERLAPS: Final = {overlap.name.lower(): int(overlap) for overlap in Overlap}
-_POLICIES: Final = {missed.name.lower(): int(missed) for missed in Missed}
+_POLICIES: Final = {missed.name.lower(): int(missed) for missed in MissedRunPolicy}
 ScheduleBody = ScheduleCreate | SchedulePut | SchedulePatch | SchedulePreview
 
 

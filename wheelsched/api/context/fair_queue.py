@@ -8,11 +8,11 @@ over the tenants (Shreedhar and Varghese, 1995) picks the next one. Below the li
 completion makes a job run twice. Three measures ensure this, and `tests/integration/http/test_urgent_requests.py` checks them for every
 route:
 
-1. Each `RequestLane` has its own `FairQueue`. Outside `RequestLane.WORK`, a small request needs no slot, and a batch waits only for
+1. Each `RequestCategory` has its own `FairQueue`. Outside `RequestCategory.WORK`, a small request needs no slot, and a batch waits only for
    batches of its own kind.
 2. Slots ration the event loop, so a request that is only waiting gives up its slot: at once if it waits for a leader election, and
    otherwise after `HOLD_S_MAX`.
-3. A node that is at `http.connections_max` still serves requests outside `RequestLane.WORK` (`connection.py`).
+3. A node that is at `http.connections_max` still serves requests outside `RequestCategory.WORK` (`connection.py`).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ HOLD_S_MAX: Final = 2.0
 _Waiting = tuple[int, asyncio.Future[None]]
 
 
-class RequestLane(IntEnum):
+class RequestCategory(IntEnum):
     """A category of requests: ordinary work, health probes, heartbeats or completions.
 
     Each category has its own fair queue, so that its requests never wait behind those of another.

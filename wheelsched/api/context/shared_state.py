@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from wheelsched.api.context.cache import ResponseCache
-from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestLane
+from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestCategory
 from wheelsched.api.context.metrics import RejectionMetrics, RequestMetrics
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import CreationOrder
@@ -18,8 +18,8 @@ class SharedState:
     """The queues, caches and counters that handlers reach through `Request.shared`.
 
     Attributes:
-        lanes: The fair queue of each `RequestLane`.
-        work_queue: The fair queue of `RequestLane.WORK`.
+        lanes: The fair queue of each `RequestCategory`.
+        work_queue: The fair queue of `RequestCategory.WORK`.
         orders: Issues the sequence numbers that record the order in which jobs were created.
         document: Returns the body of `/openapi.json`.
         subrequest: Makes an internal request on behalf of a caller, on whichever node must handle it (`Forwarder.subrequest`).
@@ -54,8 +54,8 @@ class SharedState:
         self.orders = CreationOrder(clock)
         self.work_queue = FairQueue(access.weight_of, on_waited_s=on_waited_s)
         self.lanes = [
-            self.work_queue if lane is RequestLane.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)
-            for lane in RequestLane
+            self.work_queue if lane is RequestCategory.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)
+            for lane in RequestCategory
         ]
         # Requests that may wait for the object store have their own queue, so that a hung store holds up no other request.
         self.blob_queue = FairQueue(access.weight_of)

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import UNSET
 
 from wheelsched.api.codec import fast_path
-from wheelsched.api.context.fair_queue import RequestLane
+from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import End
@@ -69,7 +69,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     slot = work_queue.try_take(request.tenant, size)
     if slot is None and ends:
         # Completions must not wait behind other work, so they use their own lane (`context/fair_queue.py`).
-        with await request.shared.lanes[RequestLane.COMPLETIONS].take(request.tenant, len(ends)):
+        with await request.shared.lanes[RequestCategory.COMPLETIONS].take(request.tenant, len(ends)):
             node.access.check_valid(request.caller, request.tenant)
             results, size = await _complete(node, request, ends), jobs_max
     with slot or await work_queue.take(request.tenant, size):

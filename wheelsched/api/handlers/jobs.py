@@ -31,7 +31,7 @@ from wheelsched.core.schemas.jobs import Flexible
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Cancel, Clear, Discard, Redrive, Reply, RunNow, Update
+from wheelsched.model.commands import Cancel, ClearTasks, Discard, Redrive, Reply, RunNow, Update
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec, status_of
 from wheelsched.model.states import Status
@@ -256,7 +256,7 @@ async def clear(node: Node, request: Request) -> Response:
     for index, name in enumerate(model.tasks or ()):
         if name not in decode_graph(graph).index_by_name:
             raise invalid(f"/tasks/{index}", f"{request.name} has no task {strict_json.shown(name)}; fetch the job to see its tasks")
-    command = Clear(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.dedup_id)
+    command = ClearTasks(job_id, request.tenant, given(model.tasks, None), given(model.following, True), request.author, request.dedup_id)
     return await _changed(node, request, job_id, await node.propose(command))
 
 

@@ -37,7 +37,7 @@ from wheelsched.core.schemas.queues import (
 )
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import Author
-from wheelsched.model.commands import Discard, KeepAnswer, Redrive
+from wheelsched.model.commands import Discard, Redrive, StoreBulkResponse
 from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
 from wheelsched.node import Node
@@ -232,7 +232,7 @@ async def _change_selected(
     _check_selection(model)
     key = header_key(request)
     dedup_id, until_ms = 0, 2**62
-    record_command = KeepAnswer(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
+    record_command = StoreBulkResponse(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
     if key and await node.queues.view(request.tenant, queue) is None:
         key = ""  # there is nothing to do, and a response stored for an unknown queue would never be purged
     if key:

@@ -25,7 +25,7 @@ _BAR: Final = 44
 
 
 @dataclass(frozen=True, slots=True)
-class DemoRun:
+class HandlerStart:
     """A record of one start of a job's handler. The worker writes it, so it is independent of the node that is being checked."""
 
     job_id: str
@@ -72,7 +72,7 @@ class JobOutcome:
     job_id: str
     job: dict[str, Any] | None
     attempts: list[dict[str, Any]]
-    runs: list[DemoRun]
+    runs: list[HandlerStart]
 
     @property
     def lost(self) -> bool:
@@ -173,13 +173,13 @@ class DemoResults:
         }
 
 
-def read_runs(folder: Path) -> dict[str, list[DemoRun]]:
+def read_runs(folder: Path) -> dict[str, list[HandlerStart]]:
     """Read the workers' records of handler runs, keyed by job id."""
-    runs: dict[str, list[DemoRun]] = defaultdict(list)
+    runs: dict[str, list[HandlerStart]] = defaultdict(list)
     for path in sorted(folder.glob("runs-*.jsonl")):
         for line in path.read_text(encoding="utf-8").splitlines():
             note = json.loads(line)
-            runs[note["job_id"]].append(DemoRun(note["job_id"], note["attempt"], note["at_s"]))
+            runs[note["job_id"]].append(HandlerStart(note["job_id"], note["attempt"], note["at_s"]))
     return runs
 
 

@@ -11,7 +11,7 @@ from wheelsched.cli.errors import CommandFailed, failure_of
 from wheelsched.cli.importing.common import counted
 from wheelsched.cli.many import send
 from wheelsched.cli.options import Session
-from wheelsched.cli.remote import Result
+from wheelsched.cli.remote import BatchItemResult
 from wheelsched.core import exact
 from wheelsched.core.errors import NotFound, WheelschedError
 
@@ -57,7 +57,7 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
             outcome.taken.append(schedule.name)
         wanted.append(schedule)
 
-    def on_done(name: str, result: Result) -> None:
+    def on_done(name: str, result: BatchItemResult) -> None:
         outcome.applied.append({"name": name, "version": result.schedule["version"]})
 
     sent = send(

@@ -18,7 +18,7 @@ from wheelsched.core.instants import parse_instant, parse_timestamp
 from wheelsched.core.userfiles import MIB
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import Comparison, LogFormat, PlannedSchedule, Stretch
+    from wheelsched.cron.importers import Comparison, LogFormat, PlannedSchedule, RunSeries
 
 _MINUTE_MS: Final = 60_000
 _LOG_BYTES_MAX: Final = 2_048 * MIB
@@ -106,24 +106,24 @@ def diff(
     return OK if found.agrees else FAILURE
 
 
-def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[Stretch]]:
+def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[RunSeries]]:
     """Fetch each schedule's runs back to at least `from_ms`, as ranges of consecutive runs, by schedule name.
 
     This includes both the runs that fired a job and those that shadow mode only recorded.
     """
-    from wheelsched.cron.importers import Stretch
+    from wheelsched.cron.importers import RunSeries
 
-    found: dict[str, list[Stretch]] = {}
+    found: dict[str, list[RunSeries]] = {}
     for schedule in schedules:
         stretches = found[schedule.name] = []
         for page in session.remote.pages(session.client.schedules.runs, schedule.name, key="jobs", limit=None):
             skipped = [row for row in page["skipped"] if row["reason"] == "shadow"]
-            here = [Stretch(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
+            here = [RunSeries(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
             # The list also includes the upcoming run, which has not fired yet.
             fired = [
                 parse_instant(job["scheduled_for"]) for job in page["jobs"] if job.get("scheduled_for") and job["status"] != "SCHEDULED"
             ]
-            here += [Stretch(at_ms, at_ms, 1) for at_ms in fired]
+            here += [RunSeries(at_ms, at_ms, 1) for at_ms in fired]
             stretches += here
             if any(stretch.from_ms < from_ms for stretch in here):
                 break

@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 from wheelsched.cluster.membership.planner import PlanInput
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
 from wheelsched.cluster.membership.reports import GroupReport, GroupStep, GroupStepKind, Health
-from wheelsched.cluster.membership.table import MemberChanges, MemberTable, group_name, state_name
+from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
@@ -107,7 +107,7 @@ class ClusterAdmin:
     def __init__(
         self,
         table: MemberTable,
-        changes: MemberChanges,
+        changes: MemberTableEditor,
         membership: MembershipReconciler,
         *,
         own_id: int,

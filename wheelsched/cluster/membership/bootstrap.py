@@ -101,7 +101,7 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     members: tuple[MemberRow, ...] = ()
 
 
-class Table(Protocol):
+class JoinableMemberTable(Protocol):
     """The operations on the member table that are needed to let a node join."""
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
@@ -125,7 +125,7 @@ class BootstrapHandler:
 
     METHODS: Final = frozenset((ASK, JOIN))
 
-    def __init__(self, identity: LocalIdentity, settings: Settings, *, table: Table | None = None) -> None:
+    def __init__(self, identity: LocalIdentity, settings: Settings, *, table: JoinableMemberTable | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
         self.table = table  # set once the member table exists

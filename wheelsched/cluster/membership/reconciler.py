@@ -27,7 +27,7 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupStep, LocalGroups, NodeReport
+from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupStep, MembershipRpcHandler, NodeReport
 from wheelsched.cluster.membership.table import MemberTable, Propose
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
@@ -66,7 +66,7 @@ class MembershipReconciler:
         self,
         table: MemberTable,
         identity: LocalIdentity,
-        local: LocalGroups,
+        local: MembershipRpcHandler,
         ask: Ask,
         propose: Propose,
         clock: Clock,

@@ -132,7 +132,7 @@ REPORT: Final = "member-report"
 ORDER: Final = "member-change"
 
 
-class LocalGroups:
+class MembershipRpcHandler:
     """Serves the membership RPCs: reports on the groups that this node leads, and starts their configuration changes and transfers."""
 
     METHODS: Final = frozenset((REPORT, ORDER))

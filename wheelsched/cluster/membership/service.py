@@ -9,8 +9,8 @@ from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.reports import Health, LocalGroups
-from wheelsched.cluster.membership.table import MemberChanges, MemberTable, Propose
+from wheelsched.cluster.membership.reports import Health, MembershipRpcHandler
+from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
@@ -25,7 +25,7 @@ class MembershipService:
     The HTTP API uses `admin`, and `answer` handles the RPCs listed in `METHODS`.
     """
 
-    METHODS: Final = LocalGroups.METHODS
+    METHODS: Final = MembershipRpcHandler.METHODS
 
     def __init__(
         self,
@@ -54,10 +54,10 @@ class MembershipService:
         self.table = MemberTable(store)
         self._nodes = nodes
         own = next(node for node in nodes if node.id == identity.name)
-        self.local = LocalGroups(
+        self.local = MembershipRpcHandler(
             replicas, groups, clock, release=release, statistics=transport.statistics, address=own, health=health, format_max=format_max
         )
-        self.changes = MemberChanges(
+        self.changes = MemberTableEditor(
             self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
         )
         self.reconciler = MembershipReconciler(

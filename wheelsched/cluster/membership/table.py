@@ -114,7 +114,7 @@ class MemberTable:
         ]
 
 
-class MemberChanges:
+class MemberTableEditor:
     """Changes the member table for operators and joining nodes. It works on any node.
 
     Each operation reads the table, decides and proposes. If another change commits first, the operation starts again.

@@ -32,7 +32,7 @@ from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import LogWriter
 from wheelsched.cluster.replication.peers import PeerOutbox, Peers
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
-from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Batch, Proposal, ProposalRun, command_bytes
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Proposal, ProposalRun, ReplyBatch, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
 from wheelsched.cluster.replication.removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
@@ -277,7 +277,7 @@ class MultiRaft:
 
     def propose_many(
         self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False, each: bool = False
-    ) -> Batch:
+    ) -> ReplyBatch:
         """Queue (group, command) pairs for the log, and return a batch whose future completes when all are applied.
 
         `urgent`: use a higher queue limit than for new work. This is for commands that end attempts, as rejecting them would add load.
@@ -299,7 +299,7 @@ class MultiRaft:
                 self._check_leads(self._replicas[group], by_lease=False)
         if self._stopping:
             raise Unavailable("the node is shutting down; try another node, or retry shortly", retry_after_s=1)
-        batch = Batch(len(commands), self._loop, each=each)
+        batch = ReplyBatch(len(commands), self._loop, each=each)
         inboxes = self._inboxes
         if grouped is None:
             inboxes.check_capacity(len(commands), sum(sizes), urgent=urgent, own=own)
@@ -326,7 +326,7 @@ class MultiRaft:
             self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
             raise replica.not_leader()
 
-    def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> Batch:
+    def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> ReplyBatch:
         return self.propose_many(((group, command),), urgent=urgent)
 
     def on_messages(self, node: int, batch: Sequence[tuple[int, AnyMessage]]) -> None:

@@ -18,7 +18,7 @@ from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSch
 RUN_COMMANDS_MIN = 4
 
 
-class Batch:
+class ReplyBatch:
     """Collects the replies to commands that were proposed together. They share one future, as a future costs more than a command.
 
     If one command is lost or has an unknown outcome, the whole batch fails. With `each`, that command gets its error as its reply instead,
@@ -71,7 +71,7 @@ class Proposer(Protocol):
 
     def propose_many(
         self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False, each: bool = False
-    ) -> Batch: ...
+    ) -> ReplyBatch: ...
 
 
 async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool) -> list[Reply | Exception]:
@@ -90,7 +90,7 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
     for position, (group, _) in enumerate(commands):
         by_group.setdefault(group, []).append(position)
     outcomes: list[Reply | Exception] = [OutcomeUnknown("not answered")] * len(commands)
-    waiting: list[tuple[list[int], Batch]] = []
+    waiting: list[tuple[list[int], ReplyBatch]] = []
     for positions in by_group.values():
         try:
             batch = replicas.propose_many([commands[position] for position in positions], urgent=urgent)
@@ -124,7 +124,7 @@ class Proposal(msgspec.Struct, gc=False):
     """One queued command, and the position of its reply in `batch`. `batch` is None if nobody waits for the reply."""
 
     command: AnyCommand
-    batch: Batch | None
+    batch: ReplyBatch | None
     position: int
 
     def answer(self, replies: Sequence[Reply], start: int) -> int:
@@ -147,7 +147,7 @@ class ProposalRun(msgspec.Struct, gc=False):
 
     commands: list[AnyCommand]
     positions: list[int]
-    batch: Batch
+    batch: ReplyBatch
     size: int
     due_from_ms: int
 

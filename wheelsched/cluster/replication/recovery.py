@@ -8,7 +8,7 @@ from functools import partial
 
 import structlog
 
-from wheelsched.cluster.replication.replica import BandedTimeouts, Replica, decode_removal
+from wheelsched.cluster.replication.replica import Replica, StaggeredElectionTimeouts, decode_removal
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import SnapshotInstaller, decode_description, staged_range
 from wheelsched.core.clock import Rng
@@ -42,7 +42,7 @@ def load_replica(
 
 def make_raft(
     raft_log: RaftLog, group: int, node_id: int, settings: ReplicaSettings, rng: Rng, configuration: Configuration, state: GroupState
-) -> tuple[Raft, BandedTimeouts]:
+) -> tuple[Raft, StaggeredElectionTimeouts]:
     """Build a group's Raft core from its stored log, and return it with its source of election timeouts."""
     hard = raft_log.hard_state(group)
     first, last = raft_log.first_index(group), raft_log.last_index(group)
@@ -60,7 +60,7 @@ def make_raft(
         commit=hard.commit,
         applied=state.applied_index,
     )
-    timeouts = BandedTimeouts(node_id, group, rng)
+    timeouts = StaggeredElectionTimeouts(node_id, group, rng)
     # A sole voter has promised nothing to another leader, so it needs no grace period after a restart.
     alone = configuration.voters == (node_id,) and not configuration.is_joint
     config = replace(settings.raft, group=group, restart_grace=settings.raft.restart_grace and not alone)

@@ -20,7 +20,7 @@ from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, InstallSnapshot, Raft, Ready
 
 
-class BandedTimeouts:
+class StaggeredElectionTimeouts:
     """Draws election timeouts from a separate range for each voter, to avoid split votes after a leader fails.
 
     Every voter except the last leader gets its own range. The ranges are two ticks apart, and none includes the shortest possible timeout.
@@ -68,7 +68,7 @@ class ReadRound:
 
 
 @dataclass(slots=True)
-class Installation:
+class SnapshotInstallation:
     """A large snapshot that is being copied into the store, and the later `Ready` batches that wait for it."""
 
     ready: Ready
@@ -132,7 +132,7 @@ class Replica(AppliedGroup):
         "waiting_count",
     )
 
-    def __init__(self, group: int, state: GroupState, raft: Raft, timeouts: BandedTimeouts) -> None:
+    def __init__(self, group: int, state: GroupState, raft: Raft, timeouts: StaggeredElectionTimeouts) -> None:
         super().__init__(group, state)
         self.raft = raft
         self.timeouts = timeouts
@@ -152,7 +152,7 @@ class Replica(AppliedGroup):
         self.awaiting_apply: deque[tuple[int, list[asyncio.Future[None]]]] = deque()
         self.incoming: IncomingSnapshot | None = None
         self.installed: asyncio.Future[bool] | None = None
-        self.installation: Installation | None = None
+        self.installation: SnapshotInstallation | None = None
         self.change: ConfigurationChange | None = None
         self.left: RemovalRecord | None = None  # set once this node was removed and has deleted its data; see `removal.py`
         self.removal_notice: RemovalRecord | None = None  # a peer's claim that this node was removed

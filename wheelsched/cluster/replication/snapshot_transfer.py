@@ -11,7 +11,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.peers import Peers
-from wheelsched.cluster.replication.replica import Installation, Replica, matches
+from wheelsched.cluster.replication.replica import Replica, SnapshotInstallation, matches
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import (
     IncomingSnapshot,
@@ -201,7 +201,7 @@ class SnapshotTransfers:
         # Save the term and vote now. The new commit index is saved only once the state that it refers to is in place.
         commit = self._log.hard_state(replica.group).commit
         self._log.add_hard_state(puts, replica.group, HardState(ready.hard_state.term, ready.hard_state.vote, commit))
-        replica.installation = Installation(ready, SnapshotInstaller(self._store, replica.group))
+        replica.installation = SnapshotInstallation(ready, SnapshotInstaller(self._store, replica.group))
         self.installing[replica] = None
         return True
 

@@ -65,7 +65,7 @@ class RowsChunk(msgspec.Struct, array_like=True, frozen=True, tag="r", gc=False)
     crc: int
 
 
-class Part(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False):
+class ChunkPart(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False):
     """A slice of an encoded chunk that is too large to travel whole."""
 
     data: bytes
@@ -79,7 +79,7 @@ class End(msgspec.Struct, array_like=True, frozen=True, tag="e", gc=False):
     crc: int
 
 
-_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | Part | End).decode
+_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | ChunkPart | End).decode
 _encode_chunk = msgspec.msgpack.Encoder().encode
 
 
@@ -95,7 +95,7 @@ def _in_parts(chunk: bytes, bytes_max: int) -> Iterator[bytes]:
         yield chunk
         return
     for start in range(0, len(chunk), PART_BYTES):
-        yield _encode_chunk(Part(chunk[start : start + PART_BYTES], start + PART_BYTES >= len(chunk)))
+        yield _encode_chunk(ChunkPart(chunk[start : start + PART_BYTES], start + PART_BYTES >= len(chunk)))
 
 
 class SnapshotView:
@@ -110,7 +110,7 @@ class SnapshotView:
     async def chunks(self, bytes_max: int = SENT_BYTES_MAX) -> AsyncIterator[bytes]:
         """Yield the snapshot as encoded chunks. Call this only once: the view's cursors keep old rows alive, so it drops them as it goes.
 
-        A chunk larger than `bytes_max` is split into `Part` chunks. A release that only knows storage format 1 cannot read those, but it
+        A chunk larger than `bytes_max` is split into `ChunkPart` chunks. A release that only knows storage format 1 cannot read those, but it
         would reject the oversized chunk too.
         """
         yield _encode_chunk(self._header)
@@ -171,7 +171,7 @@ class ChunkReader:
             case RowsChunk() if self._header is not None:
                 self._add(chunk)
                 return chunk
-            case Part() if self._header is not None:
+            case ChunkPart() if self._header is not None:
                 return self._join(chunk)
             case End() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
@@ -181,7 +181,7 @@ class ChunkReader:
                 raise SnapshotRefused("the snapshot's first chunk is missing")
         return None
 
-    def _join(self, part: Part) -> RowsChunk | None:
+    def _join(self, part: ChunkPart) -> RowsChunk | None:
         self._parts += part.data
         if len(self._parts) > JOINED_BYTES_MAX:
             raise SnapshotRefused(f"a chunk is larger than {JOINED_BYTES_MAX:,} bytes")

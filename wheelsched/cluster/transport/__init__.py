@@ -2,7 +2,7 @@
 
 `Transport` carries Raft messages, RPCs and snapshots between nodes, which it addresses by raft id, and measures their clock offsets. It
 implements the `Peers` protocol of `cluster/replication/peers.py`. It knows nothing about jobs or the contents of a group, and passes
-whatever arrives to the callbacks in `Handlers`.
+whatever arrives to the callbacks in `TransportCallbacks`.
 
 Guarantees:
 
@@ -32,8 +32,8 @@ Read `transport.py` first. The other modules are:
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
 from wheelsched.cluster.transport.errors import Busy, NotConnected
-from wheelsched.cluster.transport.handshake import Identity
-from wheelsched.cluster.transport.options import Handlers, Tls, TransportOptions
+from wheelsched.cluster.transport.handshake import HandshakeIdentity
+from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.setup import follow_tls, make_transport
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics
@@ -42,13 +42,13 @@ from wheelsched.cluster.transport.transport import Transport
 __all__ = [
     "Busy",
     "ClockOffsets",
-    "Handlers",
-    "Identity",
+    "HandshakeIdentity",
     "NotConnected",
     "PeerAddress",
     "PeerStatistics",
     "Tls",
     "Transport",
+    "TransportCallbacks",
     "TransportOptions",
     "TransportStatistics",
     "follow_tls",

@@ -208,7 +208,7 @@ class ChunkAck(FrameBody, frozen=True, array_like=True, gc=False):
     reason: str = ""
 
 
-class Abandon(FrameBody, frozen=True, array_like=True, gc=False):
+class AbandonSnapshot(FrameBody, frozen=True, array_like=True, gc=False):
     """Tells the receiver that the sender will not finish a snapshot."""
 
     group: int
@@ -227,7 +227,7 @@ _BODIES: Final[dict[FrameKind, type[FrameBody]]] = {
     FrameKind.PONG: Pong,
     FrameKind.CHUNK: Chunk,
     FrameKind.CHUNK_ACK: ChunkAck,
-    FrameKind.ABANDON: Abandon,
+    FrameKind.ABANDON: AbandonSnapshot,
 }
 _DECODERS: Final = {kind: msgspec.msgpack.Decoder(body) for kind, body in _BODIES.items()}
 _RAFT: Final = msgspec.msgpack.Decoder(list[tuple[int, AnyMessage]])

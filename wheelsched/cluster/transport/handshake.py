@@ -34,7 +34,7 @@ NONCE_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class HandshakeIdentity:
     """What this node announces and proves about itself in a handshake.
 
     `cluster_id`: empty until the node joins a cluster. Until then it can exchange RPCs, but no Raft data.
@@ -66,7 +66,7 @@ class Identity:
         return self.earlier_secret if self.earlier_secret and peer_release.startswith("0.1.") else self.secret
 
 
-def make_hello(identity: Identity, *, expects: int, nonce: bytes, bulk: bool) -> Hello:
+def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk: bool) -> Hello:
     settings = tuple(identity.settings.items())
     text = "\0".join(f"{key}\0{value}" for key, value in settings)
     return Hello(

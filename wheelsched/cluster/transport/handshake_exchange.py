@@ -12,7 +12,7 @@ from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnect
 from wheelsched.cluster.transport.frames import Confirm, FrameError, FrameKind, Hello, Refusal, decode_body, encode_body
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
-    Identity,
+    HandshakeIdentity,
     advertised_address,
     agreed_version,
     certificate_refusal,
@@ -34,7 +34,7 @@ log = structlog.get_logger(__name__)
 class LocalNode(Protocol):
     """The state of the `Transport` that a handshake reads and updates. It may change while a handshake is in progress."""
 
-    identity: Identity
+    identity: HandshakeIdentity
     tls: Tls | None
     tombstones: Mapping[int, str]
     removed_because: str

@@ -23,7 +23,7 @@ def _ignore(*_arguments: object) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Handlers:
+class TransportCallbacks:
     """The callbacks through which the transport delivers what it receives.
 
     An exception from a callback is treated as a bug and stops the node, except for an ordinary request failure in `on_request`.

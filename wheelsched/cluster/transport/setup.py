@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from wheelsched import __version__
-from wheelsched.cluster.transport.handshake import Identity
-from wheelsched.cluster.transport.options import Handlers, Tls, TransportOptions
+from wheelsched.cluster.transport.handshake import HandshakeIdentity
+from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
@@ -28,7 +28,7 @@ SECRET_BYTES_MIN: Final = 16
 
 def make_transport(
     settings: Settings,
-    handlers: Handlers,
+    handlers: TransportCallbacks,
     *,
     incarnation: bytes,
     cluster_id: bytes,
@@ -41,14 +41,14 @@ def make_transport(
 
     `rng`: also generates handshake nonces, so it must be unpredictable.
     `raft_id`: the id of a node that replaced another of the same name, or 0 to derive the id from the name.
-    `formats`: see `Identity.versions`.
+    `formats`: see `HandshakeIdentity.versions`.
 
     Raise `ValueError`, naming the setting, if a file cannot be used.
     """
     cluster = settings.cluster
     ids = raft_ids(node.id for node in cluster.nodes)
     own = next(node for node in cluster.nodes if node.id == settings.node.id)
-    identity = Identity(
+    identity = HandshakeIdentity(
         cluster_name=cluster.name,
         name=own.id,
         raft_id=raft_id or ids[own.id],

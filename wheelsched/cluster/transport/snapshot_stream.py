@@ -17,7 +17,7 @@ import structlog
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import (
     CHUNK_BYTES_MAX,
-    Abandon,
+    AbandonSnapshot,
     Chunk,
     ChunkAck,
     ChunkVerdict,
@@ -198,7 +198,7 @@ class OutgoingSnapshot:
         connection, self._connection = self._connection, None
         if connection is not None and connection.is_open:
             if self._verdict is None:
-                connection.write(FrameKind.ABANDON, encode_body(Abandon(self.group, self.stream)))
+                connection.write(FrameKind.ABANDON, encode_body(AbandonSnapshot(self.group, self.stream)))
             connection.close("the snapshot is done")
 
     def _resolve(self, installed: bool) -> None:
@@ -267,7 +267,7 @@ class IncomingSnapshots:
         if kind == FrameKind.CHUNK:
             self._take(connection, sender, decode_body(FrameKind.CHUNK, body, Chunk))
         else:
-            abandon = decode_body(FrameKind.ABANDON, body, Abandon)
+            abandon = decode_body(FrameKind.ABANDON, body, AbandonSnapshot)
             incoming = self._incoming.get((sender, abandon.group))
             if incoming is not None and incoming.stream == abandon.stream:
                 self._forget(incoming, "the sender abandoned the snapshot")

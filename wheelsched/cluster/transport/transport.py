@@ -36,12 +36,12 @@ from wheelsched.cluster.transport.frames import (
     decode_raft_batch,
     encode_body,
 )
-from wheelsched.cluster.transport.handshake import Identity
+from wheelsched.cluster.transport.handshake import HandshakeIdentity
 from wheelsched.cluster.transport.handshake_exchange import HandshakeExchange
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.link import Link
 from wheelsched.cluster.transport.listener import Listener
-from wheelsched.cluster.transport.options import Handlers, Tls, TransportOptions
+from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
 from wheelsched.cluster.transport.peer import Peer, PeerAddress
 from wheelsched.cluster.transport.snapshot_stream import IncomingSnapshots, OutgoingSnapshot, Throttle
@@ -65,10 +65,10 @@ class Transport:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: HandshakeIdentity,
         listen: tuple[str, int],
         peers: Mapping[int, PeerAddress],
-        handlers: Handlers,
+        handlers: TransportCallbacks,
         *,
         clock: Clock,
         rng: Rng,

@@ -9,7 +9,7 @@ Guarantees:
 - `same_instants`: a planned schedule without a warning about its times runs at the same minutes as in its source. Whatever our grammar
 cannot express exactly is reported as a problem and never approximated.
 - `same_names`: the same input gives the same names, so importing twice changes nothing.
-- `none_dropped`: every entry of the source appears in the plan's schedules, problems or notes. `Collector.entry` enforces this.
+- `none_dropped`: every entry of the source appears in the plan's schedules, problems or notes. `PlanBuilder.entry` enforces this.
 
 A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
 although our defaults do. Each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
@@ -26,12 +26,11 @@ from wheelsched.cron.importers.eventbridge import read_eventbridge
 from wheelsched.cron.importers.kubernetes import read_kubernetes
 from wheelsched.cron.importers.logs import LogFormat, LoggedRun, read_log
 from wheelsched.cron.importers.plan import MARK, ImportProblem, ImportSettings, Plan, PlannedSchedule, read_plan
-from wheelsched.cron.importers.shadow import Comparison, Difference, PlannedRuns, Stretch, compare, planned_runs, recorded_runs
+from wheelsched.cron.importers.shadow import Comparison, PlannedRuns, RunSeries, ScheduleComparison, compare, planned_runs, recorded_runs
 
 __all__ = [
     "MARK",
     "Comparison",
-    "Difference",
     "ImportProblem",
     "ImportSettings",
     "LogFormat",
@@ -39,7 +38,8 @@ __all__ = [
     "Plan",
     "PlannedRuns",
     "PlannedSchedule",
-    "Stretch",
+    "RunSeries",
+    "ScheduleComparison",
     "compare",
     "first_of",
     "planned_runs",

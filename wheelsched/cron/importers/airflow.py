@@ -19,8 +19,8 @@ from wheelsched.cron import translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
 from wheelsched.cron.importers.documents import TypedObject, json_documents, quoted
 from wheelsched.cron.importers.fields import DAY, REWRITE, WEEKDAY
-from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, timing_of, whole
-from wheelsched.cron.importers.python_values import LibraryCall, Moment, Unknown, ZoneName, first_unknown
+from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, timing_of, whole
+from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, Unknown, ZoneName, first_unknown
 from wheelsched.cron.importers.times import parse_instant
 
 DEFAULT_QUEUE: Final = "airflow"
@@ -56,7 +56,7 @@ class _Dag:
 
 def read_airflow(text: str, settings: ImportSettings) -> Plan:
     """Return the plan of all DAGs in a DAG file or in JSON documents. Raise `InvalidRequest` if the text is neither."""
-    collector = Collector("airflow", settings)
+    collector = PlanBuilder("airflow", settings)
     export = _without_log_lines(normalise(text))
     if export is None:
         _read_file(collector, text)
@@ -87,7 +87,7 @@ def _without_log_lines(text: str) -> str | None:
     return export if export.strip() else text
 
 
-def _read_export(collector: Collector, text: str) -> None:
+def _read_export(collector: PlanBuilder, text: str) -> None:
     listed = total = 0
     for line, document in json_documents(text):
         dags = document.get("dags", document) if isinstance(document, dict) else document
@@ -106,7 +106,7 @@ def _read_export(collector: Collector, text: str) -> None:
         collector.problem("total_entries", f"the export lists {listed} of {total} DAGs", "append the other pages, fetched with ?offset=")
 
 
-def _exported(collector: Collector, name: str, timetable: str, dag: TypedObject) -> _Dag:
+def _exported(collector: PlanBuilder, name: str, timetable: str, dag: TypedObject) -> _Dag:
     next_run_ms = _instant(dag, "next_dagrun_run_after") or _instant(dag, "next_dagrun_create_after")
     # Airflow 2 writes `Timezone('Europe/Berlin')`.
     zone = collector.settings.zone or re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "")
@@ -160,7 +160,7 @@ def _instant(dag: TypedObject, name: str) -> int | None:
 # DAG files
 
 
-def _read_file(collector: Collector, text: str) -> None:
+def _read_file(collector: PlanBuilder, text: str) -> None:
     file = read_dag_file(text)
     for dag in file.dags:
         place = f"line {dag.line}"
@@ -228,17 +228,17 @@ def _summary(name: str, value: Any) -> tuple[str, str | None]:
     raise Rejected(f"its timetable {value!r} is not a plain cron or delta timetable", _MANUALLY)
 
 
-def _written(collector: Collector, place: str, dag: DagCall, timetable: str, zone: str | None, version: int | None) -> _Dag:
+def _written(collector: PlanBuilder, place: str, dag: DagCall, timetable: str, zone: str | None, version: int | None) -> _Dag:
     name = _known("dag_id", dag.dag_id, str, "a string")
     if not name:
         raise Rejected("it has no dag_id", "add one")
     given, warnings = dag.arguments, []
-    start, end = (_known(key, given.get(key) or dag.default_dates[key], Moment, "a datetime") for key in ("start_date", "end_date"))
+    start, end = (_known(key, given.get(key) or dag.default_dates[key], StaticDatetime, "a datetime") for key in ("start_date", "end_date"))
     if end is not None and end.local is None:
         raise Rejected("end_date depends on when the file is read", EXPORT)
     if zone is None and start is not None:
         zone, other = start.zone, dag.default_dates["start_date"]
-        if zone is None and isinstance(other, Moment) and other.zone not in (None, "UTC"):
+        if zone is None and isinstance(other, StaticDatetime) and other.zone not in (None, "UTC"):
             raise Rejected("only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone")
     default_zone = collector.settings.zone or "UTC"
     if zone is None and _every_s(timetable) is None:
@@ -277,7 +277,7 @@ def _written(collector: Collector, place: str, dag: DagCall, timetable: str, zon
     )
 
 
-def _moment_ms(collector: Collector, moment: Moment | None, default_zone: str) -> int | None:
+def _moment_ms(collector: PlanBuilder, moment: StaticDatetime | None, default_zone: str) -> int | None:
     if moment is None or moment.local is None:
         return None
     zone = collector.settings.zones.zone(moment.zone or default_zone)
@@ -290,13 +290,13 @@ def _moment_ms(collector: Collector, moment: Moment | None, default_zone: str) -
 # Converting a DAG to a schedule
 
 
-def _skipped(collector: Collector, place: str, timetable: str) -> bool:
+def _skipped(collector: PlanBuilder, place: str, timetable: str) -> bool:
     if timetable in _NO_TIME:
         collector.skip(place, f"skipped: its schedule is {timetable}, which is not recurring", "create a job when it should run")
     return timetable in _NO_TIME
 
 
-def _add(collector: Collector, dag: _Dag) -> None:
+def _add(collector: PlanBuilder, dag: _Dag) -> None:
     every_s, warnings = _every_s(dag.timetable), list(dag.warnings)
     cron = None
     if every_s is None:
@@ -326,7 +326,7 @@ def _add(collector: Collector, dag: _Dag) -> None:
     collector.note("all DAGs", "their tasks are code and are not imported", "add them with `wheelsched schedules set NAME --tasks @FILE`")
 
 
-def _agreeing(collector: Collector, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
+def _agreeing(collector: PlanBuilder, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
     """Return the schedule, aligned with `run_ms`, the next run that Airflow's export reports.
 
     An interval gets its anchor moved to `run_ms` if necessary. For a cron expression, raise `Rejected` unless it runs at `run_ms`.

@@ -28,9 +28,9 @@ from wheelsched.cron.importers.documents import TypedObject, json_documents, quo
 from wheelsched.cron.importers.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
 from wheelsched.cron.importers.plan import (
     NAME,
-    Collector,
     ImportSettings,
     Plan,
+    PlanBuilder,
     PlannedSchedule,
     Rejected,
     capped_timeout,
@@ -93,7 +93,7 @@ def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
 
     The text is JSON if it begins with `{` or `[`, and otherwise Python. Raise `InvalidRequest` if it cannot be parsed.
     """
-    collector = Collector("celery-beat", settings)
+    collector = PlanBuilder("celery-beat", settings)
     if text.lstrip("\ufeff \t\r\n")[:1] in ("{", "["):
         _read_json(collector, text)
     else:
@@ -101,7 +101,7 @@ def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
     return collector.plan()
 
 
-def _read_python(collector: Collector, text: str) -> None:
+def _read_python(collector: PlanBuilder, text: str) -> None:
     module = read_module(text)
     module.settings.add_notes(collector)
     for name, value in module.entries.items():
@@ -122,7 +122,7 @@ def _read_python(collector: Collector, text: str) -> None:
         collector.note(f"line {note.line}", note.why)
 
 
-def _read_json(collector: Collector, text: str) -> None:
+def _read_json(collector: PlanBuilder, text: str) -> None:
     rows: list[tuple[str, TypedObject]] = []
     for line, document in json_documents(text):
         if isinstance(document, list):
@@ -227,7 +227,7 @@ def _not_recurring(kind: str) -> Rejected:
 # dumpdata
 
 
-def _read_rows(collector: Collector, rows: Iterable[tuple[str, TypedObject]]) -> None:
+def _read_rows(collector: PlanBuilder, rows: Iterable[tuple[str, TypedObject]]) -> None:
     tables: dict[str, dict[Any, TypedObject]] = {model: {} for model in _MODELS}
     tasks: list[tuple[str, TypedObject]] = []
     for place, row in rows:
@@ -251,7 +251,7 @@ def _key(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _add_row(collector: Collector, place: str, task: TypedObject, tables: Mapping[str, Mapping[Any, TypedObject]]) -> None:
+def _add_row(collector: PlanBuilder, place: str, task: TypedObject, tables: Mapping[str, Mapping[Any, TypedObject]]) -> None:
     name = task.needed_text("name")
     collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
@@ -332,7 +332,7 @@ def _instant(task: TypedObject, name: str, zones: ZoneData) -> int | None:
 # Converting an entry to a schedule
 
 
-def _add(collector: Collector, entry: _Entry, settings: CelerySettings) -> None:
+def _add(collector: PlanBuilder, entry: _Entry, settings: CelerySettings) -> None:
     if entry.task == _HOUSEKEEPING:
         collector.skip(entry.place, f"skipped {_HOUSEKEEPING}: it only cleans up Celery's own results")
         return
@@ -377,7 +377,7 @@ def _seconds(every_s: float) -> float:
     return whole(every_s)
 
 
-def _template(collector: Collector, entry: _Entry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
+def _template(collector: PlanBuilder, entry: _Entry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
     options = TypedObject(entry.options, "options")
     queue = collector.settings.queue or _queue(options) or settings.queue(collector, entry.task)
     named = valid_name(queue)

@@ -8,7 +8,7 @@ from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from wheelsched.cron.importers.plan import Collector, Rejected
+from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 from wheelsched.cron.importers.python_values import DictValue, Unknown, ZoneName
 
 DEFAULT_QUEUE: Final = "celery"
@@ -70,7 +70,7 @@ class CelerySettings:
         scheduler = self.values.get("beat_scheduler")
         return isinstance(scheduler, str) and "DatabaseScheduler" in scheduler
 
-    def add_notes(self, collector: Collector) -> None:
+    def add_notes(self, collector: PlanBuilder) -> None:
         """Add a note to the plan for each setting that may affect all entries but that the import cannot apply."""
         for source in self.elsewhere:
             remedy = "check that they do not change the schedule, the time zone, the routes or the time limits"
@@ -81,7 +81,7 @@ class CelerySettings:
             remedy = "import the output of `manage.py dumpdata django_celery_beat` to get all of them"
             collector.note(self.places["beat_scheduler"], "beat_scheduler keeps entries in a database, which may have more", remedy)
 
-    def zone(self, collector: Collector) -> str:
+    def zone(self, collector: PlanBuilder) -> str:
         """Return the time zone of `crontab` entries. Raise `Rejected` if it is computed and `--zone` is not given."""
         name = "timezone" if self.values.get("timezone") else "TIME_ZONE"
         value = self.values.get(name) or None
@@ -100,7 +100,7 @@ class CelerySettings:
             return collector.zone_or_default(None, f"line {self.elsewhere[0].line}", assumed)
         return collector.zone_or_default(None, "the file", "no timezone is set in this file, so UTC is assumed")
 
-    def queue(self, collector: Collector, task: str) -> str:
+    def queue(self, collector: PlanBuilder, task: str) -> str:
         """Return the queue for a task whose beat entry names no queue: from `task_routes`, or else the default queue."""
         routes = self.values.get("task_routes") or ()
         for router in routes if isinstance(routes, list | tuple) else [routes]:
@@ -118,7 +118,7 @@ class CelerySettings:
         self._not_applied(collector, "task_default_queue", default.why if isinstance(default, Unknown) else "it is not a name")
         return DEFAULT_QUEUE
 
-    def limit_s(self, collector: Collector, name: str) -> float | None:
+    def limit_s(self, collector: PlanBuilder, name: str) -> float | None:
         """Return the setting `name`, `task_time_limit` or `task_soft_time_limit`, in seconds. Return None if it is unset or unusable."""
         value = self.values.get(name)
         if isinstance(value, int | float | Decimal) and not isinstance(value, bool) and 0 <= value < 10**18:
@@ -127,7 +127,7 @@ class CelerySettings:
             self._not_applied(collector, name, value.why if isinstance(value, Unknown) else "it is not a number of seconds")
         return None
 
-    def _not_applied(self, collector: Collector, name: str, why: str) -> None:
+    def _not_applied(self, collector: PlanBuilder, name: str, why: str) -> None:
         collector.note(self.places[name], f"{name} is not applied: {why}", "check the queue and timeout_s of each schedule")
 
 

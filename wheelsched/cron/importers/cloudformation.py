@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from wheelsched.cron.importers.cloudformation_functions import Evaluator
+from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
 from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
-from wheelsched.cron.importers.plan import Collector, Rejected
+from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 from wheelsched.cron.importers.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
@@ -33,13 +33,13 @@ def is_cloudformation(document: Mapping[str, Any]) -> bool:
     return bool(document.keys() & {"Resources", "AWSTemplateFormatVersion", "Transform"})
 
 
-def read_cloudformation(collector: Collector, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
+def read_cloudformation(collector: PlanBuilder, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
     """Add every scheduled resource of a template to `collector`, as schedules, as a problem or as a skipped entry.
 
     `line` is where the template starts. `export`, if given, replaces the default advice on how to get values that are only known at deploy
     time.
     """
-    evaluator = Evaluator(template)
+    evaluator = TemplateEvaluator(template)
     transforms = template.get("Transform") or []
     for transform in transforms if isinstance(transforms, list) else [transforms]:
         if transform not in _KNOWN_TRANSFORMS:
@@ -61,7 +61,7 @@ def read_cloudformation(collector: Collector, template: Mapping[str, Any], line:
 class _Resource:
     """Read one resource of a template."""
 
-    def __init__(self, collector: Collector, evaluator: Evaluator, logical_id: str, line: int, export: str) -> None:
+    def __init__(self, collector: PlanBuilder, evaluator: TemplateEvaluator, logical_id: str, line: int, export: str) -> None:
         self._collector = collector
         self._evaluator = evaluator
         self._logical_id = logical_id

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from wheelsched.core import exact
 from wheelsched.cron.importers.documents import quoted
-from wheelsched.cron.importers.template_values import AmbiguousNumber, Budget, Unresolved, joined, map_members, walk
+from wheelsched.cron.importers.template_values import AmbiguousNumber, ExpansionBudget, Unresolved, joined, map_members, walk
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")
 _REF_IS_NAME: Final = ("AWS::Scheduler::ScheduleGroup", "AWS::Events::EventBus")
@@ -36,7 +36,7 @@ def _invalid(what: str) -> Unresolved:
     return Unresolved(what, "correct the template")
 
 
-class Evaluator:
+class TemplateEvaluator:
     """Evaluates the intrinsic functions and conditions of one CloudFormation template.
 
     A parameter counts as unknown even if it has a default, because any deployment may override it.
@@ -44,7 +44,7 @@ class Evaluator:
 
     def __init__(self, template: Mapping[str, Any]) -> None:
         self._template = template
-        self._budget = Budget()
+        self._budget = ExpansionBudget()
 
     def resolve(self, value: Any) -> Any:
         """Return the value with each function replaced by its result or by an `Unresolved`. `AWS::NoValue` removes a member."""

@@ -19,7 +19,7 @@ from wheelsched.core.userfiles import check_encoding, normalise
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.documents import quoted
 from wheelsched.cron.importers.fields import FIELDS, REWRITE, check_plain, items_of, translated
-from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, name_with_digest
+from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, name_with_digest
 from wheelsched.cron.translation import extended_readings, looks_like_field, split_zone
 
 DEFAULT_QUEUE: Final = "cron"
@@ -72,7 +72,7 @@ def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = N
     `system` says whether entries have a user column. If it is None, the format is inferred from the text and the absolute `path`, and the
     plan gets a note if that is ambiguous.
     """
-    collector = Collector("crontab", settings)
+    collector = PlanBuilder("crontab", settings)
     lines = [line.strip() for line in normalise(text).split("\n")]
     reading = _ParserState(_judge(collector, lines, path) if system is None else system)
     for number, line in enumerate(lines, 1):
@@ -105,7 +105,7 @@ def _variable(line: str) -> re.Match[str] | None:
     return None if zone is not None and _is_entry(rest) else _VARIABLE.fullmatch(line)
 
 
-def _judge(collector: Collector, lines: list[str], path: str | None) -> bool:
+def _judge(collector: PlanBuilder, lines: list[str], path: str | None) -> bool:
     """Return whether `lines` are a system crontab, which has a user before each command.
 
     A `path` of `/etc/crontab` or in `/etc/cron.d` is decisive. A similar path, or a header comment that names the user column, counts only
@@ -159,7 +159,7 @@ def _split(line: str, *, system: bool) -> tuple[list[str], str]:
     return words[:count], parts[count] if len(parts) > count else ""
 
 
-def _set_variable(collector: Collector, reading: _ParserState, place: str, match: re.Match[str]) -> None:
+def _set_variable(collector: PlanBuilder, reading: _ParserState, place: str, match: re.Match[str]) -> None:
     name = match[1] or match[2] or match[3] or ""
     value = match[4]
     if len(value) >= 2 and value[0] == value[-1] and value[0] in "'\"":
@@ -187,7 +187,7 @@ def _set_variable(collector: Collector, reading: _ParserState, place: str, match
             raise Rejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
 
 
-def _add_entry(collector: Collector, reading: _ParserState, place: str, line: str) -> None:
+def _add_entry(collector: PlanBuilder, reading: _ParserState, place: str, line: str) -> None:
     check_encoding(line)
     warnings: list[str] = []
     own_zone, line = split_zone(line)

@@ -27,7 +27,7 @@ _SHOWN_MAX, _LISTED_MAX = 3, 100  # how many instants a warning shows, and how m
 
 
 @dataclass(frozen=True, slots=True)
-class ClockRules:
+class DstRules:
     """How a scheduler handles DST transitions.
 
     `jumped` says when a skipped local time runs: never, later by the length of the gap, or at the gap's end.
@@ -39,27 +39,27 @@ class ClockRules:
 
 
 @dataclass(frozen=True, slots=True)
-class Dialect:
+class DstBehaviour:
     """How one scheduler treats the local times that DST skips or repeats.
 
     `by_croniter` is true if that scheduler uses the croniter library to decide which local times match an expression.
     """
 
     name: str
-    rules: ClockRules
-    hourly_rules: ClockRules | None = None  # different rules for an expression that matches every hour, if any
+    rules: DstRules
+    hourly_rules: DstRules | None = None  # different rules for an expression that matches every hour, if any
     by_croniter: bool = False
 
 
-_REAL_TIME: Final = ClockRules("never", "both")
+_REAL_TIME: Final = DstRules("never", "both")
 # Keyed by `Plan.source`. The rules come from `crontab.remaining_delta` in Celery 5.7, `CronMixin._get_next` in Airflow 3.4, robfig/cron 3
 # for Kubernetes, and EventBridge's manual. Vixie cron's rules equal ours, so for a crontab croniter gives a second opinion.
 DIALECTS: Final = {
-    "crontab": Dialect("croniter", ClockRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
-    "airflow": Dialect("Airflow", ClockRules("later", "second"), _REAL_TIME, by_croniter=True),
-    "celery-beat": Dialect("Celery beat", ClockRules("later", "first")),
-    "k8s-cronjob": Dialect("Kubernetes", _REAL_TIME),
-    "eventbridge": Dialect("EventBridge", ClockRules("never", "first")),
+    "crontab": DstBehaviour("croniter", DstRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
+    "airflow": DstBehaviour("Airflow", DstRules("later", "second"), _REAL_TIME, by_croniter=True),
+    "celery-beat": DstBehaviour("Celery beat", DstRules("later", "first")),
+    "k8s-cronjob": DstBehaviour("Kubernetes", _REAL_TIME),
+    "eventbridge": DstBehaviour("EventBridge", DstRules("never", "first")),
 }
 
 
@@ -88,7 +88,7 @@ class Divergence:
 
 
 @lru_cache(maxsize=256)
-def divergence(dialect: Dialect, source: str, ours: Timing, zones: ZoneData, now_ms: int) -> Divergence | None:
+def divergence(dialect: DstBehaviour, source: str, ours: Timing, zones: ZoneData, now_ms: int) -> Divergence | None:
     """Compare the old scheduler's expression `source` with its translation. Return None if they agree or croniter cannot parse it."""
     expression, zone = ours.expression, ours.zone
     assert expression is not None and zone is not None
@@ -171,7 +171,7 @@ def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
                 yield from (hour_ms // 1000 + minute * 60 for minute in minutes)
 
 
-def _instants(readings_s: Iterable[int], rules: ClockRules, zone: Zone) -> Iterator[int]:
+def _instants(readings_s: Iterable[int], rules: DstRules, zone: Zone) -> Iterator[int]:
     shown_s = 0  # the local time of the last run delayed by a gap; the next run is searched from there
     for reading_s in readings_s:
         if reading_s <= shown_s:

@@ -15,7 +15,7 @@ from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudfo
 from wheelsched.cron.importers.cloudformation_functions import short_tag
 from wheelsched.cron.importers.documents import TypedObject, whole_file
 from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
-from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, Rejected
+from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, Rejected
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
 from wheelsched.cron.importers.template_values import line_of, mark_repeated_keys, require_value, template_scalar
 
@@ -32,7 +32,7 @@ _PROGRAMS: Final = (
 
 def read_eventbridge(text: str, settings: ImportSettings) -> Plan:
     """Return the plan for all documents in a text. Raise `InvalidRequest` if it is neither JSON nor YAML."""
-    collector = Collector("eventbridge", settings)
+    collector = PlanBuilder("eventbridge", settings)
     with whole_file():
         documents = _documents(normalise(text))
     for line, document in documents:
@@ -89,7 +89,7 @@ def _with_lines(text: str, documents: list[tuple[int, Any]]) -> list[tuple[int, 
     return located if located == documents else documents
 
 
-def _read(collector: Collector, document: Any, line: int, path: str) -> None:
+def _read(collector: PlanBuilder, document: Any, line: int, path: str) -> None:
     line = getattr(document, "line", None) or line
     place = f"line {line}{path}"
     if isinstance(document, list):
@@ -116,7 +116,7 @@ def _read(collector: Collector, document: Any, line: int, path: str) -> None:
         _read_export(collector, document, place)
 
 
-def _read_export(collector: Collector, value: Any, place: str) -> None:
+def _read_export(collector: PlanBuilder, value: Any, place: str) -> None:
     if isinstance(value, dict) and isinstance(value.get("Name"), str) and value["Name"]:
         place = f"{place} ({value['Name']})"
     with collector.entry(place):

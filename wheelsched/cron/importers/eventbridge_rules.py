@@ -19,7 +19,7 @@ from wheelsched.cron import Zone
 from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
 from wheelsched.cron.importers.fields import REWRITE
-from wheelsched.cron.importers.plan import Collector, PlannedSchedule, Rejected, capped_attempts, valid_name
+from wheelsched.cron.importers.plan import PlanBuilder, PlannedSchedule, Rejected, capped_attempts, valid_name
 from wheelsched.cron.importers.template_values import GAP, Unresolved, check_members, require_all, require_value
 from wheelsched.cron.importers.times import parse_instant
 
@@ -70,7 +70,7 @@ class Origin:
         return self.export or (RULE_EXPORT if self.is_rule else SCHEDULE_EXPORT)
 
 
-def add_rule(collector: Collector, item: TypedObject, origin: Origin) -> None:
+def add_rule(collector: PlanBuilder, item: TypedObject, origin: Origin) -> None:
     """Add one schedule to the plan for each target of an EventBridge rule or schedule. Call this inside `collector.entry`.
 
     Skip a rule that another AWS service manages, or that has only an event pattern.
@@ -160,7 +160,7 @@ def _check_expression_is_given(item: TypedObject, origin: Origin, group: str | N
 
 
 def _planned(
-    collector: Collector, item: TypedObject, origin: Origin, name: str, source_name: str, template: dict[str, Any], warnings: list[str]
+    collector: PlanBuilder, item: TypedObject, origin: Origin, name: str, source_name: str, template: dict[str, Any], warnings: list[str]
 ) -> PlannedSchedule:
     zone, expression = _zone(collector, item), item.needed_text("ScheduleExpression")
     start_ms, end_ms = _instant(item, "StartDate"), _instant(item, "EndDate")
@@ -196,7 +196,7 @@ def _planned(
     )
 
 
-def _zone(collector: Collector, item: TypedObject) -> Zone:
+def _zone(collector: PlanBuilder, item: TypedObject) -> Zone:
     """Return a rule's time zone. A rule that names no zone runs in UTC, even if the user gave `--zone`."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
@@ -224,7 +224,7 @@ def _instant(item: TypedObject, name: str) -> int | None:
 
 
 def _job_template(
-    collector: Collector, item: TypedObject, origin: Origin, name: str, target: TypedObject | None, warnings: list[str]
+    collector: PlanBuilder, item: TypedObject, origin: Origin, name: str, target: TypedObject | None, warnings: list[str]
 ) -> dict[str, Any]:
     payload: dict[str, Any] = {"schedule": name}
     queue = DEFAULT_QUEUE

@@ -18,7 +18,7 @@ from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
 from wheelsched.cron.importers.manifests import ManifestObject, check_keys, manifests, placeholder_in
-from wheelsched.cron.importers.plan import Collector, ImportSettings, Plan, PlannedSchedule, Rejected, capped_attempts, capped_timeout
+from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, capped_attempts, capped_timeout
 from wheelsched.cron.translation import extended_readings, split_zone
 
 DEFAULT_QUEUE: Final = "kubernetes"
@@ -46,14 +46,14 @@ _CONTAINER_EXTRAS: Final = ("envFrom", "volumeMounts", "resources", "securityCon
 
 def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
     """Return the plan of all CronJobs in a YAML or JSON text. Raise `InvalidRequest`, with the line, if it is neither."""
-    collector = Collector("k8s-cronjob", settings)
+    collector = PlanBuilder("k8s-cronjob", settings)
     for manifest in manifests(text):
         with collector.entry(manifest.place):
             _add(collector, manifest)
     return collector.plan()
 
 
-def _add(collector: Collector, manifest: ManifestObject) -> None:
+def _add(collector: PlanBuilder, manifest: ManifestObject) -> None:
     top = TypedObject.of(manifest.value, "")
     check_keys(top.value, deep=False)
     if manifest.kind != "CronJob":
@@ -80,7 +80,7 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
         raise Rejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
 
 
-def _skip(collector: Collector, manifest: ManifestObject, top: TypedObject) -> None:
+def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedObject) -> None:
     """Skip a Kubernetes object that is not a CronJob, with a note. Raise `Rejected` instead if it seems to contain a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact.write(top.value)):
         raise Rejected(
@@ -104,7 +104,7 @@ def _check_members(members: TypedObject, known: tuple[str, ...], warnings: list[
 
 
 def _planned(
-    collector: Collector, place: str, spec: TypedObject, metadata: TypedObject, name: str, namespace: str | None
+    collector: PlanBuilder, place: str, spec: TypedObject, metadata: TypedObject, name: str, namespace: str | None
 ) -> PlannedSchedule:
     warnings: list[str] = []
     source = spec.needed_text("schedule")
@@ -150,7 +150,7 @@ def _labels(labels: TypedObject) -> dict[str, str]:
     return found
 
 
-def _zone_of(collector: Collector, spec: TypedObject, source: str, warnings: list[str]) -> tuple[str, str]:
+def _zone_of(collector: PlanBuilder, spec: TypedObject, source: str, warnings: list[str]) -> tuple[str, str]:
     """Return the time zone, and the schedule without its zone prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)

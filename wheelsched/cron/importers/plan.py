@@ -57,7 +57,7 @@ class ImportProblem:
 
 
 class Rejected(Exception):
-    """An entry cannot be imported. `Collector` turns this into an `ImportProblem` at the entry's location, or at `place` if given."""
+    """An entry cannot be imported. `PlanBuilder` turns this into an `ImportProblem` at the entry's location, or at `place` if given."""
 
     def __init__(self, what: str, remedy: str, *, place: str | None = None) -> None:
         super().__init__(what)
@@ -185,7 +185,7 @@ class Plan:
 
 
 @dataclass
-class Collector:
+class PlanBuilder:
     """Builds a `Plan` from what an importer finds, and validates each schedule as the server would.
 
     A reader handles each entry of its input inside `with collector.entry(place)`, and calls `identify` as soon as it knows the name. The

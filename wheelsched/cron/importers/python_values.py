@@ -102,7 +102,7 @@ class ZoneName:
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class StaticDatetime:
     """A `datetime` found in the module, as a local time and the name of its zone.
 
     `local` is None if the time depends on when the module runs, as `days_ago(2)` does. Such a time is never in the future.
@@ -136,9 +136,9 @@ def combine(left: Any, op: ast.operator, right: Any) -> Any:
     match left, op, right:
         case (str(), ast.Add(), str()) | (list(), ast.Add(), list()) | (tuple(), ast.Add(), tuple()):
             return left + right if len(left) + len(right) <= SIZE_MAX else NotImplemented
-        case Moment(local=None), ast.Sub(), timedelta() if right >= timedelta(0):
+        case StaticDatetime(local=None), ast.Sub(), timedelta() if right >= timedelta(0):
             return left
-        case Moment(local=datetime() as local), ast.Add() | ast.Sub(), timedelta():
+        case StaticDatetime(local=datetime() as local), ast.Add() | ast.Sub(), timedelta():
             moved = combine(local, op, right)
             return moved if moved is NotImplemented else replace(left, local=moved)
         case int() | float() | timedelta() | datetime(), _, int() | float() | timedelta() if type(op) in _ARITHMETIC:
@@ -175,20 +175,20 @@ def _call_library(name: str, args: list[Any], keywords: dict[str, Any]) -> Any:
         case _ if last == "datetime":
             given = keywords.pop("tz" if is_pendulum else "tzinfo", "UTC" if is_pendulum else None)
             local = datetime(*args, **keywords)
-            return Moment(local, _zone_name(given))
+            return StaticDatetime(local, _zone_name(given))
         case [str(text)] if name.endswith("datetime.fromisoformat") or name == "pendulum.parse":
             local = datetime.fromisoformat(text)
             if local.utcoffset():
                 return NotImplemented
-            return Moment(
+            return StaticDatetime(
                 local.replace(tzinfo=None), "UTC" if local.tzinfo else _zone_name(keywords.get("tz", "UTC" if is_pendulum else None))
             )
         case [str(text), str(pattern)] if name.endswith("datetime.strptime") and "%z" not in pattern.lower():
-            return Moment(datetime.fromisoformat(text), None) if pattern in ("%Y-%m-%d", "%Y-%m-%d %H:%M:%S") else NotImplemented
+            return StaticDatetime(datetime.fromisoformat(text), None) if pattern in ("%Y-%m-%d", "%Y-%m-%d %H:%M:%S") else NotImplemented
         case [int(days), *_] if last == "days_ago":
-            return Moment(None, None) if days >= 0 else NotImplemented
+            return StaticDatetime(None, None) if days >= 0 else NotImplemented
         case [] | [_] if last in _DAYS_BACK and (is_pendulum or "datetime." in name) and keywords.keys() <= {"tz"}:
-            return Moment(None, _zone_name(args[0] if args else keywords.get("tz")))
+            return StaticDatetime(None, _zone_name(args[0] if args else keywords.get("tz")))
         case _ if name == "range" and len(range(*args)) <= SIZE_MAX:
             return tuple(range(*args))
         case [list() | tuple() as items] if name in ("list", "tuple"):
@@ -215,10 +215,10 @@ def call_method(owner: Any, method: str, args: Sequence[Any], keywords: Mapping[
             return owner.replace(old, new)
         case timedelta(), "total_seconds", []:
             return owner.total_seconds()
-        case Moment(local=None), "add", [] if all(isinstance(amount, int) and amount <= 0 for amount in keywords.values()):
+        case StaticDatetime(local=None), "add", [] if all(isinstance(amount, int) and amount <= 0 for amount in keywords.values()):
             return owner
-        case Moment(local=None), "subtract", [] if all(isinstance(amount, int) and amount >= 0 for amount in keywords.values()):
+        case StaticDatetime(local=None), "subtract", [] if all(isinstance(amount, int) and amount >= 0 for amount in keywords.values()):
             return owner
-        case ZoneName(), "localize" | "convert", [Moment(zone=None) as moment]:
+        case ZoneName(), "localize" | "convert", [StaticDatetime(zone=None) as moment]:
             return replace(moment, zone=owner.name)
     return NotImplemented

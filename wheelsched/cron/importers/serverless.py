@@ -12,11 +12,11 @@ from wheelsched.core import exact
 from wheelsched.core.documents import ParsedObject, load_one_json
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
-from wheelsched.cron.importers.cloudformation_functions import Evaluator
+from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
 from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
-from wheelsched.cron.importers.plan import Collector, Rejected
-from wheelsched.cron.importers.serverless_variables import Variables
+from wheelsched.cron.importers.plan import PlanBuilder, Rejected
+from wheelsched.cron.importers.serverless_variables import VariableResolver
 from wheelsched.cron.importers.template_values import (
     Unresolved,
     check_members,
@@ -46,7 +46,7 @@ def is_serverless(document: Mapping[str, Any]) -> bool:
     return bool(document.keys() & {"service", "provider", "functions"})
 
 
-def read_serverless(collector: Collector, service: Mapping[str, Any], line: int) -> None:
+def read_serverless(collector: PlanBuilder, service: Mapping[str, Any], line: int) -> None:
     """Add every scheduled event and resource of a Serverless service to `collector`, as schedules, a problem or a skipped entry."""
     with collector.at(f"line {line}"):
         _Service(collector, service, line).read()
@@ -65,13 +65,13 @@ class _Target:
 
 
 class _Service:
-    def __init__(self, collector: Collector, service: Mapping[str, Any], line: int) -> None:
+    def __init__(self, collector: PlanBuilder, service: Mapping[str, Any], line: int) -> None:
         self._collector = collector
         self._service = service
         self._line = line
-        self._variables = Variables(service)
+        self._variables = VariableResolver(service)
         self._template = self._merged("resources", service.get("resources"), depth=1)
-        self._evaluator = Evaluator(self._template)
+        self._evaluator = TemplateEvaluator(self._template)
 
     def read(self) -> None:
         self._check_provider()

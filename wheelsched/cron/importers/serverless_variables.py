@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.template_values import Budget, Unresolved, joined, map_members
+from wheelsched.cron.importers.template_values import ExpansionBudget, Unresolved, joined, map_members
 
 # `${AWS::Region}` and `${Queue.Arn}` name no source; they belong to CloudFormation's `Fn::Sub`.
 _START: Final = re.compile(r"(\\?)\$\{(?=\s*(?:[A-Za-z][\w.-]*(?::(?!:)|\()|\$\{))")
@@ -20,12 +20,12 @@ _TOKEN: Final = re.compile(rf"{_QUOTED.pattern}|[{{}}(),]")
 _OPTIONS: Final = ("provider.stage", "provider.region")
 
 
-class Variables:
+class VariableResolver:
     """A resolver for the variables of one service file."""
 
     def __init__(self, service: Mapping[str, Any]) -> None:
         self._service = service
-        self._budget = Budget()
+        self._budget = ExpansionBudget()
         self._open: set[str] = set()
 
     def resolve(self, value: Any) -> Any:

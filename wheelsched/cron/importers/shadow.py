@@ -38,7 +38,7 @@ class PlannedRuns:
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class ScheduleComparison:
     """How one schedule compares with the log: the number of matched runs, the runs missing from the log, and the log's extra runs.
 
     `offset_ms_max` is the largest time difference among the matches.
@@ -70,7 +70,7 @@ class Comparison:
 
     from_ms: int
     to_ms: int
-    differences: tuple[Difference, ...]
+    differences: tuple[ScheduleComparison, ...]
     unplanned: Mapping[str, int]
 
     @property
@@ -140,7 +140,7 @@ def _runs(
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class RunSeries:
     """A node's record of `count` consecutive runs of a schedule, with the times of the first and the last."""
 
     from_ms: int
@@ -148,10 +148,10 @@ class Stretch:
     count: int
 
 
-def recorded_runs(planned: PlannedRuns, stretches: Iterable[Stretch], *, from_ms: int, to_ms: int) -> PlannedRuns:
+def recorded_runs(planned: PlannedRuns, stretches: Iterable[RunSeries], *, from_ms: int, to_ms: int) -> PlannedRuns:
     """Return `planned` with only the runs that a node recorded for the schedule in shadow mode.
 
-    The node stores each series of consecutive runs as a `Stretch`: its first time, last time and count. The times in between come from
+    The node stores each series of consecutive runs as a `RunSeries`: its first time, last time and count. The times in between come from
     `planned`, which must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
     """
     found: set[int] = set()
@@ -197,7 +197,7 @@ def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, fro
         from_ms,
         to_ms,
         tuple(
-            Difference(schedule.name, outcome.matched, tuple(outcome.missing_ms), tuple(outcome.extra_ms), outcome.offset_ms_max)
+            ScheduleComparison(schedule.name, outcome.matched, tuple(outcome.missing_ms), tuple(outcome.extra_ms), outcome.offset_ms_max)
             for schedule, outcome in zip(planned, outcomes, strict=True)
         ),
         dict(sorted(unplanned.items())),

@@ -65,7 +65,7 @@ def template_scalar(text: str) -> Any:
     return UnquotedDate(text) if isinstance(value, str) and _DATE.fullmatch(text) else value
 
 
-class Budget:
+class ExpansionBudget:
     """A limit on the work of resolving one template, because nested references can multiply a value many times."""
 
     def __init__(self) -> None:

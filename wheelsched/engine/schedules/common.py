@@ -10,13 +10,13 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import Reply
 from wheelsched.model.rows import JobState, decode_definition
-from wheelsched.model.schedules import Cause, Course, Definition, NextRun, Overlap, Phase
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, Overlap, RunCause, RunPhase
 
 OUTDATED: Final = "outdated"
 OCCURRENCE_DUE: Final = "occurrence-due"
-NEXT, SET, BUFFERED, FREE, COUNTED = (int(phase) for phase in Phase)
+NEXT, SET, BUFFERED, FREE, COUNTED = (int(phase) for phase in RunPhase)
 ALLOW, FORBID, REPLACE, BUFFER_ONE = (int(overlap) for overlap in Overlap)
-ON_TIME, CATCH_UP, MANUAL, BACKFILL = (int(cause) for cause in Cause)
+ON_TIME, CATCH_UP, MANUAL, BACKFILL = (int(cause) for cause in RunCause)
 
 
 def load_definition(context: ApplyContext, tenant: str, name: str) -> Definition | None:
@@ -65,7 +65,7 @@ def schedule_not_found(name: str) -> Reply:
     return Reply("not-found", f"schedule {name} not found")
 
 
-def is_already_created(context: ApplyContext, schedule_id: bytes, following: NextRun, *, besides: bytes = b"") -> bool:
+def is_already_created(context: ApplyContext, schedule_id: bytes, following: NextOccurrence, *, besides: bytes = b"") -> bool:
     """Return whether the schedule's occurrence `following` already has a job, ignoring the job with the id `besides`.
 
     That can happen after a backfill, or if the clock was set back.

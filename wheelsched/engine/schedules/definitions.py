@@ -24,10 +24,10 @@ from wheelsched.engine.schedules.runs import cancel_job
 from wheelsched.engine.schedules.skips import record_skipped
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
-from wheelsched.model.commands import DropSchedule, PauseSchedule, PutSchedule, Reply, Rezone
+from wheelsched.model.commands import ApplyZoneUpdate, DropSchedule, PauseSchedule, PutSchedule, Reply
 from wheelsched.model.effects import ScheduleChanged
 from wheelsched.model.rows import decode_definition, encode_row
-from wheelsched.model.schedules import Course, Definition, NextRun, Reason, same_definition, same_timing
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, SkipReason, same_definition, same_timing
 
 
 def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
@@ -59,7 +59,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     waiting_ms = course.next_at_ms if paused else command.next.at_ms
     withdraw_next(context, course)
     if command.left_out is not None and existing.paused and (is_new_timing or not paused):
-        record_skipped(context, existing, course, *command.left_out, int(Reason.PAUSED))
+        record_skipped(context, existing, course, *command.left_out, int(SkipReason.PAUSED))
     if is_new_timing:
         # Occurrences of the new pattern that lie before this change do not count as missed.
         course.decided_ms = 0
@@ -115,7 +115,7 @@ def _create_again(existing: Definition, wanted: Definition) -> Reply:
     return Reply(replayed=True)
 
 
-def _store(context: ApplyContext, definition: Definition, course: Course, following: NextRun) -> None:
+def _store(context: ApplyContext, definition: Definition, course: Course, following: NextOccurrence) -> None:
     """Write a schedule's definition and progress and, unless it is paused, create the job for its next occurrence, `following`."""
     course.version = definition.version
     course.zone = definition.zone
@@ -123,7 +123,7 @@ def _store(context: ApplyContext, definition: Definition, course: Course, follow
     context.txn.put(keys.SCHEDULES, keys.definition_key(context.group, definition.tenant, definition.name), encode_row(definition))
     keep_blobs(context.txn, definition.schedule_id, definition.spec)
     # A new jitter or window may put the start in the past, which must not count as lateness.
-    insert_next(context, definition, course, NextRun() if definition.paused else following, earliest_ms=context.stamp_ms)
+    insert_next(context, definition, course, NextOccurrence() if definition.paused else following, earliest_ms=context.stamp_ms)
     context.effects.append(ScheduleChanged(definition.tenant, definition.name))
 
 
@@ -174,7 +174,7 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
         if command.version != definition.version or is_already_created(context, definition.schedule_id, command.next):
             return Reply(OUTDATED)
         if command.left_out is not None:
-            record_skipped(context, definition, course, *command.left_out, int(Reason.PAUSED))
+            record_skipped(context, definition, course, *command.left_out, int(SkipReason.PAUSED))
         _pass_until_now(context, course, command.next.at_ms)
     pause = Pause(context.time_ms, command.author.name, command.note) if command.paused else None
     definition = replace(definition, paused=command.paused, pause=pause, version=definition.version + 1, updated_at_ms=context.time_ms)
@@ -193,7 +193,7 @@ def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> N
     course.decided_ms = max(course.decided_ms, until_ms)
 
 
-def rezone(context: ApplyContext, command: Rezone) -> Reply:
+def rezone(context: ApplyContext, command: ApplyZoneUpdate) -> Reply:
     """Move a schedule's next occurrence to its time under new time zone data.
 
     Leaders propose this only for data that is newer than the schedule's, so nodes with different data cannot undo each other's change.

@@ -8,10 +8,10 @@ from wheelsched.engine.context import ApplyContext, placed
 from wheelsched.engine.schedules.common import NEXT, ON_TIME, is_already_created, load_run
 from wheelsched.engine.schedules.runs import create_run, uncovered_from_ms, withdraw
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import Course, Definition, NextRun, Run, Successor
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, Run, Successor
 
 
-def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextRun, *, earliest_ms: int = 0) -> None:
+def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextOccurrence, *, earliest_ms: int = 0) -> None:
     """Create the job for the schedule's next occurrence, `following`, unless none is left. The job is due no earlier than `earliest_ms`.
 
     The schedule must not have such a job already.
@@ -33,7 +33,7 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
     course.next_at_ms, course.next_fire_at_ms, course.next_job = following.at_ms, fire_at_ms, job_id
 
 
-def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextRun) -> None:
+def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextOccurrence) -> None:
     """Create the job for the occurrence `following`, which comes after the run `before`.
 
     If the start windows of the two overlap, the time chosen for the new job may have passed while `before` was waiting. That must not count

@@ -20,11 +20,11 @@ from wheelsched.engine.schedules.common import (
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
 from wheelsched.engine.schedules.overlap import is_too_late, offer_run
 from wheelsched.engine.schedules.skips import record_skipped, skip_occurrence
-from wheelsched.model.commands import Backfill, Occur, Reply
-from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, Reason
+from wheelsched.model.commands import Backfill, ProcessOccurrence, Reply
+from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, SkipReason
 
 
-def occur(context: ApplyContext, command: Occur) -> Reply:
+def occur(context: ApplyContext, command: ProcessOccurrence) -> Reply:
     """Run or skip the due occurrence and any that were missed since, then insert the next occurrence."""
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None or definition.paused or course.next_at_ms != command.at_ms:
@@ -36,7 +36,7 @@ def occur(context: ApplyContext, command: Occur) -> Reply:
     cause = CATCH_UP if command.missed else ON_TIME
     runs, reason = command.runs, command.reason
     if not command.missed and is_too_late(context, definition, before.fire_at_ms, LATE_ALLOWED_MS):
-        runs, reason = [], int(Reason.MISSED_DEADLINE)
+        runs, reason = [], int(SkipReason.MISSED_DEADLINE)
     if not runs or runs[0][0] != command.at_ms:
         skip_occurrence(context, definition, course, before, command.at_ms, reason)
     for first_ms, last_ms, count, why in command.left_out:
@@ -46,7 +46,7 @@ def occur(context: ApplyContext, command: Occur) -> Reply:
         if state is None and has_job(context, definition.schedule_id, at_ms):
             continue  # a client has already backfilled this missed occurrence
         if definition.overlap == REPLACE and index < len(runs) - 1:
-            skip_occurrence(context, definition, course, state, at_ms, int(Reason.REPLACED))
+            skip_occurrence(context, definition, course, state, at_ms, int(SkipReason.REPLACED))
         else:
             offer_run(context, definition, course, state, at_ms, nominal, cause)
     insert_successor(context, definition, course, before, command.next)

@@ -30,10 +30,10 @@ from wheelsched.engine.schedules.runs import assign_interval, cancel_job, create
 from wheelsched.engine.schedules.skips import count_skipped, skip_job, skip_occurrence
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Reply
-from wheelsched.model.effects import CancelLeft, CaughtUp, JobsChanged
+from wheelsched.model.effects import CancelDeferred, JobsChanged, MissedRunCreated
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, is_final
-from wheelsched.model.schedules import Course, Definition, Reason, Run
+from wheelsched.model.schedules import Course, Definition, Run, SkipReason
 
 # How many recent runs are examined when a schedule switches away from `allow`, which does not track its runs. From format 2 on this also
 # caps `Course.runs`, because that row is rewritten whenever a run ends and `replace` cancels all of them in one command.
@@ -46,7 +46,7 @@ _BATCHED_FLOW_WIDTH_MAX: Final = 8
 
 
 def offer_set(context: ApplyContext, before: JobState) -> None:
-    """Apply the overlap policy to a run that a user set to a specific time (`Phase.SET`), now that it is due.
+    """Apply the overlap policy to a run that a user set to a specific time (`RunPhase.SET`), now that it is due.
 
     A redriven run starts regardless of the policy.
     """
@@ -82,11 +82,11 @@ def offer_run(
     `from_ms`: for a backfill, the start of the interval that the run covers.
     """
     if definition.shadow and cause != MANUAL:
-        skip_occurrence(context, definition, course, before, at_ms, int(Reason.SHADOW), record=cause != BACKFILL)
+        skip_occurrence(context, definition, course, before, at_ms, int(SkipReason.SHADOW), record=cause != BACKFILL)
         return None
     overlap = definition.overlap
     if overlap == FORBID and course.runs:
-        skip_occurrence(context, definition, course, before, at_ms, int(Reason.OVERLAP), record=cause != BACKFILL)
+        skip_occurrence(context, definition, course, before, at_ms, int(SkipReason.OVERLAP), record=cause != BACKFILL)
         return None
     phase = FREE if overlap == ALLOW else COUNTED
     if overlap == REPLACE:
@@ -94,11 +94,11 @@ def offer_run(
     elif overlap == BUFFER_ONE and (course.runs or course.buffered):
         _drop_late_buffered(context, definition, course)
         if course.buffered:
-            skip_occurrence(context, definition, course, before, at_ms, int(Reason.BUFFER_FULL), record=cause != BACKFILL)
+            skip_occurrence(context, definition, course, before, at_ms, int(SkipReason.BUFFER_FULL), record=cause != BACKFILL)
             return None
         phase = BUFFERED
     if cause == CATCH_UP:
-        context.effects.append(CaughtUp())
+        context.effects.append(MissedRunCreated())
     run = Run(definition.schedule_id, definition.name, at_ms, phase, cause, from_ms, nominal)
     if before is not None and before.run is not None:
         run = replace(before.run, cause=cause)
@@ -138,7 +138,7 @@ def reject_manual_run(context: ApplyContext, definition: Definition, course: Cou
 
 
 def admit_manual_run(context: ApplyContext, definition: Definition, course: Course) -> int:
-    """Return the `Phase` of a manual run, which says whether it must wait and whether its schedule tracks it.
+    """Return the `RunPhase` of a manual run, which says whether it must wait and whether its schedule tracks it.
 
     Call this only if `reject_manual_run` has allowed the run. Under the policy `replace`, it also ends the earlier runs.
     """
@@ -188,7 +188,7 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
 
 
 def count_again(context: ApplyContext, state: JobState) -> int:
-    """Add a run that bypasses the overlap policy, such as a redriven one, to its schedule's unfinished runs. Return its `Phase`.
+    """Add a run that bypasses the overlap policy, such as a redriven one, to its schedule's unfinished runs. Return its `RunPhase`.
 
     The phase is COUNTED if the run was added. It is FREE if the schedule is gone, allows overlap or already tracks too many runs.
     """
@@ -238,7 +238,7 @@ def _drop_late_buffered(context: ApplyContext, definition: Definition, course: C
         return  # a user requested this run regardless of its time, and was told that it exists
     if is_too_late(context, definition, before.fire_at_ms, 0):
         course.buffered = b""
-        skip_occurrence(context, definition, course, before, before.fire_at_ms, int(Reason.MISSED_DEADLINE))
+        skip_occurrence(context, definition, course, before, before.fire_at_ms, int(SkipReason.MISSED_DEADLINE))
 
 
 def is_too_late(context: ApplyContext, definition: Definition, due_ms: int, allowed_ms: int) -> bool:
@@ -263,8 +263,8 @@ def _replace_runs(context: ApplyContext, definition: Definition, course: Course)
             continue
         waits = before.attempt == 0 and before.status == SCHEDULED and not has_begun_as_flow(before)
         if waits and (before.held or before.fire_at_ms == context.stamp_ms):
-            skip_job(context, before, int(Reason.REPLACED))
-            count_skipped(context, definition, course, int(Reason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
+            skip_job(context, before, int(SkipReason.REPLACED))
+            count_skipped(context, definition, course, int(SkipReason.REPLACED), 1, before.fire_at_ms, before.fire_at_ms)
         elif before.run is not None and is_running_flow(before) and (task_count := task_count + before.run.flow_size) > _REPLACED_TASKS_MAX:
             _cancel_later(context, Cancel(job_id, before.tenant, actor))
         else:
@@ -275,7 +275,7 @@ def _cancel_later(context: ApplyContext, command: Cancel) -> None:
     """Defer a cancellation to a later entry. It is stored in a row, so that the next leader can propose it after a failover."""
     if context.group_state.format >= 2:
         context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
-    context.effects.append(CancelLeft(command))
+    context.effects.append(CancelDeferred(command))
 
 
 def forget_pending_cancel(context: ApplyContext, job_id: bytes) -> None:

@@ -13,16 +13,16 @@ from wheelsched.engine.schedules.runs import withdraw
 from wheelsched.model import keys
 from wheelsched.model.effects import OccurrencesSkipped
 from wheelsched.model.rows import JobState, encode_row
-from wheelsched.model.schedules import REASONS, SKIP_ROWS_MAX, Course, Definition, Reason, SkipRow
+from wheelsched.model.schedules import REASONS, SKIP_ROWS_MAX, Course, Definition, SkipReason, SkipRow
 
 _WHY: Final = {
-    Reason.OVERLAP: "an earlier run was still going (overlap: forbid)",
-    Reason.BUFFER_FULL: "an earlier run was still going and another occurrence already waited (overlap: buffer_one)",
-    Reason.REPLACED: "a later occurrence took its place before it started (overlap: replace)",
-    Reason.MISSED: "it was due while nothing could fire (missed_runs: skip)",
-    Reason.MISSED_DEADLINE: "it could only have started later than starting_deadline_s allows",
-    Reason.SUPERSEDED: "it was due while nothing could fire, and a later one was (missed_runs: run_latest)",
-    Reason.CATCH_UP_CAP: "more occurrences were missed than run_all catches up",
+    SkipReason.OVERLAP: "an earlier run was still going (overlap: forbid)",
+    SkipReason.BUFFER_FULL: "an earlier run was still going and another occurrence already waited (overlap: buffer_one)",
+    SkipReason.REPLACED: "a later occurrence took its place before it started (overlap: replace)",
+    SkipReason.MISSED: "it was due while nothing could fire (missed_runs: skip)",
+    SkipReason.MISSED_DEADLINE: "it could only have started later than starting_deadline_s allows",
+    SkipReason.SUPERSEDED: "it was due while nothing could fire, and a later one was (missed_runs: run_latest)",
+    SkipReason.CATCH_UP_CAP: "more occurrences were missed than run_all catches up",
 }
 
 
@@ -34,7 +34,7 @@ def skip_occurrence(
     A job becomes SKIPPED. An occurrence without a job is recorded in a `SkipRow`, unless `record` is False. In shadow mode, in which a
     schedule only records what it would have run, the job is deleted and the occurrence is treated as having none.
     """
-    if before is not None and reason != Reason.SHADOW:
+    if before is not None and reason != SkipReason.SHADOW:
         skip_job(context, before, reason)
         count_skipped(context, definition, course, reason, 1, at_ms, at_ms)
         course.skip_count = 0  # a `SkipRow` must not span an occurrence that has a job
@@ -89,14 +89,14 @@ def _evict_oldest_row(context: ApplyContext, definition: Definition, course: Cou
 def count_skipped(
     context: ApplyContext, definition: Definition, course: Course, reason: int, count: int, first_ms: int, last_ms: int
 ) -> None:
-    course.skipped += [0] * (len(Reason) - len(course.skipped))
+    course.skipped += [0] * (len(SkipReason) - len(course.skipped))
     course.skipped[reason] += count
     context.effects.append(OccurrencesSkipped(definition.tenant, definition.name, reason, count, first_ms, last_ms))
 
 
 def skip_job(context: ApplyContext, before: JobState, reason: int) -> None:
     assert before.run is not None
-    error = msgspec.json.encode({"code": REASONS[reason], "message": _WHY[Reason(reason)]})
+    error = msgspec.json.encode({"code": REASONS[reason], "message": _WHY[SkipReason(reason)]})
     after = replace(
         before, status=SKIPPED, version=before.version + 1, held=False, finished_at_ms=context.time_ms, updated_at_ms=context.time_ms
     )

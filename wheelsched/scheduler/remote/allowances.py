@@ -37,7 +37,7 @@ from wheelsched.scheduler.remote.coordinator import (
     TOKENS_AGAIN_MS,
     TOKENS_MS,
     AllowanceResponse,
-    Coordinator,
+    LimitCoordinator,
     Name,
     QueueAllowance,
     QueueReport,
@@ -98,13 +98,13 @@ class AllowanceStatistics:
     is_coordinator: bool
 
 
-class Allowances:
+class LimitShareClient:
     """Obtains this node's share of each queue's cluster-wide concurrency and rate limits.
 
     It reports the node's usage to the *coordinator*, the node that divides the limits. The response has an *allowance*, which is how many
     jobs this node may run at once, and rate tokens.
 
-    It implements `scheduler.queues.LimitSharingHook`, and hosts the `Coordinator` while this node leads the meta group. `request` sends an
+    It implements `scheduler.queues.LimitSharingHook`, and hosts the `LimitCoordinator` while this node leads the meta group. `request` sends an
     RPC and `peers` lists the other nodes, as in `LeaderRouter`.
     """
 
@@ -136,7 +136,7 @@ class Allowances:
         self._reported_epoch = -1  # the epoch of the last full report that was accepted
         self._token = 0
         self._coordinator_id = 0
-        self._coordinator: Coordinator | None = None  # set only while this node is the coordinator
+        self._coordinator: LimitCoordinator | None = None  # set only while this node is the coordinator
         self._uses: dict[QueueState, _QueueUse] = {}
         self._due: dict[QueueState, int] = {}  # when each queue must next be reported
         self._wake = asyncio.Event()
@@ -208,8 +208,10 @@ class Allowances:
             self._coordinator = None
         self._wake.set()
 
-    def _begin_coordinating(self) -> Coordinator:
-        self._coordinator = Coordinator(self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms(), self._burst)
+    def _begin_coordinating(self) -> LimitCoordinator:
+        self._coordinator = LimitCoordinator(
+            self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms(), self._burst
+        )
         return self._coordinator
 
     def _report_in(self, queue: QueueState, in_ms: int) -> None:

@@ -1,7 +1,7 @@
 """Divides each queue's concurrency cap and rate limit among the nodes of a cluster.
 
 `max_concurrency` limits the running jobs of all groups together, but different nodes lead different groups. So one node, the *coordinator*,
-gives each node an *allowance*: the number of the queue's jobs that it may run in the groups it leads. `Coordinator` does the accounting. It
+gives each node an *allowance*: the number of the queue's jobs that it may run in the groups it leads. `LimitCoordinator` does the accounting. It
 reads no clock and does no I/O; `allowances.py` carries the reports.
 
 The invariant `cap_holds` says that a queue never has more running jobs than its cap, whatever messages are lost, nodes fail or leaders
@@ -121,7 +121,7 @@ class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     given: list[QueueAllowance]
 
 
-class _Allotment:
+class _NodeShare:
     """The coordinator's record of one node's share of one queue's limits.
 
     `open` maps group to term for the groups in which this node may still be running jobs: no leader of a later term has reported them yet.
@@ -172,7 +172,7 @@ class _Allotment:
         return self.ready > 0 and self.limit < self.wants
 
 
-class _Residue:
+class _UnreportedJobs:
     """An upper bound on the jobs that may still run in groups that a node used to lead and that no new leader has reported."""
 
     __slots__ = ("bound", "node", "open")
@@ -189,8 +189,8 @@ class _Ledger:
     def __init__(self, group_count: int, rate: float, began_at_ms: int, *, is_capped: bool) -> None:
         self._group_count = group_count
         self.is_capped = is_capped
-        self.allotments: dict[int, _Allotment] = {}
-        self.residues: list[_Residue] = []
+        self.allotments: dict[int, _NodeShare] = {}
+        self.residues: list[_UnreportedJobs] = []
         self.heard: dict[int, int] = {}  # group -> the latest term that was reported
         self._rate = rate
         self._bucket = 0.0
@@ -211,9 +211,9 @@ class _Ledger:
         """Remove the share of a node that no longer reports this queue. Jobs that it may have started still count against the limit."""
         allotment = self.allotments.pop(node, None)
         if allotment is not None and allotment.open and allotment.bound:
-            self.residues.append(_Residue(node, allotment.open, allotment.bound))
+            self.residues.append(_UnreportedJobs(node, allotment.open, allotment.bound))
 
-    def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _Allotment | None:
+    def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _NodeShare | None:
         """Record a node's usage of this queue, and return its share. Return None if other nodes have taken over all its groups."""
         allotment = self.allotments.get(node)
         if allotment is None or (allotment.run_id, allotment.epoch) != (run_id, epoch):
@@ -229,11 +229,11 @@ class _Ledger:
         return allotment
 
     def _begin(
-        self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _Allotment | None
-    ) -> _Allotment | None:
+        self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _NodeShare | None
+    ) -> _NodeShare | None:
         """Start a new record of a node's share, on its first report or after it has restarted or its groups have changed.
 
-        `before` is its previous record. Jobs that may still run in the groups that it lost keep counting, as a `_Residue`. Return None if
+        `before` is its previous record. Jobs that may still run in the groups that it lost keep counting, as a `_UnreportedJobs`. Return None if
         other nodes have taken over all its groups.
         """
         if before is not None:
@@ -245,7 +245,7 @@ class _Ledger:
             # their running jobs came with them.
             left = 0 if gained or before.run_id != run_id else entry.running
             if lost and before.bound > left:
-                self.residues.append(_Residue(node, lost, before.bound - left))
+                self.residues.append(_UnreportedJobs(node, lost, before.bound - left))
             del self.allotments[node]
         for group, term in led.items():
             if term >= self.heard.get(group, 0):
@@ -255,7 +255,7 @@ class _Ledger:
         open_ = {group: term for group, term in led.items() if self.heard[group] == term}
         if not open_:
             return None
-        allotment = self.allotments[node] = _Allotment(node)
+        allotment = self.allotments[node] = _NodeShare(node)
         allotment.run_id, allotment.epoch, allotment.led, allotment.open = run_id, epoch, led, open_
         if before is not None:
             allotment.dealt_at_ms, allotment.raised_at_ms = before.dealt_at_ms, before.raised_at_ms
@@ -295,7 +295,7 @@ class _Ledger:
         return targets
 
     @staticmethod
-    def _rank(allotment: _Allotment, lowest: int, now_ms: int) -> tuple[int, int, int]:
+    def _rank(allotment: _NodeShare, lowest: int, now_ms: int) -> tuple[int, int, int]:
         """Return a node's sort key for receiving the slots that are left over when a concurrency limit is divided equally.
 
         The order makes those slots rotate. First come the nodes that got an extra slot within the last `TURN_MS`, so they keep it. Next
@@ -310,7 +310,7 @@ class _Ledger:
             return 0, allotment.raised_at_ms, allotment.node
         return 2, -allotment.raised_at_ms, allotment.node
 
-    def give(self, allotment: _Allotment, cap: int, now_ms: int) -> tuple[int, bool]:
+    def give(self, allotment: _NodeShare, cap: int, now_ms: int) -> tuple[int, bool]:
         """Return how many jobs a node that has just reported may now run at once, and whether other nodes are waiting for capacity."""
         held, free = allotment.limit, cap - self.total()
         if free < 0:
@@ -331,7 +331,7 @@ class _Ledger:
             allotment.raised_at_ms = now_ms
         return allotment.limit, is_wanted
 
-    def _reserved_for_others(self, allotment: _Allotment, targets: dict[int, int], now_ms: int) -> int:
+    def _reserved_for_others(self, allotment: _NodeShare, targets: dict[int, int], now_ms: int) -> int:
         """Return how many free slots to keep for the nodes that are ahead of this one in `targets` and have less than their target.
 
         Those nodes have been asked to report, or soon will, and get the slots then.
@@ -346,7 +346,7 @@ class _Ledger:
         return ahead
 
     @staticmethod
-    def _is_short(allotment: _Allotment, targets: dict[int, int]) -> bool:
+    def _is_short(allotment: _NodeShare, targets: dict[int, int]) -> bool:
         return allotment.ready > 0 and allotment.limit < targets[allotment.node]
 
     def to_ask(self, cap: int, now_ms: int) -> list[int]:
@@ -377,7 +377,7 @@ class _Ledger:
             self._rate = rate
             self._bucket, self._filled_at_ms = max(rate, 1.0), max(now_ms, self._filled_at_ms)
 
-    def _note_tokens(self, allotment: _Allotment, entry: QueueReport, now_ms: int) -> None:
+    def _note_tokens(self, allotment: _NodeShare, entry: QueueReport, now_ms: int) -> None:
         self._fill(now_ms)
         allotment.tokens = entry.tokens + entry.reserved
         self._bucket += entry.returned
@@ -393,7 +393,7 @@ class _Ledger:
             self._filled_at_ms = now_ms
         self._bucket = max(min(self._bucket, max(self._rate, 1.0) - out), 0.0)
 
-    def deal(self, allotment: _Allotment, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
+    def deal(self, allotment: _NodeShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         """Grant rate tokens to a node that has just reported and still holds `unused` ones. Return (tokens, ms until it should ask again).
 
         Tokens expire, so if the queue also has a concurrency limit, they go to nodes that can start jobs within their `allowance` of that
@@ -418,7 +418,7 @@ class _Ledger:
         missing = max(1 - self._bucket, 0.0)
         return tokens, max(TOKENS_AGAIN_MS, int(missing * 1000 / self._rate) + 1)
 
-    def _share(self, allotment: _Allotment, unused: int, allowance: int, available: float, burst: float, now_ms: int) -> int:
+    def _share(self, allotment: _NodeShare, unused: int, allowance: int, available: float, burst: float, now_ms: int) -> int:
         """Return how many of the available tokens a node may have."""
         waiting = [other for other in self.allotments.values() if other is allotment or self._can_use_tokens(other, now_ms)]
         tokens = int(available) // len(waiting)
@@ -429,7 +429,7 @@ class _Ledger:
             tokens = min(tokens, max(allowance - allotment.used - unused, spare, 0))
         return tokens
 
-    def _can_use_tokens(self, allotment: _Allotment, now_ms: int) -> bool:
+    def _can_use_tokens(self, allotment: _NodeShare, now_ms: int) -> bool:
         has_slot = not self.is_capped or allotment.limit > allotment.used
         return has_slot and allotment.ready > 0 and now_ms - allotment.reported_at_ms <= WAITING_MS
 
@@ -459,7 +459,7 @@ class _StrictLedger(_Ledger):
         self._fill(now_ms)
         super().leave(node, now_ms)
 
-    def _note_tokens(self, allotment: _Allotment, entry: QueueReport, now_ms: int) -> None:
+    def _note_tokens(self, allotment: _NodeShare, entry: QueueReport, now_ms: int) -> None:
         allotment.tokens = entry.tokens + entry.reserved
         if self._strict is not None:
             self._strict.tokens += entry.returned
@@ -479,7 +479,7 @@ class _StrictLedger(_Ledger):
         elif out:
             self._last_start_ms = now_ms  # tokens of an earlier coordinator may be used at any moment
 
-    def deal(self, allotment: _Allotment, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
+    def deal(self, allotment: _NodeShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         wanted, bucket = allotment.ready - unused, self._strict
         if wanted <= 0:
             return 0, 0
@@ -526,7 +526,7 @@ class _Node:
         self.led = led
 
 
-class Coordinator:
+class LimitCoordinator:
     """Divides the concurrency and rate limits of all queues among the nodes.
 
     It runs on the leader of the meta group. A new instance is created each time a node becomes that leader.

@@ -228,7 +228,7 @@ class GroupWriter:
         self._file.close()
 
 
-class GroupFile:
+class GroupFileReader:
     """A reader of one group's backup file, which verifies every byte.
 
     `state`, the group's saved `GroupState`, is available only after `chunks()` has yielded its first chunk or has finished.

@@ -14,7 +14,7 @@ from wheelsched.core.instants import parse_instant
 from wheelsched.engine.fencing import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.rows import GroupState
-from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
+from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFileReader, Manifest, read_manifest
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 
@@ -65,7 +65,7 @@ def fill_group(
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
     group = entry.group
-    file = GroupFile(folder, entry)
+    file = GroupFileReader(folder, entry)
     for chunk in file.chunks():
         rows: dict[bytes, bytes | None] = {key: value for key, value in chunk.rows if not _is_of_old_cluster(chunk.family, key)}
         store.write({chunk.family: rows})
@@ -91,7 +91,7 @@ def _deleted_tenants(store: Store, folder: Path) -> list[str]:
     for entry in manifest.groups:
         if entry.group == keys.META_GROUP:
             continue
-        file = GroupFile(folder, entry)
+        file = GroupFileReader(folder, entry)
         owners = {tenant for chunk in file.chunks() for tenant in _owners(chunk)}
         for tenant in owners - {tenants.DEFAULT, tenants.SYSTEM}:
             row = store.get(keys.META, tenants.tenant_key(tenant))

@@ -24,7 +24,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.signing import decode_signing
 from wheelsched.services import format0
-from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFile, Manifest, read_manifest
+from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFileReader, Manifest, read_manifest
 
 _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.JOBS: decode_header,
@@ -75,7 +75,7 @@ def verify(folder: Path, *, on_group: Callable[[GroupEntry], None] = lambda _: N
 
 
 def _verify_group(folder: Path, entry: GroupEntry) -> None:
-    file = GroupFile(folder, entry)
+    file = GroupFileReader(folder, entry)
     for chunk in file.chunks():
         try:
             if file.state.format == 0:

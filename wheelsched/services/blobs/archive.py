@@ -28,7 +28,7 @@ from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
-from wheelsched.runtime.containment import Contained
+from wheelsched.runtime.containment import ErrorBoundary
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
@@ -43,7 +43,7 @@ _LINES_AT_ONCE: Final = 16
 log = structlog.get_logger()
 
 
-class Archive(JobPurger):
+class ArchivingPurger(JobPurger):
     """A job purger that writes each job to object storage before removing it.
 
     `line_of(state)` returns a job's line in the archive file: the job as the API renders it, or empty bytes if the job has changed since
@@ -97,7 +97,7 @@ class Archive(JobPurger):
         self._is_dropping, self._is_unfinished, dropped_before = False, False, self.dropped_count
         count, is_done = 0, False
         try:
-            with Contained("archive sweep"), suppress(Unavailable):
+            with ErrorBoundary("archive sweep"), suppress(Unavailable):
                 found = await super()._sweep(now_ms)
                 await self._write_and_purge()
                 count, is_done = found, True
@@ -129,7 +129,7 @@ class Archive(JobPurger):
     async def _collect(self, group: int, command: Purge, state: JobState) -> None:
         assert self.line_of is not None
         line = b""
-        with Contained("archive line", job_id=format_job_id(state.job_id)):  # a job that fails to render is neither archived nor purged
+        with ErrorBoundary("archive line", job_id=format_job_id(state.job_id)):  # a job that fails to render is neither archived nor purged
             line = self.line_of(state) if group in self._led else b""
         if not line:
             return

@@ -25,7 +25,7 @@ SILENT_CHECKS_MAX: Final = 30
 log = structlog.get_logger()
 
 
-class ExecutorProcess:
+class ExecutorSupervisor:
     """Keeps one executor process running.
 
     Args:

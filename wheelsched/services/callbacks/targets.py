@@ -37,7 +37,7 @@ TARGET_VIEWS: Final[Rpc[list[TargetView]]] = Rpc("target_views", tuple[str], lis
 RESET_TARGET: Final[Rpc[TargetView | None]] = Rpc("reset_target", tuple[str, str], TargetView | None, is_safe=True)
 
 
-class TargetAdmin:
+class TargetHealthService:
     """Lists callback targets and resets their circuit breakers on all nodes."""
 
     def __init__(self, callbacks: CallbackQueue, leaders: LeaderRouter, clock: Clock) -> None:

@@ -16,7 +16,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_pattern
-from wheelsched.services.job_listing import Span
+from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
 from wheelsched.services.views import JobFilter
@@ -46,7 +46,7 @@ _Part = tuple[list[ErrorGroup], int]  # (groups, number of jobs scanned)
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
 DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
-DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], Span], _Part, is_safe=True)
+DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], SortKeyRange], _Part, is_safe=True)
 
 
 class DeadLetterGroups:
@@ -67,7 +67,7 @@ class DeadLetterGroups:
         Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues.
         """
         wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}))
-        span = Span.of(wanted)
+        span = SortKeyRange.of(wanted)
         is_all = sum(await self._leaders.ask_all(DEAD_COUNT, lambda _: (wanted,))) <= JOBS_MAX
         if not is_all:
             newest: list[bytes] = []
@@ -89,7 +89,7 @@ class DeadLetterGroups:
         queues = [queue for queue in self._dispatcher.queues.of_tenant(wanted.tenant) if wanted.queue in ("", queue.name)]
         return sum([queue.sums()[-1] async for some in in_slices(queues, 1_000) for queue in some])
 
-    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: Span) -> _Part:
+    async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> _Part:
         found: _Groups = {}
         async for record in self._jobs.each(wanted, groups, span):
             if record is not None:

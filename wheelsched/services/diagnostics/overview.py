@@ -21,7 +21,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, HourlySeries, Quantiles
 from wheelsched.services.queues import QueueService, worst_quantiles
-from wheelsched.services.trouble import NEVER, Load, Trouble
+from wheelsched.services.trouble import NEVER, QueueLoad, Trouble
 from wheelsched.store import Store
 
 TROUBLE_MAX: Final = 50
@@ -39,10 +39,10 @@ class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
     jobs: list[int]
     lateness: list[Quantiles | None]
     history: list[list[int]]
-    loads: list[Load]
+    loads: list[QueueLoad]
 
 
-class _Condition(msgspec.Struct, array_like=True, frozen=True):
+class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
     led: list[int]
     is_disk_low: bool
     is_clock_off: bool
@@ -50,7 +50,7 @@ class _Condition(msgspec.Struct, array_like=True, frozen=True):
 
 
 OVERVIEW: Final[Rpc[_NodeOverview]] = Rpc("overview", tuple[str, int], _NodeOverview, is_safe=True)
-CONDITION: Final[Rpc[_Condition]] = Rpc("condition", tuple[()], _Condition, is_safe=True)
+CONDITION: Final[Rpc[_NodeHealth]] = Rpc("condition", tuple[()], _NodeHealth, is_safe=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,9 +157,9 @@ class OverviewService:
 
     # The cluster.
 
-    async def _condition(self) -> _Condition:
+    async def _condition(self) -> _NodeHealth:
         lag_ms = 0 if isinstance(self._clock, VirtualClock) else self._dispatcher.firing.lag_ms()
-        return _Condition(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms)
+        return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms)
 
     async def _cluster_trouble(self) -> list[Trouble]:
         """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
@@ -168,7 +168,7 @@ class OverviewService:
         self._since_ms = {(code, node): self._since_ms.get((code, node), now_ms) for code, node, _, _ in found}
         return [Trouble(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
 
-    def _faults(self, conditions: dict[int, _Condition]) -> Iterator[tuple[TroubleCode, int, int, str]]:
+    def _faults(self, conditions: dict[int, _NodeHealth]) -> Iterator[tuple[TroubleCode, int, int, str]]:
         """Yield (problem code, node id or 0, count affected, message) for each problem of the cluster.
 
         `conditions` has the health report of each node that responded, by node id.

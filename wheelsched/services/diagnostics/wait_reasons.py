@@ -18,7 +18,7 @@ from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState, due_at_ms
-from wheelsched.model.schedules import Phase
+from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status
 from wheelsched.scheduler.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
@@ -53,7 +53,7 @@ WAITING: Final[Rpc[JobWait | None]] = Rpc("waiting", tuple[str, bytes], JobWait 
 AHEAD: Final[Rpc[tuple[int, int]]] = Rpc("ahead", tuple[JobState], tuple[int, int], is_safe=True)
 
 
-class WaitReasons:
+class WaitExplainer:
     """Checks a job against everything that can delay it: its timing, pauses, limits, circuit breakers and the backlog."""
 
     def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter, clock: Clock) -> None:
@@ -176,7 +176,7 @@ def _backlog_reasons(state: JobState, view: QueueView, ahead: int) -> Iterator[_
 
 
 def _is_buffered(state: JobState) -> bool:
-    return state.held and state.run is not None and state.run.phase == Phase.BUFFERED
+    return state.held and state.run is not None and state.run.phase == RunPhase.BUFFERED
 
 
 def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> JobWait:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.core.clock import Clock
 from wheelsched.model import events, keys
-from wheelsched.model.commands import TellTrouble
+from wheelsched.model.commands import ReportTrouble
 from wheelsched.model.events import TROUBLE, TroubleRow, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.sinks import SinkService
@@ -67,10 +67,10 @@ class TroubleMonitor:
         now_ms = self._clock.wall_ms()
         before = {name: self._unseen.get(name, (0, now_ms)) for name in begun if name not in seen}
         self._unseen = {name: (count + 1, since_ms) for name, (count, since_ms) in before.items()}
-        commands = [TellTrouble(name[0], _row(trouble)) for name, trouble in seen.items() if name not in begun]
+        commands = [ReportTrouble(name[0], _row(trouble)) for name, trouble in seen.items() if name not in begun]
         for name, (count, since_ms) in self._unseen.items():
             if count >= _OVER_AFTER:
-                commands.append(TellTrouble(name[0], replace(begun[name], until_ms=since_ms), is_event=name[0] in tenants))
+                commands.append(ReportTrouble(name[0], replace(begun[name], until_ms=since_ms), is_event=name[0] in tenants))
         for start in range(0, len(commands), _AT_ONCE):
             await self._propose_own(commands[start : start + _AT_ONCE])
 
@@ -84,7 +84,7 @@ class TroubleMonitor:
                 await asyncio.sleep(0)
         return found
 
-    async def _propose_own(self, commands: list[TellTrouble]) -> None:
+    async def _propose_own(self, commands: list[ReportTrouble]) -> None:
         """Propose the problem reports that this node is responsible for, and drop the rest, which other leaders propose.
 
         Each queue is assigned to a group by its name, in the same way as a schedule. That group's leader reports the queue's problems.

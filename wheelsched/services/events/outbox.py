@@ -25,7 +25,7 @@ class SendResult(NamedTuple):
     retry_after_s: float = 0.0
 
 
-class Outbox:
+class SinkBatchQueue:
     """Holds batches of events for sinks until an executor has sent them and reported the result.
 
     It needs no size limit of its own: a sender first takes one of the limited slots for outgoing requests, which callbacks also use.

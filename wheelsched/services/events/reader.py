@@ -21,7 +21,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import CursorExpired, OutcomeUnknown, Unavailable
 from wheelsched.core.instants import format_instant
 from wheelsched.model import events, keys
-from wheelsched.model.commands import NameFeed
+from wheelsched.model.commands import SetFeedId
 from wheelsched.model.events import EVENTS, POSITION, TRIMMED, EventFilter, Position, key_of
 from wheelsched.services.events.cloudevents import FeedEvent, events_in
 from wheelsched.store import Store
@@ -74,7 +74,7 @@ class FeedReader:
     async def identity(self) -> bytes:
         """Return the feed's random id, creating it on first use. It differs between clusters, and changes after a restore."""
         while (found := self._store.get(keys.META, events.FEED_ID_KEY)) is None:
-            await self._leaders.propose([(keys.META_GROUP, NameFeed(secrets.token_bytes(8)))])
+            await self._leaders.propose([(keys.META_GROUP, SetFeedId(secrets.token_bytes(8)))])
             await self._leaders.catch_up()
         return found
 

@@ -24,7 +24,7 @@ _TRIMMED_AT_ONCE: Final = 50  # tenants
 _STOPS_MAX: Final = 240
 
 
-class FeedRetention:
+class FeedMaintenance:
     """Periodically emits events for queue problems and deletes expired events.
 
     With a real clock, start `run`. With a virtual clock, call `run_once` at each of the times that `stops` returns.

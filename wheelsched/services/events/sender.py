@@ -24,7 +24,7 @@ from wheelsched.model.signing import host_secret
 from wheelsched.scheduler.callback_targets import CallbackTargets, Target
 from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.events.cloudevents import render
-from wheelsched.services.events.outbox import Outbox
+from wheelsched.services.events.outbox import SinkBatchQueue
 from wheelsched.services.events.reader import SLICE_EVENTS, FeedReader
 
 log = structlog.get_logger()
@@ -47,7 +47,7 @@ _RETRY_AFTER_S_MAX: Final = 3_600.0
 _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
 
 
-class ProbeQueue:
+class SinkRetryThrottle:
     """Spaces out the retries of one tenant's sinks that are down."""
 
     def __init__(self) -> None:
@@ -79,13 +79,13 @@ class Sink:
     row: SinkRow
     slots: Target
     unproven_slots: Target
-    probes: ProbeQueue
+    probes: SinkRetryThrottle
     is_healthy: bool | None = None
     down_from_s: float = 0.0
     paused_until_s: float = 0.0  # by Retry-After, for all groups
     smaller_bytes: int = _BATCH_BYTES  # half of the last batch that was rejected as too large
     smaller_until_s: float = 0.0
-    streams: dict[int, Stream] = field(default_factory=dict)
+    streams: dict[int, SinkStream] = field(default_factory=dict)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     slot_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -97,7 +97,7 @@ class Sink:
 
 
 @dataclass(slots=True, eq=False)
-class Stream:
+class SinkStream:
     """The delivery state of one group's events to one sink.
 
     After a batch fails, `error` says why and `failed_count` is its number of events, until a retry succeeds. `task` is the task that sends
@@ -133,7 +133,7 @@ class SinkSender:
         signing: SigningKeys,
         rng: Rng,
         cluster: str,
-        on_moved: Callable[[Stream, bool], None],
+        on_moved: Callable[[SinkStream, bool], None],
     ) -> None:
         self._feed = feed
         self._targets = targets
@@ -143,9 +143,9 @@ class SinkSender:
         self._on_moved = on_moved
         self._failing = asyncio.Lock()
         self._reading = asyncio.Lock()
-        self.outbox = Outbox()
+        self.outbox = SinkBatchQueue()
 
-    async def catch_up(self, stream: Stream) -> None:
+    async def catch_up(self, stream: SinkStream) -> None:
         """Send batches, retrying with backoff, until the stream has no undelivered events."""
         sink, bound_s = stream.sink, BACKOFF_S_FIRST
         while stream.error or self.oldest_waiting_ms(stream) is not None:
@@ -161,18 +161,18 @@ class SinkSender:
                     await changed.wait()  # a settings change, such as a corrected URL, ends the backoff
                 bound_s, stream.failed_count = BACKOFF_S_FIRST, 0
 
-    def oldest_waiting_ms(self, stream: Stream) -> int | None:
+    def oldest_waiting_ms(self, stream: SinkStream) -> int | None:
         """Return the time of the oldest event that the stream has not processed, or None if it has caught up."""
         self._skip_trimmed(stream)
         return next((row[0] for row in self._feed.rows(stream.group, stream.sink.tenant, stream.progress.position)), None)
 
-    def _skip_trimmed(self, stream: Stream) -> None:
+    def _skip_trimmed(self, stream: SinkStream) -> None:
         trimmed = self._feed.trimmed(stream.group, stream.sink.tenant)
         if stream.progress.position < trimmed:
             stream.progress, stream.failed_count = SinkProgress(trimmed, missed_until_ms=trimmed[0]), 0
             self._on_moved(stream, True)
 
-    async def _send_next(self, stream: Stream) -> bool:
+    async def _send_next(self, stream: SinkStream) -> bool:
         """Send the stream's next batch, and return whether it was full, in which case more can be sent at once."""
         sink = stream.sink
         if sink.row.wanted != EventFilter() and not stream.error:
@@ -217,7 +217,7 @@ class SinkSender:
         finally:
             self._targets.release_slot(target)
 
-    async def _read(self, stream: Stream, count: int) -> _Batch:
+    async def _read(self, stream: SinkStream, count: int) -> _Batch:
         sink, group = stream.sink, stream.group
         batch, size = _Batch(stream.progress.position), 1
         bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
@@ -274,7 +274,7 @@ class SinkSender:
             sink.down_from_s = now_s + _DOWN_AFTER_S
         return error
 
-    def _move(self, stream: Stream, position: Position, *, has_sent: bool) -> None:
+    def _move(self, stream: SinkStream, position: Position, *, has_sent: bool) -> None:
         if position > stream.progress.position:
             stream.progress = SinkProgress(position, stream.progress.missed_until_ms)
             self._on_moved(stream, has_sent)

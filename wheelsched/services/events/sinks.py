@@ -14,14 +14,14 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Rng
 from wheelsched.model import events, keys
 from wheelsched.model.commands import NoteSinkProgress
-from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleTold
+from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleReported
 from wheelsched.model.events import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
 from wheelsched.scheduler.callback_targets import Target
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.events.reader import FeedReader
-from wheelsched.services.events.sender import GATHER_S, ProbeQueue, Sink, SinkSender, Stream
+from wheelsched.services.events.sender import GATHER_S, Sink, SinkRetryThrottle, SinkSender, SinkStream
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -63,7 +63,7 @@ class SinkService:
         self.outbox = self._sender.outbox
         self._sinks: dict[str, dict[str, Sink]] = {}  # by tenant and name
         self._pending: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
-        self._unsaved: dict[Stream, float] = {}  # when each stream's progress is due to be saved
+        self._unsaved: dict[SinkStream, float] = {}  # when each stream's progress is due to be saved
         self._are_there = asyncio.Event()
         leaders.serve(HEALTH, self._health_here)
 
@@ -123,7 +123,9 @@ class SinkService:
     def _add(self, tenant: str, name: str, row: SinkRow) -> None:
         sinks = self._sinks.setdefault(tenant, {})
         other = next(iter(sinks.values()), None)
-        unproven_slots, probes = (other.unproven_slots, other.probes) if other else (Target(tenant, "", 0, answers=True), ProbeQueue())
+        unproven_slots, probes = (
+            (other.unproven_slots, other.probes) if other else (Target(tenant, "", 0, answers=True), SinkRetryThrottle())
+        )
         sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), unproven_slots, probes)
         for group in self._dispatcher.led:
             self._on_events(tenant, group)
@@ -147,7 +149,7 @@ class SinkService:
             if type(effect) is JobsChanged:
                 for tenant in {state.tenant for state in effect.afters or effect.befores}:
                     self._on_events(tenant, group)
-            elif type(effect) is TroubleTold:
+            elif type(effect) is TroubleReported:
                 self._on_events(effect.tenant, group)
             elif type(effect) is SinkChanged:
                 self._read_one(effect.tenant, effect.name)
@@ -190,7 +192,7 @@ class SinkService:
                 if not checked % _STARTED_AT_ONCE:
                     await asyncio.sleep(0)
 
-    async def _catch_up(self, stream: Stream) -> None:
+    async def _catch_up(self, stream: SinkStream) -> None:
         try:
             await self._sender.catch_up(stream)
         except Exception:
@@ -200,22 +202,22 @@ class SinkService:
         else:
             stream.task = None
 
-    def _stream(self, sink: Sink, group: int) -> Stream:
+    def _stream(self, sink: Sink, group: int) -> SinkStream:
         if group not in sink.streams:
             start = SinkProgress(sink.row.starts[group])
             row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
             saved = start if row is None else events.decode_progress(row)
             # Progress before the sink's start position belongs to an earlier sink with the same name.
-            sink.streams[group] = Stream(sink, group, saved if saved.position > start.position else start)
+            sink.streams[group] = SinkStream(sink, group, saved if saved.position > start.position else start)
         return sink.streams[group]
 
     @staticmethod
-    def _close(stream: Stream) -> None:
+    def _close(stream: SinkStream) -> None:
         del stream.sink.streams[stream.group]
         if stream.task is not None:
             stream.task.cancel()
 
-    def _on_moved(self, stream: Stream, has_sent: bool) -> None:
+    def _on_moved(self, stream: SinkStream, has_sent: bool) -> None:
         at_s = asyncio.get_running_loop().time() + (_SAVE_S if has_sent else _SAVE_FILTERED_S)
         self._unsaved[stream] = min(at_s, self._unsaved.get(stream, at_s))
 

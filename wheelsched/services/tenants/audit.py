@@ -14,7 +14,7 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
-from wheelsched.model.commands import RecordChange
+from wheelsched.model.commands import RecordAudit
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -54,7 +54,7 @@ class AuditLog:
 
     async def note(self, author: Author, tenant: str, thing: str) -> None:
         """Write an audit record that `author` acted on `thing`. Use this for an action that is carried out by many commands, or by none."""
-        await self._leaders.propose_meta(RecordChange(author, tenant, thing))
+        await self._leaders.propose_meta(RecordAudit(author, tenant, thing))
 
     async def page(self, wanted: AuditFilter, *, after: bytes, limit: int) -> AuditPage:
         """Return the records after the cursor `after`, newest first, and the next cursor (None on the last page)."""
