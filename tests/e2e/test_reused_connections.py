@@ -10,11 +10,11 @@ import pytest
 
 from tests.harness.process import size
 from wheelsched.core.schemas.callbacks import OutgoingCall, StoredTarget
-from wheelsched.executor.addresses import networks
-from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
 from wheelsched.executor.outcomes import HttpResponse
+from wheelsched.executor.sender import CallbackSender
 
 CALLS = size("E2E_REUSED_CALLS", 200)
 IDLE_S = size("E2E_IDLE_MS", 10) / 1_000

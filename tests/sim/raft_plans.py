@@ -21,7 +21,6 @@ from wheelsched.raft import (
     Append,
     Change,
     ChangeKind,
-    ConfChangeMode,
     Configuration,
     InstallSnapshot,
     PreVoteRequest,

@@ -10,7 +10,7 @@ from tests.sim.cluster_sim import SeedFailed
 from tests.sim.key_sim import run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.engine import job_keys
-from wheelsched.engine.key_index import JobKeyIndex
+from wheelsched.engine.job_key_index import JobKeyIndex
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.states import Status
 

@@ -15,13 +15,13 @@ import click
 
 from tests.support.aws_samples import CLOUDFORMATION_JSON, EXPORT, SAM, SERVERLESS
 from tests.support.imports_reference import NOW_MS, ZONES, the_settings
+from wheelsched.cli.batching import lines_of
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.flows import _tasks_of, _YamlValue
 from wheelsched.cli.importing.common import read_file
-from wheelsched.cli.many import lines_of
 from wheelsched.cli.options import JSON
 from wheelsched.cluster.transport.setup import read_secret
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import SettingsError
 from wheelsched.core.tokens import tokens_of
@@ -61,7 +61,7 @@ def importer(read: Callable[[str, ImportSettings], Plan]) -> Callable[[Path], An
 
     def planned(file: Path) -> Any:
         plan = read(read_file(file), the_settings())
-        exact.read(exact.encode(plan.document()))
+        exact_json.read(exact_json.encode(plan.document()))
         assert all(problem.place and problem.what for problem in plan.problems)
         return [replace(schedule, place="") for schedule in plan.schedules], [problem.what for problem in plan.problems], plan.skipped
 
@@ -83,7 +83,7 @@ def _runs(runs: Any) -> Any:
 
 def _items(file: Path) -> Any:
     with file.open("rb") as source:
-        return [exact.read(text) for _, text, _ in lines_of(source, "a queue")]
+        return [exact_json.read(text) for _, text, _ in lines_of(source, "a queue")]
 
 
 def _tasks(file: Path) -> Any:

@@ -26,7 +26,7 @@ from wheelsched.api.context.shared_state import SharedState
 from wheelsched.api.forwarding import Forwarder
 from wheelsched.api.handlers import admin, blobs
 from wheelsched.api.handlers.audit import author_of
-from wheelsched.api.origins import OriginPolicy
+from wheelsched.api.origin_policy import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.core.errors import InvalidRequest, MethodNotAllowed, NotAcceptable, NotFound, UnsupportedMediaType, WheelschedError
 from wheelsched.core.schemas import problem

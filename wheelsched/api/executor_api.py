@@ -42,7 +42,7 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.scheduler.circuit_breaker import TargetHealth
 from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api import older_leader
+from wheelsched.api import rolling_upgrade
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.shared_state import SharedState
 from wheelsched.api.routes import ROUTES, Route, find
@@ -84,7 +84,7 @@ class Forwarder:
         try:
             return await node.leaders.at_leader(group, lambda: self._run_handler(route, request), forward_to, is_safe=route.is_safe)
         except InvalidRequest:
-            if (body := await older_leader.body_to_resend(node, request, route.body)) is None:
+            if (body := await rolling_upgrade.body_to_resend(node, request, route.body)) is None:
                 raise
         return await self._at_leader(group, route, msgspec.structs.replace(request, body=body))
 

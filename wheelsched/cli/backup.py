@@ -16,9 +16,9 @@ from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.options import Session, json_option, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.cli.remote import Remote
-from wheelsched.core.addresses import check_store_url
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
+from wheelsched.core.urls import check_store_url
 from wheelsched.runtime.config import Value, load_settings
 
 if TYPE_CHECKING:

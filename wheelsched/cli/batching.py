@@ -18,9 +18,9 @@ from typing import IO, Any, Final, Generic, TypeVar, cast
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
 from wheelsched.cli.options import Session
 from wheelsched.cli.remote import TEMPORARY_ERRORS, BatchItemResult, Remote
-from wheelsched.core import exact
-from wheelsched.core.documents import load_json, load_one_json
+from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
+from wheelsched.core.json_documents import load_json, load_one_json
 from wheelsched.core.userfiles import FILE_BYTES_MAX, MIB, InputError, encoding_of, normalise, read_text
 
 P = TypeVar("P")  # an item's identifier, such as its line number or name
@@ -251,7 +251,7 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
     for line, item in load_json(text, unpack=True):
         # The number identifies the item, also in its idempotency key, so items on the same line get consecutive numbers.
         last = max(line, last + 1)
-        yield last, exact.encode(item), item
+        yield last, exact_json.encode(item), item
 
 
 def report_lines(session: Session, sent: SendReport[int], done: str, **more: str) -> None:

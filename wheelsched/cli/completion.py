@@ -13,7 +13,7 @@ from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.cli.remote import Remote
 from wheelsched.client.access import AccessOptions
-from wheelsched.core.addresses import DEFAULT_URL
+from wheelsched.core.urls import DEFAULT_URL
 
 # How long completion waits for the node. It is short, because the user is waiting at the prompt.
 PATIENCE_S: Final = 0.3

@@ -16,7 +16,7 @@ import wheelsched
 from wheelsched.cli.errors import OK, USAGE, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
-from wheelsched.core.addresses import DEFAULT_URL, URL_VARIABLE
+from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE
 
 _RENAMED: Final = {("jobs", "update"): "set", ("schedules", "patch"): "set", ("schedules", "show"): "get"}
 

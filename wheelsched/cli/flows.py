@@ -11,8 +11,8 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.options import JsonValue, Session, remote_options, require_confirmation
-from wheelsched.core import exact
-from wheelsched.core.documents import load_one_json, reject_repeated_keys
+from wheelsched.core import exact_json
+from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.schemas.enums import FINAL
 from wheelsched.core.userfiles import InputError
 
@@ -57,13 +57,13 @@ def _with_numbers(options: dict[str, Any]) -> dict[str, Any]:
 def _tasks_of(_ctx: click.Context, _param: click.Parameter, text: bytes | None) -> Tasks | None:
     if text is None:
         return None
-    tasks = exact.read(text)
+    tasks = exact_json.read(text)
     if not tasks or not isinstance(tasks, dict) or not all(isinstance(task, dict | None) for task in tasks.values()):
         raise click.BadParameter("expected tasks by name, such as '{charge: {}, ship: {after: [charge]}}', or @FILE")
     # In YAML, a task without options is null. Payloads keep their exact digits, but other fields, such as durations, become plain numbers.
-    plain = json.loads(text, parse_int=exact.HOOKS["parse_int"])
+    plain = json.loads(text, parse_int=exact_json.HOOKS["parse_int"])
     return {
-        name: _with_numbers(plain[name] or {}) | ({"payload": exact.encode(task["payload"])} if "payload" in (task or ()) else {})
+        name: _with_numbers(plain[name] or {}) | ({"payload": exact_json.encode(task["payload"])} if "payload" in (task or ()) else {})
         for name, task in tasks.items()
     }
 

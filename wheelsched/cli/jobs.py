@@ -10,11 +10,11 @@ from typing import IO, Any, Final, get_args
 import click
 
 from wheelsched.cli import flows
+from wheelsched.cli.batching import each, lines_of, once, report_lines, send
 from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
-from wheelsched.cli.many import each, lines_of, once, report_lines, send
 from wheelsched.cli.options import DURATION, KEY, TIME, Session, given_options, remote_options, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed

@@ -15,12 +15,12 @@ from wheelsched.cli.output import Output
 from wheelsched.cli.remote import Remote
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.client.access import AccessOptions
-from wheelsched.core import exact
-from wheelsched.core.addresses import DEFAULT_URL
-from wheelsched.core.documents import load_one_json
+from wheelsched.core import exact_json
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import to_rfc_3339
+from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.urls import DEFAULT_URL
 from wheelsched.core.userfiles import InputError, read_text
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -75,7 +75,7 @@ class JsonValue(ParamType[bytes]):
             return value
         is_file = value.startswith("@")
         try:
-            return exact.encode(self.read(read_text(sys.stdin.buffer if value == "@-" else value[1:]) if is_file else value))
+            return exact_json.encode(self.read(read_text(sys.stdin.buffer if value == "@-" else value[1:]) if is_file else value))
         except OSError as error:
             self.fail(f"cannot read {value[1:]}: {error.strerror}", param, ctx)
         except InputError as error:

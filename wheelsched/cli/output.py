@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import click
 from rich.cells import cell_len, set_cell_size
 
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -64,11 +64,11 @@ class Output:
     def document(self, value: Any) -> None:
         """Print a JSON value in full: compact with `--json`, and otherwise indented."""
         indent = None if self.as_json else 2
-        text = exact.write(value, indent=indent)
+        text = exact_json.write(value, indent=indent)
         try:
             text.encode(sys.stdout.encoding or "utf-8")
         except UnicodeEncodeError:  # a lone surrogate, which JSON allows but UTF-8 does not, or a terminal without UTF-8
-            text = exact.write(value, indent=indent, ascii_only=True)
+            text = exact_json.write(value, indent=indent, ascii_only=True)
         self._print(text)
 
     def say(self, text: str) -> None:
@@ -134,7 +134,7 @@ def short(value: object, length: int = 60) -> str | None:
     """Format user data, such as an error, for a table cell: truncated, and as JSON unless it is a string."""
     if value is None:
         return None
-    text = value if isinstance(value, str) else exact.write(value)
+    text = value if isinstance(value, str) else exact_json.write(value)
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 

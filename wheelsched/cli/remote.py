@@ -17,10 +17,10 @@ from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.blocking import BlockingTransport, finished
 from wheelsched.client.calls import Calls, item_error
 from wheelsched.client.transport import Headers, Request
-from wheelsched.core import exact
-from wheelsched.core.addresses import Address, split_addresses
+from wheelsched.core import exact_json
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
+from wheelsched.core.urls import Address, split_addresses
 
 TIMEOUT_S: Final = 30.0
 # The retries last a few seconds in total: long enough for an election or a restart, but short enough for a waiting user.
@@ -163,7 +163,7 @@ class Remote:
         self, method: str, path: str, *, body: Any = None, params: Params | None = None, headers: Mapping[str, str] | None = None
     ) -> Any:
         """Send a request and return the response's JSON, or None if it has no body. A `body` of bytes is sent unchanged as JSON."""
-        data = body if body is None or isinstance(body, bytes) else exact.encode(body)
+        data = body if body is None or isinstance(body, bytes) else exact_json.encode(body)
         return self._read(self.client.request(method, path, data, query=params, headers=headers))
 
     def send_batch(self, path: str, member: str, items: Sequence[bytes]) -> list[BatchItemResult | WheelschedError]:
@@ -175,7 +175,7 @@ class Remote:
 
     def _read(self, answer: bytes) -> Any:
         try:
-            return exact.read(answer) if answer else None
+            return exact_json.read(answer) if answer else None
         except ValueError:
             message = f"{self.url} did not return JSON; is it a wheelsched node?"
             raise CommandFailed(message, exit_code=UNREACHABLE, code="unreachable") from None

@@ -9,13 +9,13 @@ from typing import IO, Any, Final
 
 import click
 
+from wheelsched.cli.batching import each, lines_of, once, report_lines, send
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
-from wheelsched.cli.many import each, lines_of, once, report_lines, send
 from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, given_options, remote_options, work_options
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 

@@ -26,8 +26,8 @@ from wheelsched.client.transport import (
     reset_on_close,
     unanswered,
 )
-from wheelsched.core.addresses import Address
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.urls import Address
 
 T = TypeVar("T")
 

@@ -25,8 +25,8 @@ from wheelsched.client.transport import (
     reset_on_close,
     unanswered,
 )
-from wheelsched.core.addresses import Address
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.urls import Address
 
 _STREAMED_BYTES_MIN: Final = 256 * 1024
 

@@ -29,7 +29,6 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.core.addresses import DEFAULT_URL, URL_VARIABLE, Address, parse_addresses, split_addresses
 from wheelsched.core.errors import (
     BY_CODE,
     Forbidden,
@@ -41,6 +40,7 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.schemas.problem import from_problem
+from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, Address, parse_addresses, split_addresses
 
 # A wait the server asks for beyond this is the caller's to plan: the error says how long (`retry_after_s`).
 RETRY_AFTER_S_MAX: Final = 30.0

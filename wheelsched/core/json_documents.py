@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 from wheelsched.core.userfiles import InputError, check_encoding
 
 _SPACE: Final = re.compile("[ \t\r\n\ufeff]*")
@@ -77,7 +77,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-_DECODER: Final = json.JSONDecoder(object_pairs_hook=_object, **exact.HOOKS)
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_object, **exact_json.HOOKS)
 
 
 def load_json(text: str, *, first_line: int = 1, allow_repeats: bool = False, unpack: bool = False) -> Iterator[tuple[int, Any]]:

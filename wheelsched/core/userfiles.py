@@ -1,7 +1,7 @@
 """Read files that people write, however their editor or shell saved them.
 
 `decode` turns bytes into text. It never fails on a byte that is not UTF-8, because such a byte is harmless in a comment. The byte
-becomes a lone surrogate instead, and the caller passes the parts that it uses to `check_encoding`. `core/documents.py` parses JSON and
+becomes a lone surrogate instead, and the caller passes the parts that it uses to `check_encoding`. `core/json_documents.py` parses JSON and
 YAML from that text.
 """
 

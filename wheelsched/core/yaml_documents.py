@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import yaml
 
-from wheelsched.core import exact
-from wheelsched.core.documents import ParsedObject, reject_repeated_keys
+from wheelsched.core import exact_json
+from wheelsched.core.json_documents import ParsedObject, reject_repeated_keys
 from wheelsched.core.userfiles import MIB, STRAY_BYTE, InputError, check_encoding, normalise
 
 DEPTH_MAX: Final = 200
@@ -48,7 +48,7 @@ def json_scalar(text: str) -> Any:
     """Convert an unquoted YAML scalar by JSON's rules: to null, true, false or a number with all its digits, or else to a string."""
     if text in _WORDS:
         return _WORDS[text]
-    return exact.read(text) if _JSON_NUMBER.fullmatch(text) else text
+    return exact_json.read(text) if _JSON_NUMBER.fullmatch(text) else text
 
 
 def kubernetes_scalar(text: str) -> Any:

@@ -6,15 +6,15 @@ its response means.
 
 Guarantees:
 - Every request ends in one of the outcomes in `outcomes.py` within the job's `timeout_s`, whatever the receiver does.
-- It never connects to a forbidden address. The check runs when the socket is created (`addresses.py`, `CallbackSender._socket`).
+- It never connects to a forbidden address. The check runs when the socket is created (`address_policy.py`, `CallbackSender._socket`).
 - A secret is sent only to the host in whose directory it is stored, and only over TLS (`host_secrets.py`).
 - A slow receiver or DNS server cannot delay other tenants, which share only the event loop (`dns.py`).
-- A bad job or batch fails alone and never ends the process (`runtime/containment.py`).
+- A bad job or batch fails alone and never ends the process (`runtime/error_boundary.py`).
 - The process exits within a second of its node.
 
 It is a separate process because 3,000 requests a second stretch an event loop iteration to 59 ms, which would delay all of the node's
 timers. It uses aiohttp, which is already a dependency and costs 0.1 ms per request.
 
-Read `runner.py` first (claim, send, report), then `caller.py` (one request) and `outcomes.py`. The messages exchanged with the node are in
+Read `runner.py` first (claim, send, report), then `sender.py` (one request) and `outcomes.py`. The messages exchanged with the node are in
 `core/schemas/executor.py`. Signatures are in `wheelsched/webhooks.py`, which receivers also import.
 """

@@ -13,7 +13,7 @@ from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.executor import CallbackClaim, ClaimedCallback
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.runtime.error_boundary import ErrorBoundary
 
 # How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
 WAIT_S: Final = 1.0

@@ -16,13 +16,13 @@ import structlog
 from wheelsched import tracing
 from wheelsched.client import AsyncClient
 from wheelsched.core.schemas.executor import ExecutorSettings
-from wheelsched.executor.addresses import networks
+from wheelsched.executor.address_policy import networks
 from wheelsched.executor.blobs import BlobSource
-from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.protocol import NodeTransport
+from wheelsched.executor.node_client import NodeTransport
 from wheelsched.executor.runner import Executor
+from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.process import allow_open_files
 

@@ -18,11 +18,11 @@ from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, Wheelsc
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
-from wheelsched.executor.batches import send_batches
-from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.node_client import UnreadableCallback, claim_callbacks
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallReport, end_of
-from wheelsched.executor.protocol import UnreadableCallback, claim_callbacks
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.executor.sender import CallbackSender
+from wheelsched.executor.sink_batches import send_batches
+from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.worker.reporter import Answer, Reporter
 
 log = structlog.get_logger("wheelsched.executor")

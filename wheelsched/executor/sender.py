@@ -25,7 +25,7 @@ from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingCall, origin_of
 from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
-from wheelsched.executor.addresses import Network, is_address, may_be_called, plain_host
+from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
 from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
 from wheelsched.executor.dns import DnsResolver

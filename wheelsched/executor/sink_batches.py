@@ -15,9 +15,9 @@ from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingCall
 from wheelsched.core.schemas.executor import BatchReport
-from wheelsched.executor.caller import CallbackSender
 from wheelsched.executor.outcomes import INTERNAL_ERROR, HttpResponse, NoResponse, requested_wait_s
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.executor.sender import CallbackSender
+from wheelsched.runtime.error_boundary import ErrorBoundary
 
 _RETRY_S: Final = 0.5
 

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.model import keys
-from wheelsched.model.appended import used_fields
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.rows import FORMAT, JobState, decode_spec, encode_body, row_body
 from wheelsched.model.schedules import FLOW_IDLE, FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status

@@ -15,7 +15,7 @@ import msgspec
 from wheelsched.core.invariants import broken, invariant
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
 from wheelsched.model import keys
-from wheelsched.model.appended import used_fields
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.audit import Pause
 from wheelsched.model.schedules import FLOW_RUNS, Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.invariants import invariant
-from wheelsched.model.appended import used_fields
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.keys import META_GROUP, group_prefix
 
 _FORMAT: Final = b"\x01"

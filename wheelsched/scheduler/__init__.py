@@ -9,7 +9,7 @@ Guarantees:
 - `never_early`: a job becomes ready only once its group's watermark has reached its due time.
 - No wake-up is lost: a new claim gets the ready jobs at once, and a newly ready job goes to a waiting claim at once.
 - Memory does not grow with the jobs beyond the timer horizon or beyond a ready queue's bound.
-- No Raft group waits for another, which may have lost its quorum (`inflight.py`).
+- No Raft group waits for another, which may have lost its quorum (`inflight_proposals.py`).
 
 Terms used throughout:
 - A *record* is the packed 24-byte (fire_at, serial, version, flags) that stands for a job in a timing wheel or a ready queue. It is *stale*

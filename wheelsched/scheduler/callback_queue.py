@@ -32,9 +32,9 @@ from wheelsched.model.rows import (
 from wheelsched.model.states import Lane
 from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargets, Host, Target
 from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
-from wheelsched.scheduler.claim_lookup import ReservedJob
 from wheelsched.scheduler.parked import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
+from wheelsched.scheduler.reserved_jobs import ReservedJob
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
 # The most queues that one claim examines, which takes a few hundred microseconds. The others get their turn in later claims.

@@ -20,10 +20,10 @@ from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
-from wheelsched.scheduler.claim_lookup import ReservedJob
+from wheelsched.scheduler.concurrency_caps import Cap, ConcurrencyCaps
 from wheelsched.scheduler.fast_path import find, hand_over
 from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
-from wheelsched.scheduler.schedule_limits import Cap, ConcurrencyCaps
+from wheelsched.scheduler.reserved_jobs import ReservedJob
 from wheelsched.store import Store
 
 # A group without a quorum must not delay the jobs claimed from other groups. Those are handed over after this long at the latest, and

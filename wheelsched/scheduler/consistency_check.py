@@ -20,12 +20,12 @@ from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index
 from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.callback_targets import CallbackTargets
+from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.schedule_limits import ConcurrencyCaps
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds

@@ -55,6 +55,7 @@ from wheelsched.scheduler.active_jobs import ActiveJobs
 from wheelsched.scheduler.backlog import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claims import Claims
+from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
 from wheelsched.scheduler.entry_budget import EntryBudget
 from wheelsched.scheduler.fast_path import Tracker
@@ -69,7 +70,6 @@ from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.refill import Refiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
-from wheelsched.scheduler.schedule_limits import ConcurrencyCaps
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack

@@ -17,7 +17,7 @@ from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
 from wheelsched.runtime.alarm import alarm
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.scheduler.inflight import PATIENCE_S, InflightProposals
+from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import OUTAGE_MS, OccurrenceLoop
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
 from wheelsched.scheduler.wakeup import Wakeup

@@ -14,6 +14,7 @@ from wheelsched.model.states import Lane, Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackQueue
+from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.key_limits import LargeKeyFilter
@@ -21,7 +22,6 @@ from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.schedule_limits import ConcurrencyCaps
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store.scan_bounds import ScanBounds
 

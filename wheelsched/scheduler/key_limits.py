@@ -17,8 +17,8 @@ from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
+from wheelsched.scheduler.concurrency_caps import Cap, ConcurrencyCaps, cap_name
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.schedule_limits import Cap, ConcurrencyCaps, cap_name
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers import pack
 from wheelsched.store import Store

@@ -24,7 +24,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import TIMER, JobState, decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Course, Definition, Overlap, RunPhase
-from wheelsched.scheduler.inflight import PATIENCE_S, InflightProposals
+from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.timers import TimerDetails, Timers
 from wheelsched.scheduler.timetable import Timetable
 from wheelsched.scheduler.wakeup import Wakeup

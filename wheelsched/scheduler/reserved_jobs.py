@@ -18,7 +18,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, split_job
 
 if TYPE_CHECKING:
-    from wheelsched.scheduler.schedule_limits import Cap
+    from wheelsched.scheduler.concurrency_caps import Cap
 
 
 class ReservedJob(msgspec.Struct, frozen=True, gc=False):

@@ -21,7 +21,7 @@ from wheelsched.model.commands import Purge
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done
 from wheelsched.model.states import FINAL, Status
-from wheelsched.scheduler.inflight import InflightProposals
+from wheelsched.scheduler.inflight_proposals import InflightProposals
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.wakeup import Wakeup

@@ -5,7 +5,7 @@ leaders. A method whose name ends in `_here` uses only this node's data. Replica
 
 Read `views.py` (the result types) and `jobs.py` first.
 
-- Jobs: `job_listing.py` finds them, `job_selection.py` selects them for bulk changes, `results.py` waits for them to finish, and
+- Jobs: `job_listing.py` finds them, `bulk_selection.py` selects them for bulk changes, `result_waiter.py` waits for them to finish, and
   `error_summary.py` summarises their errors.
 - Workers: `attempts.py` handles claims, heartbeats and completions, and `workers.py` lists the workers.
 - Queues: `queues.py` reads and configures them, and `trouble.py` diagnoses them.

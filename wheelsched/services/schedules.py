@@ -26,7 +26,7 @@ from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NotFound, Ou
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.cron import Timing
-from wheelsched.cron.words import in_words
+from wheelsched.cron.descriptions import in_words
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author

@@ -22,8 +22,8 @@ from urllib.parse import unquote, urlsplit
 import structlog
 
 from wheelsched.core.errors import Unavailable
+from wheelsched.store.daemon_pool import DaemonThreadPool
 from wheelsched.store.object_errors import ObjectStoreError, describe, environment_problem
-from wheelsched.store.threads import DaemonThreadPool
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore as Backend

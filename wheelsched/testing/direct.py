@@ -11,8 +11,8 @@ from multidict import CIMultiDict
 from wheelsched.api import Api
 from wheelsched.api.routes import Route
 from wheelsched.client.transport import Backoff, Headers, Request, Transport, Unreachable, unanswered
-from wheelsched.core.addresses import Address
 from wheelsched.core.errors import PayloadTooLarge
+from wheelsched.core.urls import Address
 
 T = TypeVar("T")
 

@@ -21,8 +21,8 @@ from wheelsched.client.blocking import BlockingTransport
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Headers, Request
-from wheelsched.core.addresses import URL_VARIABLE, Address
 from wheelsched.core.settings import Settings
+from wheelsched.core.urls import URL_VARIABLE, Address
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing.direct import DirectTransport
 from wheelsched.testing.node import TestNode, work_off

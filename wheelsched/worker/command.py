@@ -19,8 +19,8 @@ from pkgutil import resolve_name
 from wheelsched import tracing
 from wheelsched.client import AsyncClient, Client
 from wheelsched.client.transport import urls_of
-from wheelsched.core.addresses import URL_VARIABLE
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.urls import URL_VARIABLE
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.worker import logs, reloader
 from wheelsched.worker.app import App, _access_with, load_app

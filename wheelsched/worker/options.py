@@ -8,9 +8,9 @@ from dataclasses import dataclass, fields
 from typing import Any, Final, cast
 
 from wheelsched.client.access import AccessOptions
-from wheelsched.core.addresses import DEFAULT_URL
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
+from wheelsched.core.urls import DEFAULT_URL
 from wheelsched.logformat import FORMATS, LEVELS
 
 SLOTS_MAX: Final = 100_000

@@ -25,12 +25,12 @@ from wheelsched.api import ExecutorPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
-from wheelsched.executor.addresses import networks
-from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.protocol import NodeTransport
+from wheelsched.executor.node_client import NodeTransport
 from wheelsched.executor.runner import Executor
+from wheelsched.executor.sender import CallbackSender
 from wheelsched.node.build import open_alone
 from wheelsched.services.callbacks.supervisor import SILENT_CHECKS_MAX, ExecutorSupervisor
 from wheelsched.store.memory import MemoryStore
@@ -182,9 +182,9 @@ async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path:
         "wheelsched.executor.runner.claim_callbacks",
         "wheelsched.executor.runner.parse_instant",
         "wheelsched.executor.runner.end_of",
-        "wheelsched.executor.caller.CallbackSender.call",
+        "wheelsched.executor.sender.CallbackSender.call",
         "wheelsched.executor.outcomes.CallReport.body",
-        "wheelsched.executor.batches.requested_wait_s",
+        "wheelsched.executor.sink_batches.requested_wait_s",
         "wheelsched.client.AsyncClient.heartbeat_many",
         "wheelsched.tracing.processed",
     ],

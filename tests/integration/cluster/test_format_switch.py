@@ -15,7 +15,7 @@ from wheelsched.cluster.transport.handshake import HandshakeIdentity, find_refus
 from wheelsched.model import keys
 from wheelsched.model.commands import ChangeMembers, RaiseFormat
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.node.upgrade import OFFERED
+from wheelsched.node.format_upgrade import OFFERED
 from wheelsched.store.format import directory_format
 
 pytestmark = pytest.mark.virtual_time

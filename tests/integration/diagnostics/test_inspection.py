@@ -19,7 +19,7 @@ from wheelsched.client import AsyncClient
 from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
 from wheelsched.scheduler.circuit_breaker import TargetHealth
-from wheelsched.services import job_selection
+from wheelsched.services import bulk_selection
 from wheelsched.services.diagnostics import dead_letters
 
 
@@ -181,7 +181,7 @@ async def test_a_wrong_batch_is_cancelled_and_nothing_else(api: Callers, monkeyp
     body = {"filter": {"labels": {"batch": "7"}}, "limit": 15}
     counted = await api.ok("POST", "/v1/jobs:cancel", body | {"dry_run": True})
     assert counted == {"matched": 40, "is_exact": True, "changed": 0, "refused": {}, "next_cursor": None}
-    monkeypatch.setattr(job_selection, "COUNT_MAX", 39)
+    monkeypatch.setattr(bulk_selection, "COUNT_MAX", 39)
     assert await api.ok("POST", "/v1/jobs:cancel", body | {"dry_run": True}) == counted | {"matched": 39, "is_exact": False}
     first = await api.ok("POST", "/v1/jobs:cancel", body)
     assert first["changed"] == 15

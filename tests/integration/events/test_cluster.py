@@ -26,7 +26,7 @@ from wheelsched.core.schemas.callbacks import OutgoingCall
 from wheelsched.model import events as feed
 from wheelsched.model import keys
 from wheelsched.node import Node
-from wheelsched.services.events.outbox import SendResult
+from wheelsched.services.events.batch_queue import SendResult
 
 pytestmark = pytest.mark.virtual_time
 

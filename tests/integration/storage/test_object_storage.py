@@ -19,7 +19,7 @@ from tests.harness.objects import MockBucket, S3Request, S3Response, archived, m
 from wheelsched.cli import main
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.invariants import InvariantBroken
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.services.backup import verify
 from wheelsched.services.backup.object_store import fetch
 from wheelsched.store import objects

@@ -12,8 +12,8 @@ from msgspec import UNSET, Raw, UnsetType
 
 from wheelsched.api.codec.idempotency import fingerprint
 from wheelsched.core import instants
-from wheelsched.core.depth import is_deeper
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.json_depth import is_deeper
 from wheelsched.core.schemas import attempts, callbacks, cluster, jobs, queues, schedules, strict_json
 from wheelsched.core.schemas import base as base_schemas
 from wheelsched.core.schemas.jobs import JobCreate

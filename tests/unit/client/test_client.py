@@ -26,7 +26,6 @@ from tests.support.fake_server import FakeServer, Fault
 from wheelsched.client import AsyncClient, Backoff, BatchFailed, Client, Completion, Heartbeat, Job, Lease, NewJob, RetryPolicy
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.transport import parse_retry_after, urls_of
-from wheelsched.core.addresses import Address, parse_address
 from wheelsched.core.errors import (
     IdempotencyKeyReused,
     InvalidRequest,
@@ -38,6 +37,7 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.limits import BATCH_BYTES_MAX
+from wheelsched.core.urls import Address, parse_address
 
 SOON = Backoff(initial_s=0.001, cap_s=0.002)
 

@@ -58,7 +58,7 @@ from wheelsched.core.invariants import InvariantBroken, invariant
 from wheelsched.core.settings import NodeAddress, Settings, TlsSettings, raft_id_of
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
-from wheelsched.runtime.files import FileWatcher
+from wheelsched.runtime.file_watcher import FileWatcher
 
 START_MS = 1_767_413_106_007
 CLUSTER_ID = b"c" * 16

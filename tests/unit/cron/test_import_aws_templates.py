@@ -10,7 +10,7 @@ import pytest
 from tests.harness.commands import Call
 from tests.support.aws_samples import CLOUDFORMATION_JSON, SAM, SERVERLESS
 from tests.support.imports_reference import only, refusal, the_settings
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import Plan, read_eventbridge
 
@@ -21,7 +21,7 @@ def read(text: str) -> Plan:
 
 def jobs(plan: Plan) -> list[tuple[str, bool, str, str]]:
     assert not plan.problems
-    return [(one.name, one.paused, one.job_template["queue"], exact.write(one.job_template["payload"])) for one in plan.schedules]
+    return [(one.name, one.paused, one.job_template["queue"], exact_json.write(one.job_template["payload"])) for one in plan.schedules]
 
 
 def test_a_json_template_is_read_with_its_lines(call_import: Call, tmp_path: Path) -> None:

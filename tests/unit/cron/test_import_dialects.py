@@ -15,7 +15,7 @@ from croniter import croniter
 from tests.harness.commands import Call
 from tests.support.imports_reference import NOW_MS, ZONES, only, the_settings
 from wheelsched.cron.importers import PlannedSchedule, read_airflow, read_crontab
-from wheelsched.cron.importers.dialects import DIALECTS, YEAR_MS, divergence
+from wheelsched.cron.importers.dst_differences import DIALECTS, YEAR_MS, divergence
 from wheelsched.cron.importers.plan import timing_of
 
 BERLIN = "Europe/Berlin"

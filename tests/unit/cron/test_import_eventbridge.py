@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.imports_reference import month_length, only, ours, refusal, the_settings, theirs
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import PlannedSchedule, read_eventbridge
 
@@ -216,7 +216,7 @@ def test_an_input_that_cannot_be_sent_is_a_problem_of_its_schedule(text: str) ->
 
 def test_an_input_passes_exactly() -> None:
     text = '{"price": 1.10, "id": 0.12345678901234567890123, "big": 1E+999}'
-    assert exact.write(planned(Target={"Arn": LAMBDA, "Input": text}).job_template["payload"]["input"]) == text
+    assert exact_json.write(planned(Target={"Arn": LAMBDA, "Input": text}).job_template["payload"]["input"]) == text
     assert planned(Target={"Arn": LAMBDA, "Input": "NaN"}).job_template["payload"]["input"] == "NaN"
     assert "passed as text" in planned(Target={"Arn": LAMBDA, "Input": '{"a": 1,}'}).warnings[0]
 

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, ip_address, ip_network
 import pytest
 
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
-from wheelsched.executor.addresses import may_be_called, networks
+from wheelsched.executor.address_policy import may_be_called, networks
 from wheelsched.executor.dns import Addresses, DnsResolver
 from wheelsched.executor.outcomes import KEPT_BYTES_MAX, HttpResponse, NoResponse, end_of, retry_after
 

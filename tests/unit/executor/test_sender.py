@@ -24,12 +24,12 @@ from tests.harness.certificates import need_openssl
 from tests.harness.process import size
 from tests.support.receivers import OK, SECRET, Receiver, a_callback, answer, secret
 from wheelsched.core.schemas.executor import ClaimedCallback
-from wheelsched.executor import caller as caller_module
-from wheelsched.executor.addresses import networks
-from wheelsched.executor.caller import CallbackSender
+from wheelsched.executor import sender as caller_module
+from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallReport, HttpResponse, NoResponse, end_of
+from wheelsched.executor.sender import CallbackSender
 from wheelsched.webhooks import verify
 
 LOCAL = ("127.0.0.0/8", "::1/128")

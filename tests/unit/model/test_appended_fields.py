@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from wheelsched.model.appended import used_fields
+from wheelsched.model.appended_fields import used_fields
 
 
 class Released(msgspec.Struct, array_like=True):

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from wheelsched.core.tokens import tokens_of
-from wheelsched.runtime.files import POLL_INTERVAL_S, FileWatcher
+from wheelsched.runtime.file_watcher import POLL_INTERVAL_S, FileWatcher
 
 OLD, NEW = "wst_" + "a" * 43, "wst_" + "b" * 43
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from wheelsched.scheduler.remote.coordinator import (
+from wheelsched.scheduler.remote.limit_coordinator import (
     ASK_AGAIN_MS,
     DONE,
     LATE,

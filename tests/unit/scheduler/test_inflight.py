@@ -10,7 +10,7 @@ import pytest
 from wheelsched.cluster.replication import ReplyBatch
 from wheelsched.core.errors import NotLeader, OutcomeUnknown
 from wheelsched.model.commands import AnyCommand, Fire, Reply
-from wheelsched.scheduler.inflight import InflightProposals
+from wheelsched.scheduler.inflight_proposals import InflightProposals
 
 HELD_BACK, QUICK, ELSEWHERE = range(3)
 FIRE = Fire(1)

@@ -27,7 +27,7 @@ from wheelsched.model.rows import is_final
 from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.services.job_selection import Mark
+from wheelsched.services.bulk_selection import Mark
 from wheelsched.services.tenants.auth import check_scope
 from wheelsched.services.views import JobFilter
 

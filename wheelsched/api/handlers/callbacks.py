@@ -27,7 +27,7 @@ from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
 from wheelsched.scheduler.circuit_breaker import BreakerState
-from wheelsched.services.callbacks.targets import TargetView
+from wheelsched.services.callbacks.target_health import TargetView
 
 STATE_NAMES: Final[dict[int, TargetStateName]] = {
     int(BreakerState.CLOSED): "closed",

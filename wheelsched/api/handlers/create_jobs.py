@@ -13,11 +13,11 @@ from typing import Any, Final, cast
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.api.codec import fast_path, format0, responses
+from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.job_spec import ParsedSpec, PendingCreate, with_default_retry
 from wheelsched.api.codec.new_jobs import ITEMS_AT_ONCE, parse_batch, parse_job
-from wheelsched.api.context.outcomes import after_change
+from wheelsched.api.context.partial_failure import after_change
 from wheelsched.api.context.request import Request, Response
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
@@ -103,7 +103,11 @@ async def _propose(node: Node, request: Request, creates: list[Create], *, in_ch
     await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
     creates = node.quotas.with_minute_max(request.tenant, creates)
     replies = await (_propose_in_chunks(node, creates) if in_chunks else node.propose_many(creates))
-    return await format0.replay_creates(request.body, creates, replies, node.propose_many) if format0.has_reused_key(replies) else replies
+    return (
+        await legacy_fingerprints.replay_creates(request.body, creates, replies, node.propose_many)
+        if legacy_fingerprints.has_reused_key(replies)
+        else replies
+    )
 
 
 async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:

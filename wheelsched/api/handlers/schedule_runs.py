@@ -7,8 +7,8 @@ from functools import partial
 from msgspec import UnsetType
 
 from wheelsched.api.codec import blob_refs, credentials, cursors, job_spec, redaction, responses
-from wheelsched.api.codec.format0 import format_0_fingerprint
 from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.schedule_spec import parse_interval
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers import create_jobs

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import blob_refs, cursors, preconditions, redaction, responses
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding, error_result
-from wheelsched.api.codec.format0 import format_0_fingerprint
 from wheelsched.api.codec.idempotency import fingerprint, header_key, unquoted_key
+from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.query_params import name_in
 from wheelsched.api.codec.schedule_spec import (
     empty_definition,

@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from wheelsched.api.codec import cursors
-from wheelsched.api.context.outcomes import after_change
+from wheelsched.api.context.partial_failure import after_change
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.schemas import strict_json

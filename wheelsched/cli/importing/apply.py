@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from wheelsched.cli.batching import send
 from wheelsched.cli.errors import CommandFailed, failure_of
 from wheelsched.cli.importing.common import counted
-from wheelsched.cli.many import send
 from wheelsched.cli.options import Session
 from wheelsched.cli.remote import BatchItemResult
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 from wheelsched.core.errors import NotFound, WheelschedError
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
         session,
         "/v1/schedules:batch",
         "schedules",
-        ((schedule.name, exact.encode({"name": schedule.name, **schedule.spec(shadow=shadow)})) for schedule in wanted),
+        ((schedule.name, exact_json.encode({"name": schedule.name, **schedule.spec(shadow=shadow)})) for schedule in wanted),
         doing="creating schedules",
         done="schedules stored",
         on_done=on_done,

@@ -20,7 +20,7 @@ from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_
 from wheelsched.core.tokens import secret_of
 from wheelsched.core.userfiles import SMALL_FILE_BYTES_MAX, InputError, read_bytes
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
-from wheelsched.runtime.files import FileWatcher
+from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.runtime.tls import load_authority, load_certificate
 
 SECRET_BYTES_MIN: Final = 16

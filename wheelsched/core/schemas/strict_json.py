@@ -24,8 +24,8 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, inspect
 from msgspec.structs import astuple, replace
 
-from wheelsched.core.depth import is_deeper
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge
+from wheelsched.core.json_depth import is_deeper
 from wheelsched.core.limits import BATCH_ITEMS_MAX, DEPTH_MAX, REQUEST_BYTES_MAX
 from wheelsched.core.schemas.problem import Fault, refuse
 from wheelsched.core.surrogates import decode_with_halves

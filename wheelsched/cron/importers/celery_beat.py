@@ -17,8 +17,8 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any, Final
 
-from wheelsched.core.documents import load_one_json
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron import ZoneData

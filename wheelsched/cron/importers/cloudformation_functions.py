@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from wheelsched.core import exact
+from wheelsched.core import exact_json
 from wheelsched.cron.importers.documents import quoted
 from wheelsched.cron.importers.template_values import AmbiguousNumber, ExpansionBudget, Unresolved, joined, map_members, walk
 
@@ -129,7 +129,7 @@ class TemplateEvaluator:
                 return text.split(separator)
             case "Fn::ToJsonString", dict() | list():
                 ambiguous = [one for one in walk(arguments) if isinstance(one, AmbiguousNumber)]
-                return joined(ambiguous) if ambiguous else exact.write(arguments)
+                return joined(ambiguous) if ambiguous else exact_json.write(arguments)
             case "Fn::FindInMap", [name, first, second, *options]:
                 found = _member(_member(self._section("Mappings", name), joined([first])), joined([second]))
                 if found is None and options:

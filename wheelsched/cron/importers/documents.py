@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Final
 
-from wheelsched.core.documents import load_json
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.json_documents import load_json
 from wheelsched.core.userfiles import InputError, normalise
 from wheelsched.cron.importers.plan import Rejected
 

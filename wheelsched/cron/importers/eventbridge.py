@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from wheelsched.core.documents import load_json
+from wheelsched.core.json_documents import load_json
 from wheelsched.core.userfiles import MIB, InputError, normalise
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation

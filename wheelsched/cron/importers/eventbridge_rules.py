@@ -10,9 +10,9 @@ import re
 from dataclasses import dataclass
 from typing import Any, Final
 
-from wheelsched.core.documents import load_one_json, reject_repeated_keys
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import format_instant
+from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron import Zone

@@ -11,8 +11,8 @@ import re
 from typing import Any, Final
 
 from wheelsched import cron
-from wheelsched.core import exact
-from wheelsched.core.documents import ParsedObject
+from wheelsched.core import exact_json
+from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.documents import TypedObject, quoted
@@ -82,7 +82,7 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
 
 def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedObject) -> None:
     """Skip a Kubernetes object that is not a CronJob, with a note. Raise `Rejected` instead if it seems to contain a schedule."""
-    if manifest.kind is None and re.search("(?i)schedule|cron", exact.write(top.value)):
+    if manifest.kind is None and re.search("(?i)schedule|cron", exact_json.write(top.value)):
         raise Rejected(
             "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
         )
@@ -146,7 +146,7 @@ def _labels(labels: TypedObject) -> dict[str, str]:
     for key, value in labels.value.items():
         if isinstance(value, dict | list):
             raise Rejected(f"{labels.where(key)} is {quoted(value)}, not a string", "quote it at the source")
-        found[key] = value if isinstance(value, str) else "" if value is None else written.get(key) or exact.write(value)
+        found[key] = value if isinstance(value, str) else "" if value is None else written.get(key) or exact_json.write(value)
     return found
 
 

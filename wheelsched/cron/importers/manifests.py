@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from wheelsched.core import exact
-from wheelsched.core.documents import ParsedObject, load_json, repeated_keys
+from wheelsched.core import exact_json
+from wheelsched.core.json_documents import ParsedObject, load_json, repeated_keys
 from wheelsched.core.userfiles import InputError, normalise
 from wheelsched.core.yaml_documents import kubernetes_scalar, load_yaml
 from wheelsched.cron.importers.documents import whole_file
@@ -32,7 +32,7 @@ class ManifestObject:
 
     def unrendered(self, value: Any) -> str | None:
         """Return the first unsubstituted Helm expression or OpenShift template parameter anywhere in `value`, or None."""
-        text = exact.write(value)
+        text = exact_json.write(value)
         if found := _HELM.search(text):
             return found[0]
         return next((one for name in self.parameters or () for one in (f"${{{name}}}", f"${{{{{name}}}}}") if one in text), None)

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from wheelsched.core import exact
-from wheelsched.core.documents import load_one_json
+from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule
 from wheelsched.core.instants import format_instant
+from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import (
     ATTEMPTS_MAX,
     DELAY_S_MAX,
@@ -29,7 +29,7 @@ from wheelsched.core.limits import (
 )
 from wheelsched.core.userfiles import STRAY_BYTE, InputError
 from wheelsched.cron import Timing, ZoneData, parse, warnings
-from wheelsched.cron.importers.dialects import DIALECTS, Divergence, divergence
+from wheelsched.cron.importers.dst_differences import DIALECTS, Divergence, divergence
 from wheelsched.cron.importers.times import parse_instant
 
 NEXT_RUNS: Final = 5
@@ -412,7 +412,7 @@ def _check_template(template: Mapping[str, Any]) -> None:
     if not NAME.fullmatch(queue):
         raise Rejected(f"{queue!r} is not a valid queue name", "give one with --queue")
     try:
-        text = exact.write(template.get("payload"), allow_nan=False)
+        text = exact_json.write(template.get("payload"), allow_nan=False)
     except ValueError:
         raise Rejected("the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source") from None
     except TypeError as error:

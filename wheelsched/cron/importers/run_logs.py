@@ -11,9 +11,9 @@ from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Final, Literal
 
-from wheelsched.core.documents import load_json
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import INSTANT_MS_MAX
+from wheelsched.core.json_documents import load_json
 from wheelsched.core.userfiles import check_encoding, normalise
 from wheelsched.cron import Zone
 from wheelsched.cron.importers.documents import whole_file

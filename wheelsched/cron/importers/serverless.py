@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from wheelsched.core import exact
-from wheelsched.core.documents import ParsedObject, load_one_json
+from wheelsched.core import exact_json
+from wheelsched.core.json_documents import ParsedObject, load_one_json
 from wheelsched.core.userfiles import InputError
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
 from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
@@ -238,4 +238,4 @@ def _input(value: Any, *, parses_body: bool) -> str | Unresolved | None:
             value = value | {"body": load_one_json(value["body"])}
         except InputError as error:
             return Unresolved(f"has a body that cannot be read: {error.what}", "the framework requires JSON there")
-    return exact.write(value)
+    return exact_json.write(value)

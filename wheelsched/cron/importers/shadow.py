@@ -11,8 +11,8 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData
-from wheelsched.cron.importers.logs import LoggedRun
 from wheelsched.cron.importers.plan import PlannedSchedule, Rejected, interval_ms, timing_of
+from wheelsched.cron.importers.run_logs import LoggedRun
 
 # A schedule that runs every minute has half a million runs a year. Comparing this many takes 10 seconds and 100 MB.
 RUNS_MAX: Final = 1_000_000

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from wheelsched.core import exact
-from wheelsched.core.documents import ParsedObject
+from wheelsched.core import exact_json
+from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.yaml_documents import json_scalar
 from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.plan import Rejected
@@ -124,7 +124,7 @@ def joined(parts: Sequence[Any]) -> str | Unresolved:
         elif isinstance(part, AmbiguousNumber):
             return _ambiguous(part)
         else:
-            texts.append(part if isinstance(part, str) else exact.write(part))
+            texts.append(part if isinstance(part, str) else exact_json.write(part))
     text = "".join(texts)
     return text if first is None else replace(first, pattern=text, resource=first.resource if text == GAP else None)
 

@@ -5,5 +5,5 @@ cluster as a whole. All state here is in memory, and a single node does not use 
 the log of the job's group.
 
 Read `claims.py` first: it describes the protocol and implements the worker's side, and `offers.py` implements the side of the job's leader.
-`coordinator.py` divides caps and rates among the nodes, and `allowances.py` is each node's client of it.
+`limit_coordinator.py` divides caps and rates among the nodes, and `limit_shares.py` is each node's client of it.
 """

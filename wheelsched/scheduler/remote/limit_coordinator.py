@@ -2,7 +2,7 @@
 
 `max_concurrency` limits the running jobs of all groups together, but different nodes lead different groups. So one node, the *coordinator*,
 gives each node an *allowance*: the number of the queue's jobs that it may run in the groups it leads. `LimitCoordinator` does the accounting. It
-reads no clock and does no I/O; `allowances.py` carries the reports.
+reads no clock and does no I/O; `limit_shares.py` carries the reports.
 
 The invariant `cap_holds` says that a queue never has more running jobs than its cap, whatever messages are lost, nodes fail or leaders
 change. It needs no timeout:

@@ -1,4 +1,4 @@
-"""This node's share of the cluster-wide concurrency caps and rate limits, obtained from the coordinator (`coordinator.py`).
+"""This node's share of the cluster-wide concurrency caps and rate limits, obtained from the coordinator (`limit_coordinator.py`).
 
 The coordinator is the leader of the meta group, because every node knows that leader and queue settings reach it first. For each queue with
 a cap or rate, a node reports its running jobs, ready jobs and current allowance:
@@ -32,7 +32,7 @@ from wheelsched.core.errors import NotLeader
 from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.remote.coordinator import (
+from wheelsched.scheduler.remote.limit_coordinator import (
     DONE,
     TOKENS_AGAIN_MS,
     TOKENS_MS,

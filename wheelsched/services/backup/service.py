@@ -16,13 +16,13 @@ import structlog
 from wheelsched import __version__
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
-from wheelsched.core.addresses import check_store_url
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.settings import Settings
+from wheelsched.core.urls import check_store_url
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
 from wheelsched.services.backup import Manifest, take_backup

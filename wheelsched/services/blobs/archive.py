@@ -28,7 +28,7 @@ from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store

@@ -22,7 +22,7 @@ from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.config import data_dir
-from wheelsched.runtime.containment import ErrorBoundary
+from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.store import Store
 from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
 

@@ -23,8 +23,8 @@ from wheelsched.model.events import EventFilter, Position, SinkProgress, SinkRow
 from wheelsched.model.signing import host_secret
 from wheelsched.scheduler.callback_targets import CallbackTargets, Target
 from wheelsched.services.callbacks.signing import SigningKeys
+from wheelsched.services.events.batch_queue import SinkBatchQueue
 from wheelsched.services.events.cloudevents import render
-from wheelsched.services.events.outbox import SinkBatchQueue
 from wheelsched.services.events.reader import SLICE_EVENTS, FeedReader
 
 log = structlog.get_logger()

@@ -4,14 +4,14 @@ A release serves its own format and the one before it. Format 0 is older, so it 
 stopped, and every node converts its own directory.
 
 Read `directory.py` first, which builds the new database beside the old one and swaps them. `rows.py` converts rows, and `log.py` applies
-the entries that the node had not applied yet. The replicas of a group stopped at different entries, so `sources.py` then keeps one of them,
+the entries that the node had not applied yet. The replicas of a group stopped at different entries, so `replica_selection.py` then keeps one of them,
 and the others receive it as a snapshot.
 
 Only node startup and `services/backup/verify.py` call into this package.
 """
 
 from wheelsched.services.format0.directory import convert_directory, finish_conversion, has_format_0
+from wheelsched.services.format0.replica_selection import answering_sources, settle_sources
 from wheelsched.services.format0.rows import check_row
-from wheelsched.services.format0.sources import answering_sources, settle_sources
 
 __all__ = ["answering_sources", "check_row", "convert_directory", "finish_conversion", "has_format_0", "settle_sources"]

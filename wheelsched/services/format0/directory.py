@@ -22,8 +22,8 @@ from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, decode_configuration
 from wheelsched.services.format0.log import apply_tail
+from wheelsched.services.format0.replica_selection import Position, add_positions
 from wheelsched.services.format0.rows import convert_group
-from wheelsched.services.format0.sources import Position, add_positions
 from wheelsched.store import Store, StoreCorrupt, StoreError, StoreRefused
 from wheelsched.store.directory import DB_NAME, DataDirectory, sync_directory
 from wheelsched.store.format import add_directory_format

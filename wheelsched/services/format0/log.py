@@ -26,7 +26,7 @@ def apply_tail(log: RaftLog, new: Store, group: int, state: GroupState, configur
     """Apply the rest of the old log to the converted rows and to `state`, and return the configuration after it.
 
     Entries that are not known to be committed are applied too. That is safe because only the replica with the most complete log is
-    kept (`sources.py`): Raft would have elected it, and committed the same entries.
+    kept (`replica_selection.py`): Raft would have elected it, and committed the same entries.
     """
     machine, last_index = GroupMachine(group), log.last_index(group)
     for first in range(state.applied_index + 1, last_index + 1, _READ_AT_ONCE):

@@ -29,7 +29,7 @@ from wheelsched.model.commands import AnyCommand, NoteTokensUsed
 from wheelsched.model.effects import Effect, TenantChanged, TokenChanged
 from wheelsched.model.tenants import DEFAULT, SYSTEM, Scope, TenantRow, TokenRow, scope_name
 from wheelsched.runtime.config import is_loopback
-from wheelsched.runtime.files import FileWatcher
+from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.services.tenants.ttl_cache import TtlCache
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
