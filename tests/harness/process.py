@@ -4,7 +4,7 @@ Nodes are forked from a process that has imported everything (`forkserver`), so 
 
 **What may be cut.** A killed process loses nothing that it had handed to the kernel; a power cut loses what no fsync covered.
 The sizes of the WAL files when an answer arrives say too little about that, for by then others have written on. So the node
-itself can be made to note (`notes`), at each sync, how long its WAL files are before the fsync begins (`Faults.on_sync`), and
+itself can be made to note (`notes`), at each sync, how long its WAL files are before the fsync begins (`FaultHooks.on_sync`), and
 to append those lengths to a file of ours after the fsync has returned and before anybody is told: before the store's own mark
 of it is written, and so before any answer leaves. After a kill every byte beyond the last noted length of a WAL file is one
 that no acknowledgement rests on, and `cut_wal` cuts off the end of the file at a random one of them. Everything before has to
@@ -240,7 +240,7 @@ class NotedStore(RocksStore):
 
 
 class _Notes:
-    """Lengths seen before an fsync, written down after it. Implements `Faults`."""
+    """Lengths seen before an fsync, written down after it. Implements `FaultHooks`."""
 
     def __init__(self, db_path: Path, notes: Path, sync_delay_s: float) -> None:
         self._db_path, self._sync_delay_s = db_path, sync_delay_s
@@ -262,7 +262,7 @@ class _Notes:
 
 
 class _SlowDisk:
-    """A disk whose fsyncs take as much longer as a file says. Implements `Faults`."""
+    """A disk whose fsyncs take as much longer as a file says. Implements `FaultHooks`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

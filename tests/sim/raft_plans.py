@@ -21,6 +21,7 @@ from wheelsched.raft import (
     Append,
     Change,
     ChangeKind,
+    ConfChangeMode,
     Configuration,
     InstallSnapshot,
     PreVoteRequest,
@@ -357,7 +358,7 @@ def churn(stage: Stage, a: Node) -> None:
             stage.add_blank(change.node_id)
             if change.kind is ChangeKind.ADD_VOTER and stage.world.nodes[change.node_id] not in [a, *old, *new]:
                 new.append(stage.world.nodes[change.node_id])
-        stage._note(f"change {changes} {a.core.propose_conf(changes, stage.chance.choice(list(Mode)))}")
+        stage._note(f"change {changes} {a.core.propose_conf(changes, stage.chance.choice(list(ConfChangeMode)))}")
         a.core.tick()
         stage.converse([a, *new, *stage.some(old)], stage.chance.randint(3, 9), slow=slow)
     stage.put(a)

@@ -109,7 +109,7 @@ class PlayedGroup:
 
 
 class PlayedLocal:
-    """`LocalGroups` of a played node."""
+    """`MembershipRpcHandler` of a played node."""
 
     def __init__(self, world: PlayedCluster, node: int) -> None:
         self.world, self.node = world, node

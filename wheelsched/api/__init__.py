@@ -5,7 +5,8 @@ error, progress) pass through byte for byte. Errors are returned as problem+json
 
 Read `routes.py` first. Each endpoint is one row there, and `/openapi.json` is generated from the same rows. Then read:
 
-- `app.py`: the steps that every request goes through. It uses `origin_policy.py` (cross-site checks) and `forwarding.py` (reaching a leader).
+- `app.py`: the steps that every request goes through. It uses `origin_policy.py` (cross-site checks) and `forwarding.py` (reaching a
+  leader).
 - `handlers/`: one module per resource.
 - `codec/`: parses requests and renders responses. The body schemas themselves are in `core/schemas/`.
 - `context/`: `Request`, `Response` and the state that requests share.

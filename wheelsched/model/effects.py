@@ -53,7 +53,7 @@ class ScheduleChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class OccurrencesSkipped(msgspec.Struct, frozen=True, gc=False):
-    """Occurrences of a schedule were skipped. `reason` is a `schedules.Reason`."""
+    """Occurrences of a schedule were skipped. `reason` is a `schedules.SkipReason`."""
 
     tenant: str
     name: str

@@ -3,7 +3,7 @@
 All jobs of a key are in one partition, so one command can decide a conflict. The key's text is in the job's state row (`JobState.job_key`);
 the index refers to it by `ids.key_digest`. Its rows are in the family `schedules`, behind the group:
 
-j digest                    KeyRow, as long as the key has an unfinished job
+j digest                    JobKeySummary, as long as the key has an unfinished job
 i digest section position   empty: a job's entry in one of the key's sections
 l job id                    Links to the key's next older and newer job, unless the job is alone
 

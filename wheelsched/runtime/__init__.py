@@ -7,7 +7,8 @@ The package guarantees three things:
 - Recording a metric takes less than a microsecond and no lock, so hot paths can afford it.
 
 Read `clock.py` first. `config.py` builds the `Settings` of `core/settings.py` from YAML and the environment, and `metrics.py` holds the
-counters. `file_watcher.py` reloads tokens and certificates while the node runs, and `tls.py` accepts TLS connections from clients and peers.
+counters. `file_watcher.py` reloads tokens and certificates while the node runs, and `tls.py` accepts TLS connections from clients and
+peers.
 """
 
 from wheelsched.runtime.clock import RealClock, VirtualClock

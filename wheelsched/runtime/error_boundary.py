@@ -1,8 +1,9 @@
 """The rule for shared loops and processes: one bad value or one failing dependency affects only its own job.
 
 The executor serves all tenants, and a node stops when one of its background tasks raises. So every unit of work in them (one callback,
-one batch of a sink, one sweep of object storage) runs inside `ErrorBoundary`. An unexpected exception then fails that unit alone, and the code
-after the block records the failure or schedules a retry. Expected failures are still handled where they occur; this is the last resort.
+one batch of a sink, one sweep of object storage) runs inside `ErrorBoundary`. An unexpected exception then fails that unit alone, and the
+code after the block records the failure or schedules a retry. Expected failures are still handled where they occur; this is the last
+resort.
 
 Values that arrive together are also decoded and encoded one by one if they fail together, so that a bad one does not fail its neighbours.
 """

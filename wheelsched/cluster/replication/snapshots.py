@@ -110,8 +110,8 @@ class SnapshotView:
     async def chunks(self, bytes_max: int = SENT_BYTES_MAX) -> AsyncIterator[bytes]:
         """Yield the snapshot as encoded chunks. Call this only once: the view's cursors keep old rows alive, so it drops them as it goes.
 
-        A chunk larger than `bytes_max` is split into `ChunkPart` chunks. A release that only knows storage format 1 cannot read those, but it
-        would reject the oversized chunk too.
+        A chunk larger than `bytes_max` is split into `ChunkPart` chunks. A release that only knows storage format 1 cannot read those, but
+        it would reject the oversized chunk too.
         """
         yield _encode_chunk(self._header)
         crc = count = 0

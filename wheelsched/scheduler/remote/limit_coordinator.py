@@ -1,8 +1,8 @@
 """Divides each queue's concurrency cap and rate limit among the nodes of a cluster.
 
 `max_concurrency` limits the running jobs of all groups together, but different nodes lead different groups. So one node, the *coordinator*,
-gives each node an *allowance*: the number of the queue's jobs that it may run in the groups it leads. `LimitCoordinator` does the accounting. It
-reads no clock and does no I/O; `limit_shares.py` carries the reports.
+gives each node an *allowance*: the number of the queue's jobs that it may run in the groups it leads. `LimitCoordinator` does the
+accounting. It reads no clock and does no I/O; `limit_shares.py` carries the reports.
 
 The invariant `cap_holds` says that a queue never has more running jobs than its cap, whatever messages are lost, nodes fail or leaders
 change. It needs no timeout:
@@ -233,8 +233,8 @@ class _Ledger:
     ) -> _NodeShare | None:
         """Start a new record of a node's share, on its first report or after it has restarted or its groups have changed.
 
-        `before` is its previous record. Jobs that may still run in the groups that it lost keep counting, as a `_UnreportedJobs`. Return None if
-        other nodes have taken over all its groups.
+        `before` is its previous record. Jobs that may still run in the groups that it lost keep counting, as `_UnreportedJobs`. Return
+        None if other nodes have taken over all its groups.
         """
         if before is not None:
             # A group also counts as lost if it is reported with an older term, as in a delayed report from an earlier process run.

@@ -104,8 +104,8 @@ class LimitShareClient:
     It reports the node's usage to the *coordinator*, the node that divides the limits. The response has an *allowance*, which is how many
     jobs this node may run at once, and rate tokens.
 
-    It implements `scheduler.queues.LimitSharingHook`, and hosts the `LimitCoordinator` while this node leads the meta group. `request` sends an
-    RPC and `peers` lists the other nodes, as in `LeaderRouter`.
+    It implements `scheduler.queues.LimitSharingHook`, and hosts the `LimitCoordinator` while this node leads the meta group. `request`
+    sends an RPC and `peers` lists the other nodes, as in `LeaderRouter`.
     """
 
     METHODS: Final = frozenset({REPORT_USE.name, ASK_REPORT.name, META_POSITION.name})
