@@ -23,7 +23,7 @@ pytest_plugins = ["tests.support.fixtures"]
 
 # No deadline: two shared cores make one example in a thousand slow, which says nothing about the code. `print_blob` gives the
 # line that replays a failure; a failing example of CI can so be run anywhere. CI draws the same examples each time, so that what it
-# judges is the change; fresh ones are drawn by every other run, and the simulators try fresh seeds always.
+# judges is the change; fresh ones are drawn by every other run. The simulators do the same (`harness/seeds.py`).
 settings.register_profile("dev", deadline=None, print_blob=True, max_examples=50)
 settings.register_profile(
     "ci", deadline=None, print_blob=True, derandomize=True, max_examples=100, suppress_health_check=[HealthCheck.too_slow], database=None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import subprocess
 import sys
 import time
@@ -17,6 +16,7 @@ from http_calls import Http
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import size
+from tests.harness.seeds import fresh_seed
 from tests.sim.chaos import Beat, Event, Hold, Plan, Report, Seen, check_reads, most_at_once
 
 FAULTS = size("E2E_CHAOS_FAULTS", 5)
@@ -112,7 +112,7 @@ def test_each_node_stops_at_sigterm_and_comes_back(cluster: ClusterProcesses) ->
 @pytest.mark.timeout(120 + 60 * FAULTS)
 def test_a_cluster_keeps_its_word_through_faults(tmp_path: Path) -> None:
     """Kills, cuts, stops and stepped clocks under load, then the history of all clients against the cluster; see tests/sim/chaos.py."""
-    seed = random.SystemRandom().randrange(10**6)
+    seed = fresh_seed(10**6)
     command = [sys.executable, "-m", "tests.sim.chaos", "--faults", str(FAULTS), "--seed", str(seed)]
     command += ["--kinds", "kill,cut,one_way,term,clock", "--data-dir", str(tmp_path / "chaos")]
     run = subprocess.run(command, capture_output=True, text=True, check=False)

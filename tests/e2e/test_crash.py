@@ -13,6 +13,7 @@ import pytest
 from http_calls import Http
 
 from tests.harness.process import MakeNode, NodeFailed, cut_wal, size, synced_lengths, wal_lengths
+from tests.harness.seeds import fresh_seed
 from wheelsched.store.directory import DB_NAME
 
 ROUNDS = size("E2E_CRASH_ROUNDS", 6)
@@ -23,7 +24,7 @@ ROUNDS = size("E2E_CRASH_ROUNDS", 6)
 @pytest.mark.parametrize("options", [(), ("--cut-wal",)], ids=("killed", "killed and WAL cut"))
 def test_a_node_killed_under_load_keeps_its_word(options: tuple[str, ...], tmp_path: Path) -> None:
     """Rounds of load and SIGKILL, then the history of the clients against what the node tells; see tests/sim/crash.py."""
-    seed = random.SystemRandom().randrange(10**6)
+    seed = fresh_seed(10**6)
     command = [sys.executable, "-m", "tests.sim.crash", "--rounds", str(ROUNDS), "--seed", str(seed), *options]
     run = subprocess.run([*command, "--data-dir", str(tmp_path / "crash")], capture_output=True, text=True, check=False)
     print(run.stdout)
@@ -35,7 +36,7 @@ def test_a_node_killed_under_load_keeps_its_word(options: tuple[str, ...], tmp_p
 @pytest.mark.parametrize("options", [(), ("--virtual",)], ids=("real clock", "virtual clock"))
 def test_schedules_of_a_node_killed_again_and_again_lose_no_occurrence(options: tuple[str, ...], tmp_path: Path) -> None:
     """Rounds of changes and SIGKILL, then the account of every schedule's occurrences; see tests/sim/crash_schedules.py."""
-    seed = random.SystemRandom().randrange(10**6)
+    seed = fresh_seed(10**6)
     rounds = max(ROUNDS // 3, 2)
     command = [sys.executable, "-m", "tests.sim.crash", "--schedules", "--rounds", str(rounds), "--seed", str(seed), *options]
     run = subprocess.run([*command, "--data-dir", str(tmp_path / "crash")], capture_output=True, text=True, check=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 from http_calls import Http
 
 from tests.harness.process import MakeNode, size
+from tests.harness.seeds import fresh_seed
 from wheelsched.core.tokens import new_token
 
 EXAMPLES = size("E2E_SCHEMA_EXAMPLES", 5)
@@ -32,7 +32,7 @@ def test_answers_are_as_documented_whatever_is_sent(make_node: MakeNode, tmp_pat
     # Callbacks and sinks get made-up URLs. With a proxy on a closed loopback port, none of them is looked up or dialled.
     node = make_node(settings={"auth.mode": "token", "auth.admin_token_file": file, "executor.proxy": "http://127.0.0.1:1"})
     node.start()
-    seed = size("E2E_SCHEMA_SEED", random.SystemRandom().randrange(10**6))
+    seed = size("E2E_SCHEMA_SEED", fresh_seed(10**6))
     command = [
         sys.executable,
         "-m",

@@ -18,6 +18,7 @@ import pytest
 from http_calls import Http, wait_until
 
 from tests.harness.process import MakeNode, NodeProcess, size
+from tests.harness.seeds import fresh_seed
 from wheelsched.core import limits
 
 FUZZ_ROUNDS = size("E2E_SOCKET_ROUNDS", 600)
@@ -183,7 +184,7 @@ def open_files(pid: int) -> int:
 @pytest.mark.linux
 def test_mutated_requests_leave_nothing_behind(node: NodeProcess, http: Http) -> None:
     """No 500, no connection that stays, no memory that grows with what was refused."""
-    seed = random.SystemRandom().randrange(10**6)
+    seed = fresh_seed(10**6)
     rng = random.Random(seed)
     (job,) = (http.create(), http.claim(lease_s=600))[1]
     token = job["lease_token"]

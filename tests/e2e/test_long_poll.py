@@ -21,6 +21,7 @@ import pytest
 from http_calls import Http, wait_until
 
 from tests.harness.process import NodeProcess, size
+from tests.harness.seeds import fresh_seed
 
 WAITERS = size("E2E_WAITERS", 100)
 HANGUP_ROUNDS = size("E2E_HANGUP_ROUNDS", 60)
@@ -190,7 +191,7 @@ async def hang_up_once(url: str, queue: str, hangup: Hangup) -> float:
 async def test_hanging_up_while_a_job_becomes_ready_loses_nothing(node: NodeProcess, http: Http) -> None:
     """Clients leave within 5 ms of a job becoming ready, by a close or by a reset with the answer unread. The job is with the next
     client long before a lease could end, as attempt 1, and the story of each job has one counted attempt."""
-    seed = random.SystemRandom().randrange(10**6)
+    seed = fresh_seed(10**6)
     print(f"seed {seed}")
     rng = random.Random(seed)
     rounds = [(f"q{number}", a_hangup(rng)) for number in range(HANGUP_ROUNDS)]

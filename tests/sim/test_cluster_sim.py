@@ -7,7 +7,6 @@ mutants: drivers with one deliberate bug each, every one of which must be caught
 from __future__ import annotations
 
 import dataclasses
-import random
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from tests.harness.seeds import fresh_seeds
 from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
@@ -45,7 +45,7 @@ def test_a_cluster_keeps_its_promises_under_faults(seeds: range) -> None:
 
 def test_a_cluster_keeps_its_promises_on_new_seeds() -> None:
     """New seeds in every run; they are printed, so that a run that found nothing can be told apart from one that did not look."""
-    seeds = [random.SystemRandom().getrandbits(32) for _ in range(FRESH_COUNT)]
+    seeds = fresh_seeds(FRESH_COUNT)
     print("fresh seeds:", *seeds)
     counts = run_seeds(seeds, steps=STEPS)
     assert counts["replies"] > 0 and counts["leaderships"] >= 2 * FRESH_COUNT, "the clusters did something"

@@ -14,6 +14,7 @@ import sys
 
 import pytest
 
+from tests.harness.seeds import fresh_seed
 from tests.harness.virtual_loop import OWNER, NothingLeft, VirtualLoop
 from tests.harness.world import ClusterBroken
 from tests.sim import mutants
@@ -92,7 +93,7 @@ def test_a_cluster_keeps_its_promises_under_faults(seed: int) -> None:
 
 def test_a_cluster_keeps_its_promises_under_new_faults() -> None:
     """A new seed in every run; it is printed, so that a run that found nothing can be told apart from one that did not look."""
-    seed = random.SystemRandom().getrandbits(32)
+    seed = fresh_seed()
     print("fresh seed:", seed)
     run_seed(seed, steps=STEPS)
 

@@ -6,7 +6,6 @@ A failure names its seed, shows the last events, and prints the command that rep
 from __future__ import annotations
 
 import asyncio
-import random
 import subprocess
 import sys
 
@@ -14,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.harness.process import share
+from tests.harness.seeds import fresh_seeds
 from tests.sim.simulate_node import SeedFailed, Simulation, quiet_logs, run_seed
 
 STEPS = 30
@@ -34,7 +34,7 @@ def test_a_node_agrees_with_the_obvious_model_through_random_days(seeds: range) 
 
 def test_a_node_agrees_with_the_obvious_model_on_new_days() -> None:
     """New seeds in every run; they are printed, so that a run that found nothing can be told apart from one that did not look."""
-    seeds = [random.SystemRandom().getrandbits(32) for _ in range(FRESH_COUNT)]
+    seeds = fresh_seeds(FRESH_COUNT)
     print("fresh seeds:", *seeds)
     for seed in seeds:
         run_seed(seed, steps=STEPS)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import random
 import subprocess
 import sys
 
 import pytest
 
 from tests.harness.process import share
+from tests.harness.seeds import fresh_seed
 from tests.sim import mutants
 from tests.sim.simulate_node import quiet_logs
 from tests.sim.simulate_plans import PLANS, run_plan
@@ -24,7 +24,7 @@ def _quiet() -> None:
 @pytest.mark.parametrize("plan", PLANS)
 def test_a_cluster_keeps_its_promises_where_it_is_hard(plan: str) -> None:
     """Also with a new seed in every run; it is printed, so that a run that found nothing can be told apart from one that did not look."""
-    fresh = random.SystemRandom().getrandbits(32)
+    fresh = fresh_seed()
     print("fresh seed:", fresh)
     for seed in (*FIXED, fresh):
         run_plan(plan, seed)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
 
 import pytest
 
 from tests.harness.process import share
+from tests.harness.seeds import fresh_seeds
 from tests.sim.simulate_node import quiet_logs
 from tests.sim.simulate_schedules import Simulation, run_seed
 from wheelsched.model import keys
@@ -30,7 +30,7 @@ def test_no_occurrence_is_lost_or_made_twice_through_random_days(seeds: range) -
 
 
 def test_no_occurrence_is_lost_or_made_twice_on_new_days() -> None:
-    seeds = [random.SystemRandom().getrandbits(32) for _ in range(FRESH_COUNT)]
+    seeds = fresh_seeds(FRESH_COUNT)
     print("fresh seeds:", *seeds)
     for seed in seeds:
         run_seed(seed, steps=STEPS)

@@ -16,6 +16,7 @@ from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
 
 from tests.harness.process import share
+from tests.harness.seeds import fresh_seed
 from tests.support.cron_reference import DAY_MINUTES, Draw, Reference, Wall, daily_runs, tzif, zone_info, zone_info_of
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import (
@@ -45,7 +46,7 @@ FIRST_MS, LAST_MS = 0, 4_102_444_800_000  # 1970 to 2100
 ODD_CLOCK, ODD_UNTIL_MS = "Africa/Monrovia", 64_000_000_000
 # A new one each run; the failing test shows it, and setting it replays the run.
 ZONES_FRACTION = float(os.environ.get("WHEELSCHED_TEST_ZONES") or 1 / 3)
-SEED = int(os.environ.get("WHEELSCHED_TEST_SEED") or random.SystemRandom().getrandbits(32))
+SEED = int(os.environ.get("WHEELSCHED_TEST_SEED") or fresh_seed())
 EXPRESSIONS_A_WINDOW, WINDOW_MINUTES = 4, 3 * DAY_MINUTES
 # Lines of Python executed by one search: measured 1,250 for the rarest, and each is some 50 ns.
 LINES_MAX = 3_000
