@@ -1,7 +1,7 @@
 """Whole nodes of a cluster in the simulated world (`world.py`).
 
 `VirtualCluster` owns the nodes; each outlives its process as its disk and its machine's clock. A node is started as
-`node/build.py` does it, without sockets: what the transport would hand in and out goes through `PeerNetwork`, as the bytes that
+`node/build.py` does it, without sockets: what the transport would hand in and out goes through `Network`, as the bytes that
 would travel. Everything here is of one thread and one seed.
 """
 
@@ -19,7 +19,7 @@ from msgspec.structs import replace as with_fields
 
 from tests.harness.http import open_api
 from tests.harness.virtual_loop import START_MS, VirtualLoop
-from tests.harness.world import ClusterBroken, Machine, PeerNetwork, Weather, World, ensure
+from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
 from wheelsched.api.codec.history import archive_line
 from wheelsched.cluster.replication.apply import AppliedGroup, PendingEntry
@@ -41,7 +41,7 @@ from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
 from wheelsched.node.clock_guard import ClockGuard
 from wheelsched.node.components import Components
-from wheelsched.node.components import PeerNetwork as NodeNetwork
+from wheelsched.node.components import PeerNetwork
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
 from wheelsched.runtime.clock import GuardedClock
@@ -89,7 +89,7 @@ class SeenClock(GuardedClock):
         return wall_ms
 
 
-class CallNetwork(PeerNetwork):
+class CallNetwork(Network):
     """What whole nodes need beside: requests, each on a connection of its own, and pings."""
 
     def __init__(self, cluster: VirtualCluster) -> None:
@@ -223,7 +223,7 @@ class VirtualNode(Machine):
         self.offsets = ClockOffsets(len(cluster.nodes))
         settings: Settings = with_fields(cluster.settings, node=with_fields(cluster.settings.node, id=f"n{self.node_id}"))
         others = [node for node in cluster.nodes if node != self.node_id]
-        network = NodeNetwork(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockGuard(clock, self.offsets))
+        network = PeerNetwork(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockGuard(clock, self.offsets))
         make_replicas = partial(self._make_replicas, clock, rng)
         node = Node(
             settings,
