@@ -14,7 +14,7 @@ import pytest
 from http_calls import Http
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.store.disk import DiskSpace
+from wheelsched.store.disk_space import DiskSpace
 
 FILES_MAX = 256
 

@@ -123,7 +123,7 @@ def test_a_bucket_that_hangs_does_not_delay_the_exit(monkeypatch: pytest.MonkeyP
     is_over = Event()
     with mock_bucket(monkeypatch) as bucket:
         bucket.intercept = lambda _: is_over.wait(120) and None
-        script = "import asyncio; from wheelsched.store.objects import ObjectStore as S\n"
+        script = "import asyncio; from wheelsched.store.object_store import ObjectStore as S\n"
         script += "async def main(): task = asyncio.create_task(S('s3://bucket', '').size('a')); await asyncio.to_thread(input)\n"
         with subprocess.Popen([sys.executable, "-c", script + "asyncio.run(main())"], stdin=subprocess.PIPE) as process:
             try:

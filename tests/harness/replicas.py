@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.apply import EffectSink
-from wheelsched.cluster.replication.peers import NoPeers
+from wheelsched.cluster.replication.peer_outbox import NoPeers
 from wheelsched.core.clock import Clock
 from wheelsched.raft import make_configuration
 from wheelsched.store import Store

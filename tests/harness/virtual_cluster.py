@@ -39,9 +39,8 @@ from wheelsched.model import keys
 from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
-from wheelsched.node.clock_guard import ClockGuard
-from wheelsched.node.components import Components
-from wheelsched.node.components import PeerNetwork
+from wheelsched.node.clock_skew_check import ClockGuard
+from wheelsched.node.components import Components, PeerNetwork
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
 from wheelsched.runtime.clock import GuardedClock

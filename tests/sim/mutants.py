@@ -51,12 +51,12 @@ from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.inflight_proposals import InflightProposals
-from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_coordinator import _Ledger
 from wheelsched.scheduler.structures import split_by_queue
+from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.scheduler.timetable import Timetable
 from wheelsched.services.attempts import AttemptService

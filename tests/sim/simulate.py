@@ -52,7 +52,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-import wheelsched.scheduler.loader as loader_module
+import wheelsched.scheduler.timer_loader as loader_module
 from tests.harness.http import call
 from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import Down, Gone, VirtualCluster, VirtualNode, Watcher

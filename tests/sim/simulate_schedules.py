@@ -28,7 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
-import wheelsched.scheduler.loader as loader_module
+import wheelsched.scheduler.timer_loader as loader_module
 from tests.harness.checks import all_rows, check_audit, check_rows, check_schedules
 from tests.harness.node import DirectNode, make_settings
 from tests.harness.zones import ZoneFiles

@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.commands import Call, ScriptedNode
 from tests.support.imports_reference import NOW_MS
-from wheelsched.cli import remote
+from wheelsched.cli import node_client
 from wheelsched.cli.importing import common
 from wheelsched.cli.main import main
 from wheelsched.client import Backoff
@@ -25,8 +25,8 @@ def fake() -> Iterator[ScriptedNode]:
 
 @pytest.fixture
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote, "BACKOFF", Backoff(initial_s=0, cap_s=0))
-    monkeypatch.setattr(remote, "RETRIES", 2)
+    monkeypatch.setattr(node_client, "BACKOFF", Backoff(initial_s=0, cap_s=0))
+    monkeypatch.setattr(node_client, "RETRIES", 2)
 
 
 @pytest.fixture

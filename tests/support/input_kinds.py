@@ -15,7 +15,7 @@ import click
 
 from tests.support.aws_samples import CLOUDFORMATION_JSON, EXPORT, SAM, SERVERLESS
 from tests.support.imports_reference import NOW_MS, ZONES, the_settings
-from wheelsched.cli.batching import lines_of
+from wheelsched.cli.batch_requests import lines_of
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.flows import _tasks_of, _YamlValue
 from wheelsched.cli.importing.common import read_file

@@ -13,9 +13,9 @@ from tests.support.builders import EngineGroup
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.planner import CHANGES_MAX
 from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved
-from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupReport, GroupStep, GroupStepKind, NodeReport, ReplicaReport
+from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupReport, GroupStep, GroupStepKind, NodeReport, ReplicaReport
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
-from wheelsched.cluster.replication.conf_change import check_change
+from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.transport import NotConnected
 from wheelsched.core.errors import NotLeader, Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
@@ -199,7 +199,7 @@ class PlayedCluster:
         return self
 
     def _founding(self) -> Any:
-        from wheelsched.cluster.membership.placement import InitialCluster
+        from wheelsched.cluster.membership.initial_placement import InitialCluster
 
         return InitialCluster.of(settings_of(self.names, self.names[0], factor=self.factor))
 

@@ -32,7 +32,7 @@ from multidict import CIMultiDict, MultiMapping
 
 from wheelsched._native import compiled
 from wheelsched.api.context.request import Response
-from wheelsched.api.disconnects import JUDGE_AFTER_S, UnconfirmedClaims, came_through_proxy, probe_while_silent, was_reset
+from wheelsched.api.undelivered_claims import JUDGE_AFTER_S, UnconfirmedClaims, came_through_proxy, probe_while_silent, was_reset
 from wheelsched.core import limits
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unavailable, UnsupportedTransferCoding, WheelschedError
 from wheelsched.core.schemas.strict_json import shown
@@ -333,7 +333,7 @@ class Connection(BaseProtocol):
             # TLS has no half-close. `connection_lost` follows, and reports whether this was a reset.
             return None
         if self._unconfirmed:
-            # It is not yet known whether the client read the claim response. See case 4 in `disconnects.py`.
+            # It is not yet known whether the client read the claim response. See case 4 in `undelivered_claims.py`.
             self._loop.call_later(JUDGE_AFTER_S, self._judge)
             return True
         if self._waiter is not None or self._is_poll:
@@ -623,7 +623,7 @@ class Connection(BaseProtocol):
         if self._paused:
             await self._drained()
         if jobs and (self._server.is_behind_proxy or (message is not None and came_through_proxy(message.headers))):
-            self._unconfirmed.arrived()  # see case 6 in `disconnects.py`
+            self._unconfirmed.arrived()  # see case 6 in `undelivered_claims.py`
         if pieces is not None:
             await self._write_pieces(transport, pieces)
 

@@ -16,8 +16,8 @@ import structlog
 from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
 from wheelsched.api.context.metrics import ConnectionStatistics
-from wheelsched.api.disconnects import UndeliveredJobReleaser, within_give_back_limit
 from wheelsched.api.executor_api import ExecutorApi
+from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, within_give_back_limit
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node

@@ -6,7 +6,7 @@ Guarantees:
 - A failure is reported in one sentence that includes a remedy.
 
 Read `main.py` first (the command tree), then `serve.py` (how a node starts and stops). There is one module per noun, such as `jobs.py`.
-They share `options.py`, `remote.py` (requests), `output.py` (printing) and `batching.py` (batches).
+They share `options.py`, `node_client.py` (requests), `output.py` (printing) and `batch_requests.py` (batches).
 """
 
 from wheelsched.cli.main import main

@@ -13,9 +13,9 @@ import click
 
 from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
+from wheelsched.cli.node_client import Remote
 from wheelsched.cli.options import Session, json_option, remote_options
 from wheelsched.cli.output import Output
-from wheelsched.cli.remote import Remote
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
@@ -102,7 +102,7 @@ def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) ->
     """Resolve PATH to a local directory. A backup in a bucket is downloaded to a temporary one, which lasts until the command ends."""
     from wheelsched.runtime.logs import setup_logs
     from wheelsched.services.backup.object_store import fetch, is_url
-    from wheelsched.store.objects import ObjectStore
+    from wheelsched.store.object_store import ObjectStore
 
     if path is None:
         return None

@@ -16,12 +16,12 @@ from itertools import count
 from typing import IO, Any, Final, Generic, TypeVar, cast
 
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
+from wheelsched.cli.node_client import TEMPORARY_ERRORS, BatchItemResult, Remote
 from wheelsched.cli.options import Session
-from wheelsched.cli.remote import TEMPORARY_ERRORS, BatchItemResult, Remote
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
 from wheelsched.core.json_documents import load_json, load_one_json
-from wheelsched.core.userfiles import FILE_BYTES_MAX, MIB, InputError, encoding_of, normalise, read_text
+from wheelsched.core.text_files import FILE_BYTES_MAX, MIB, InputError, encoding_of, normalise, read_text
 
 P = TypeVar("P")  # an item's identifier, such as its line number or name
 

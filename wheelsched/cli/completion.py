@@ -9,9 +9,9 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
+from wheelsched.cli.node_client import Remote
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
-from wheelsched.cli.remote import Remote
 from wheelsched.client.access import AccessOptions
 from wheelsched.core.urls import DEFAULT_URL
 

@@ -14,7 +14,7 @@ from wheelsched.cli.options import JsonValue, Session, remote_options, require_c
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.schemas.enums import FINAL
-from wheelsched.core.userfiles import InputError
+from wheelsched.core.text_files import InputError
 
 Tasks = Mapping[str, Mapping[str, Any]]  # the `tasks` field of a flow's response
 

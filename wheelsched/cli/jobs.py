@@ -10,7 +10,7 @@ from typing import IO, Any, Final, get_args
 import click
 
 from wheelsched.cli import flows
-from wheelsched.cli.batching import each, lines_of, once, report_lines, send
+from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
 from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases

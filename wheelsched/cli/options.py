@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from wheelsched.cli.node_client import Remote
 from wheelsched.cli.output import Output
-from wheelsched.cli.remote import Remote
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.client.access import AccessOptions
 from wheelsched.core import exact_json
@@ -20,8 +20,8 @@ from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import to_rfc_3339
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.text_files import InputError, read_text
 from wheelsched.core.urls import DEFAULT_URL
-from wheelsched.core.userfiles import InputError, read_text
 
 F = TypeVar("F", bound=Callable[..., Any])
 

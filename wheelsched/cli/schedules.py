@@ -9,7 +9,7 @@ from typing import IO, Any, Final
 
 import click
 
-from wheelsched.cli.batching import each, lines_of, once, report_lines, send
+from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.userfiles import InputError, check_encoding
+from wheelsched.core.text_files import InputError, check_encoding
 
 _SPACE: Final = re.compile("[ \t\r\n\ufeff]*")
 

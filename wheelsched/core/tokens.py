@@ -8,7 +8,7 @@ import secrets
 from contextlib import suppress
 from typing import Final
 
-from wheelsched.core.userfiles import InputError, decode
+from wheelsched.core.text_files import InputError, decode
 
 _SECRET_BYTES: Final = 32
 _TOKEN: Final = re.compile(r"[!-~]{32,256}\Z")

@@ -15,7 +15,7 @@ import yaml
 
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, reject_repeated_keys
-from wheelsched.core.userfiles import MIB, STRAY_BYTE, InputError, check_encoding, normalise
+from wheelsched.core.text_files import MIB, STRAY_BYTE, InputError, check_encoding, normalise
 
 DEPTH_MAX: Final = 200
 ALIASED_VALUES_MAX: Final = 1_000_000

@@ -23,11 +23,11 @@ Read `instants.py` first, then `counting.py` and `matching.py`. `expression.py` 
 dialects, `zones.py` and `tzif.py` the zone data, and `intervals.py` intervals. `importers/` converts other schedulers' schedules.
 """
 
-from wheelsched.cron.advice import warnings
 from wheelsched.cron.counting import count_between
 from wheelsched.cron.expression import CronExpression, DstKind, parse
 from wheelsched.cron.instants import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
 from wheelsched.cron.intervals import count_every, last_every, next_every
+from wheelsched.cron.schedule_warnings import warnings
 from wheelsched.cron.timing import Timing, jitter_of
 from wheelsched.cron.translation import Translation, translate
 from wheelsched.cron.zones import Transition, Zone, ZoneData, changed_zones

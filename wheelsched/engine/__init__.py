@@ -16,8 +16,8 @@ one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
 `job_cache.py` and `fast_path.py` only add speed: the first saves reads, and the second applies common commands in compiled code.
 """
 
+from wheelsched.engine.entry_writes import StateReader, Transaction
 from wheelsched.engine.job_cache import JobCache
 from wheelsched.engine.machine import GroupMachine
-from wheelsched.engine.transaction import StateReader, Transaction
 
 __all__ = ["GroupMachine", "JobCache", "StateReader", "Transaction"]

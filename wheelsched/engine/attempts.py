@@ -17,7 +17,7 @@ from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYIN
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
-from wheelsched.model.rates import encode_last_start, last_start_key
+from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
 from wheelsched.model.rows import JobState, decode_attempt
 from wheelsched.model.states import Outcome, Status
 

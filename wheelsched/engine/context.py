@@ -11,8 +11,8 @@ from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
 from wheelsched.engine.blobs import free_blobs, keep_blobs
+from wheelsched.engine.entry_writes import Transaction
 from wheelsched.engine.job_key_index import JobKeyIndex
-from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.model.commands import Create, Reply

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
 from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_found
-from wheelsched.engine.flow_slots import slots_of
+from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.flows import Flow, flow_of, next_status
 from wheelsched.model.commands import ClearTasks, Reply
 from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow, is_running_flow

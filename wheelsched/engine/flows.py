@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import flow_task_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, SUCCEEDED, ApplyContext, placed
-from wheelsched.engine.flow_slots import slots_of
+from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.model import keys
 from wheelsched.model.commands import Create
 from wheelsched.model.flows import (

@@ -16,7 +16,7 @@ from wheelsched.engine.schedules import forget_schedule, withdraw
 from wheelsched.model import keys, tenants
 from wheelsched.model.commands import CreateToken, DropTenant, NoteTokensUsed, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.effects import QueueChanged, TenantChanged, TokenChanged
-from wheelsched.model.rates import last_starts_prefix
+from wheelsched.model.rate_limit_rows import last_starts_prefix
 from wheelsched.model.rows import decode_definition, decode_done
 from wheelsched.model.signing import signing_row_key
 from wheelsched.model.tenants import TenantRow, TokenRow, has_expired, token_key

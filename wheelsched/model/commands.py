@@ -117,7 +117,7 @@ class Claim(Command, frozen=True, tag="l"):
     jobs: list[tuple[bytes, int]]  # (job id, version); version 0 matches any
     lease_ms: int
     worker: str = ""
-    is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rates.py`)
+    is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rate_limit_rows.py`)
 
 
 class Complete(Command, frozen=True, tag="d"):

@@ -133,7 +133,7 @@ def queue_row_key(tenant: str, queue: str) -> bytes:
 
 # In the `schedules` family, a letter after the group gives the kind of row:
 # - `d`: a definition; `c`: a course; `r`: a run (an empty row); `k`: skipped occurrences; `f`: a flow's progress.
-# - `x`: a `Cancel` that `overlap: replace` has deferred; `g`: the slots of `engine/flow_slots.py` (both from format 2 on).
+# - `x`: a `Cancel` that `overlap: replace` has deferred; `g`: the slots of `engine/flow_concurrency.py` (both from format 2 on).
 # - `i`, `j` and `l`: the index of job keys (`job_keys.py`).
 
 

@@ -62,7 +62,7 @@ class TenantRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     max_stored_bytes: int = -1
     max_due_per_minute: int = -1
     created_at_ms: int = 0  # older audit rows belong to an earlier tenant with the same name
-    reject_credentials: bool = False  # see `api/codec/credentials.py`
+    reject_credentials: bool = False  # see `api/codec/credential_detection.py`
 
 
 class TokenRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -16,11 +16,11 @@ import structlog
 from wheelsched import __version__
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.service import MembershipService, use_members
 from wheelsched.cluster.membership.table import MemberTable
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.peers import NoPeers
+from wheelsched.cluster.replication.peer_outbox import NoPeers
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
@@ -31,7 +31,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import Canaries
-from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.clock_skew_check import ClockGuard
 from wheelsched.node.components import ArchiveLine, Components, PeerNetwork
 from wheelsched.node.gauges import Gauges
 from wheelsched.node.node import Node

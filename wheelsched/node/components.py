@@ -19,12 +19,12 @@ from wheelsched.model import keys
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import offered_format
 from wheelsched.model.rows import JobState
-from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.clock_skew_check import ClockGuard
 from wheelsched.node.format_upgrade import FormatUpgrade
 from wheelsched.node.virtual_time import TimedWork, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
-from wheelsched.runtime.lag import LoopLag
+from wheelsched.runtime.loop_lag import LoopLag
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims

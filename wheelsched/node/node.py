@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from wheelsched import __version__
 from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemoved
-from wheelsched.cluster.membership.reports import Health
+from wheelsched.cluster.membership.rpcs import Health
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
@@ -25,7 +25,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
 from wheelsched.node.components import Components
-from wheelsched.node.self_check import release_workers, watch_disk, watch_leader_health
+from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.views import Readiness
 

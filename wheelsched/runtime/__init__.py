@@ -13,8 +13,8 @@ peers.
 
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.config import data_dir, load_settings, reference_yaml
-from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.logs import setup_logs
+from wheelsched.runtime.loop_lag import LoopLag
 from wheelsched.runtime.metrics import Metrics
 
 __all__ = ["LoopLag", "Metrics", "RealClock", "VirtualClock", "data_dir", "load_settings", "reference_yaml", "setup_logs"]

@@ -26,9 +26,9 @@ from msgspec import inspect
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import parse_instant, to_rfc_3339
 from wheelsched.core.settings import AuthSettings, Fault, Settings, SettingsError, own_address, peer_listener, raft_ids, split_address
+from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, check_encoding, read_bytes, read_text
 from wheelsched.core.tokens import tokens_of
 from wheelsched.core.urls import check_store_url
-from wheelsched.core.userfiles import SMALL_FILE_BYTES_MAX, InputError, check_encoding, read_bytes, read_text
 from wheelsched.core.yaml_documents import compose, is_null, line_of
 from wheelsched.runtime.tls import client_port_context
 

@@ -1,9 +1,9 @@
 """What a leader keeps in memory to start jobs on time: timers, ready queues, claims and leases.
 
-All of this state is disposable, because `loader.py` rebuilds it from the stored rows. Read `dispatcher.py` first: it owns the components
-and routes the effects of applied commands to them. Then follow a job through `timers.py` (waiting), `firing.py` (due), `queues.py` (ready),
-`claims.py` (handed to a worker) and `leases.py` (running). `remote/` extends claims and limits across nodes, and `structures/` has the pure
-data structures.
+All of this state is disposable, because `timer_loader.py` rebuilds it from the stored rows. Read `dispatcher.py` first: it owns the
+components and routes the effects of applied commands to them. Then follow a job through `timers.py` (waiting), `firing.py` (due),
+`queues.py` (ready), `claims.py` (handed to a worker) and `leases.py` (running). `remote/` extends claims and limits across nodes, and
+`structures/` has the pure data structures.
 
 Guarantees:
 - `never_early`: a job becomes ready only once its group's watermark has reached its due time.
@@ -17,5 +17,5 @@ Terms used throughout:
 - A *lane* is a job's timing class, precise or flexible.
 - A *held* job does not become due when the watermark passes it; a `Fire` command has to name it.
 - A *parked* job is due, but is kept out of its ready queue until a limit has capacity for it.
-- A ready queue has *spilled* if it overflowed, so that its later jobs are only on disk (`refill.py`).
+- A ready queue has *spilled* if it overflowed, so that its later jobs are only on disk (`ready_queue_refill.py`).
 """

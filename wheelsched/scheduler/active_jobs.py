@@ -16,7 +16,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import place_of
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.leases import Leases
-from wheelsched.scheduler.loader import TimerLoader
+from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 
 # How many jobs are examined before yielding to the event loop, which takes about a millisecond.

@@ -23,9 +23,9 @@ from wheelsched.scheduler.callback_targets import CallbackTargets
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Leases
-from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
 from wheelsched.store.scan_bounds import ScanBounds

@@ -31,7 +31,7 @@ from wheelsched.model.effects import (
     TenantChanged,
     WatermarkAdvanced,
 )
-from wheelsched.model.rates import last_start_key, latest_start_ms
+from wheelsched.model.rate_limit_rows import last_start_key, latest_start_ms
 from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
     TIMER_BYTES,
@@ -52,7 +52,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler import early_claim
 from wheelsched.scheduler.active_jobs import ActiveJobs
-from wheelsched.scheduler.backlog import BacklogInspector
+from wheelsched.scheduler.backlog_inspector import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
@@ -64,14 +64,14 @@ from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.job_tracker import Ready
 from wheelsched.scheduler.key_limits import KeyReader, LargeKeyFilter
 from wheelsched.scheduler.leases import Lease, Leases
-from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.refill import Refiller, unpark_keys
+from wheelsched.scheduler.ready_queue_refill import Refiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack
 from wheelsched.scheduler.timetable import Timetable
 from wheelsched.store import Store
@@ -456,7 +456,7 @@ class Dispatcher:
         definition = None if row is None else decode_definition(row)
         if definition is None or definition.max_concurrency < 0:
             return -1
-        # The limit of a schedule of flows counts flows (`engine/flow_slots.py`), not the leases of their tasks.
+        # The limit of a schedule of flows counts flows (`engine/flow_concurrency.py`), not the leases of their tasks.
         return -1 if decode_spec(definition.spec).graph else definition.max_concurrency
 
     def _last_start_ms(self, queue: QueueState) -> int:

@@ -15,8 +15,8 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
-from wheelsched.runtime.alarm import alarm
 from wheelsched.runtime.clock import VirtualClock
+from wheelsched.runtime.precise_timer import alarm
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import OUTAGE_MS, OccurrenceLoop
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers

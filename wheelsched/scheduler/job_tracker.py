@@ -19,9 +19,9 @@ from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Leases
-from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store.scan_bounds import ScanBounds
 

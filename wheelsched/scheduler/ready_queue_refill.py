@@ -12,10 +12,10 @@ from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.key_limits import LargeKeyFilter
 from wheelsched.scheduler.leases import Lease
-from wheelsched.scheduler.loader import TimerLoader
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.timer_loader import TimerLoader
 
 # One refill reads this many index rows and their states, which takes about 4 ms.
 REFILL_ROWS = 512

@@ -3,7 +3,7 @@
     wheelsched.pid   locked with flock by the owner; it contains the pid for operators
     db/              the RocksDB database; a rename puts it in place, complete with its identity row
     db.creating/     a database whose creation was interrupted; the next start removes it
-    ballast          reserved disk space (see `disk.py`)
+    ballast          reserved disk space (see `disk_space.py`)
 
 Because `db/` is never created without its identity row, a database that lacks the row has lost data.
 """
@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
-from wheelsched.store.disk import BALLAST_NAME
+from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreRefused
 
 DB_NAME = "db"

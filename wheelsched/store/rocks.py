@@ -29,13 +29,13 @@ import rocksdict
 
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
-from wheelsched.store import Rows, StoreStatistics, wal
+from wheelsched.store import Rows, StoreStatistics, wal_check
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
-from wheelsched.store.disk import DiskSpace, measure_disk
+from wheelsched.store.disk_space import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
 from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
+from wheelsched.store.group_commit import Syncer
 from wheelsched.store.synced_mark import SyncedMark
-from wheelsched.store.syncer import Syncer
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, EmptySpans, attempt_keys_in
 from wheelsched.store.write_buffer import WriteBuffer
 
@@ -340,8 +340,8 @@ class RocksStore(WriteBuffer):
     def _check_wal(self) -> None:
         path = self._directory.db_path
         try:
-            wal.discard(wal.check_wal(path, self._mark.read()))
-        except wal.WalLost as error:
+            wal_check.discard(wal_check.check_wal(path, self._mark.read()))
+        except wal_check.WalLost as error:
             raise StoreCorrupt(
                 f"{path} is incomplete: {error} (WAL files: {_wal_files(path)}). Nothing was changed; put the file back if you have it."
                 f" {_REMEDY.format(path.parent)}"

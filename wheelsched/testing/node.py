@@ -24,7 +24,7 @@ from wheelsched.core.settings import Settings
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.store.memory import MemoryStore
-from wheelsched.store.objects import ObjectStore
+from wheelsched.store.object_store import ObjectStore
 from wheelsched.testing.clock import SteppedClock
 from wheelsched.testing.direct import DirectTransport, Gone
 from wheelsched.testing.earlier import EarlierAdvanceOptions, EarlierNodeOptions, EarlierStepOptions, EarlierTestNode, check_options

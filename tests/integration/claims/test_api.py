@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from tests.harness.serving import NOW_MS, ServedNode, on_both_loops, serving
-from wheelsched.api import disconnects
+from wheelsched.api import undelivered_claims
 from wheelsched.api.handlers.attempts import _cut_error
 from wheelsched.core.ids import format_token
 from wheelsched.core.schemas.attempts import Claimed, CompletionResults, HeartbeatResults
@@ -381,8 +381,8 @@ async def test_a_job_is_given_back_after_a_reset_only_three_times(failures: int)
 
 @pytest.mark.linux
 async def test_a_worker_whose_host_vanished_is_offered_no_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disconnects, "KEEPALIVE_IDLE_S", 1)
-    monkeypatch.setattr(disconnects, "KEEPALIVE_PROBE_COUNT", 1)
+    monkeypatch.setattr(undelivered_claims, "KEEPALIVE_IDLE_S", 1)
+    monkeypatch.setattr(undelivered_claims, "KEEPALIVE_PROBE_COUNT", 1)
     async with serving() as api:
         alive, vanished = await api.waiting_claim(), await api.waiting_claim()
         # A socket filter of one instruction, "return 0", makes the client's kernel drop every packet (SO_ATTACH_FILTER).

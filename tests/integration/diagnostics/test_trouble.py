@@ -14,7 +14,7 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.cluster import TestCluster, open_test_cluster
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.api.context.cache import ResponseCache
+from wheelsched.api.context.response_cache import ResponseCache
 from wheelsched.core.instants import format_instant
 from wheelsched.services.error_summary import error_pattern, error_summary
 

@@ -14,7 +14,7 @@ from tests.harness.http import call as http
 from tests.harness.virtual_cluster import Down, Gone
 from wheelsched.core.errors import InvalidRequest, Unavailable, WheelschedError
 from wheelsched.model import keys
-from wheelsched.model.rates import last_starts_prefix
+from wheelsched.model.rate_limit_rows import last_starts_prefix
 from wheelsched.model.rows import decode_state
 from wheelsched.testing import open_test_node
 

@@ -59,7 +59,7 @@ async def test_moves_across_the_mark_leave_no_timer_behind_and_lose_none(window_
 
 async def test_jobs_changed_while_a_scan_is_under_way_are_in_memory_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scan takes a hundred slices; between them jobs are made, cancelled and moved, before and behind where it stands."""
-    monkeypatch.setattr("wheelsched.scheduler.loader.SLICE_ROWS", 20)
+    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 20)
     async with open_test_node(settings=small()) as node:
         made = []
         for chunk in range(4):
@@ -212,7 +212,7 @@ def a_create(node) -> Create:
 
 
 async def test_a_new_leader_reads_backlogs_and_timers_of_all_groups_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.scheduler.loader.SLICE_ROWS", 8)
+    monkeypatch.setattr("wheelsched.scheduler.timer_loader.SLICE_ROWS", 8)
     async with open_test_node() as node:
         await node.create_many([{}] * 600 + [{"delay_s": 5}] * 12)
         dispatcher = node.node.dispatcher

@@ -12,7 +12,7 @@ import pytest
 from tests.harness.commands import Call
 from tests.harness.node import DirectNode, open_test_node
 from tests.support.imports_reference import NOW_MS
-from wheelsched.cli.remote import Remote
+from wheelsched.cli.node_client import Remote
 
 EIGHT, SIX = "0 8 * * * /bin/report\n", "0 18 * * * /bin/report\n"
 

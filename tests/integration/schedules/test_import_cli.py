@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 from tests.harness.commands import Call, ScriptedNode, problem
-from wheelsched.cli import remote
+from wheelsched.cli import node_client
 from wheelsched.cli.importing.commands import next_runs_text
 from wheelsched.client import Backoff
 from wheelsched.cron.importers.times import parse_instant
@@ -59,8 +59,8 @@ class Schedules:
 def node(monkeypatch: pytest.MonkeyPatch, call_import: Call) -> Iterator[ScriptedNode]:
     node = ScriptedNode()
     monkeypatch.setenv("WHEELSCHED_URL", node.url)
-    monkeypatch.setattr(remote, "RETRIES", 1)
-    monkeypatch.setattr(remote, "BACKOFF", Backoff(initial_s=0, cap_s=0))
+    monkeypatch.setattr(node_client, "RETRIES", 1)
+    monkeypatch.setattr(node_client, "BACKOFF", Backoff(initial_s=0, cap_s=0))
     yield node
     node.close()
 

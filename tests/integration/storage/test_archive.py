@@ -19,7 +19,7 @@ from wheelsched.client import Completion, NewJob
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.model.rows import JobState
-from wheelsched.store.objects import ObjectStore
+from wheelsched.store.object_store import ObjectStore
 
 HOUR_S, DAY_S = 3_600, 86_400
 
@@ -116,7 +116,7 @@ async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNod
 
 @pytest.mark.virtual_time
 async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.store.objects.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
+    monkeypatch.setattr("wheelsched.store.object_store.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
     monkeypatch.setattr("wheelsched.services.blobs.archive.AGAIN_MS", 5_000)
     async with open_test_cluster(archive={"url": tmp_path.as_uri()}) as cluster:
         await cluster.call(1, "PUT", "/v1/queues/q", {"retention_s": 1})

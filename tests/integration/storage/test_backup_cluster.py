@@ -24,7 +24,7 @@ from tests.support.backups import back_up, restored_cluster, restored_node
 from wheelsched.cli import main
 from wheelsched.cluster.membership.bootstrap import StartRefused
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.settings import NodeSettings, Settings
 from wheelsched.model.cluster import CLUSTER_KEY
 from wheelsched.model.commands import Create

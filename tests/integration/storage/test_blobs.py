@@ -21,7 +21,7 @@ from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFoun
 from wheelsched.core.limits import BLOB_BYTES_MAX
 from wheelsched.core.settings import SettingsError
 from wheelsched.runtime.config import load_settings
-from wheelsched.store.objects import PIECE_BYTES, ObjectStore, PartFile
+from wheelsched.store.object_store import PIECE_BYTES, ObjectStore, PartFile
 from wheelsched.worker import App
 
 DAY_S = 86_400
@@ -125,7 +125,7 @@ async def test_a_flow_keeps_the_blobs_of_tasks_that_have_not_started(node: Direc
 
 @pytest.mark.virtual_time
 async def test_the_sweep_asks_every_leader_and_deletes_nothing_without_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("wheelsched.store.objects.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
+    monkeypatch.setattr("wheelsched.store.object_store.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
     url = store_url(tmp_path)
     async with open_test_cluster(blobs={"url": url}) as cluster:
         refs = [(await cluster.call(1, "POST", "/v1/blobs", 7))["payload_ref"] for _ in range(20)]

@@ -22,9 +22,9 @@ from wheelsched.core.invariants import InvariantBroken
 from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.services.backup import verify
 from wheelsched.services.backup.object_store import fetch
-from wheelsched.store import objects
+from wheelsched.store import object_store
 from wheelsched.store.object_errors import describe
-from wheelsched.store.objects import PIECE_BYTES, ObjectStore
+from wheelsched.store.object_store import PIECE_BYTES, ObjectStore
 
 URL = "s3://bucket/nightly"
 DAY_S = 86_400
@@ -44,7 +44,7 @@ def failures(logs: list[Any]) -> list[str]:
 
 
 async def test_a_panic_in_the_library_is_unavailable(bucket: MockBucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "environment_problem", lambda *_: "")
+    monkeypatch.setattr(object_store, "environment_problem", lambda *_: "")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "dummy\n")
     with pytest.raises(Unavailable):
         await ObjectStore(URL, "blobs.url").size("a")
@@ -160,7 +160,7 @@ def test_verify_outlasts_throttling(bucket: MockBucket) -> None:
 
 
 async def test_parts_grow_so_that_their_number_stays_within_the_limit(bucket: MockBucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "_PARTS_MAX", 2)
+    monkeypatch.setattr(object_store, "_PARTS_MAX", 2)
     data = random.randbytes(11 * 2**20 + 1)
     await ObjectStore(URL, "the backup").put("a", io.BytesIO(data))
     assert len(bucket.parts) == 2 and bucket.objects["nightly/a"] == data
@@ -184,7 +184,7 @@ async def test_slow_readers_share_a_bound_on_what_is_read_ahead(bucket: MockBuck
         readers: list[Any] = [store.pieces("a", 100, piece_bytes=1) for _ in range(20)]
         for reader in readers:
             await anext(reader)
-        assert store._ahead_count == objects._AHEAD_TOTAL_MAX
+        assert store._ahead_count == object_store._AHEAD_TOTAL_MAX
         for reader in readers:
             await reader.aclose()
         assert store._ahead_count == 0

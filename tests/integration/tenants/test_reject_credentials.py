@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.harness.callers import Callers, open_callers
-from wheelsched.api.codec.credentials import find_credential
+from wheelsched.api.codec.credential_detection import find_credential
 from wheelsched.core.tokens import new_token
 
 PEM = "-----BEGIN {}-----".format

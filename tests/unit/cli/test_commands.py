@@ -19,8 +19,8 @@ import pytest
 from click.testing import CliRunner
 
 from tests.harness.commands import Call, ScriptedNode, problem
-from wheelsched.cli.demo.plan import KIND_BY_NAME, planned_jobs
 from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage
+from wheelsched.cli.demo.workload import KIND_BY_NAME, planned_jobs
 from wheelsched.cli.main import cli
 from wheelsched.cli.options import Duration
 from wheelsched.client import Client

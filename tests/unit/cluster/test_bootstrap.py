@@ -13,7 +13,7 @@ import structlog
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
 from wheelsched.cluster.membership.bootstrap import BootstrapRequest, BootstrapResponse, StartRefused
 from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.cluster import MemberRow

@@ -19,7 +19,7 @@ from tests.harness.replica_cluster import GROUP, SMALL, ReplicaCluster, a_create
 from tests.harness.world import SlowStore
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication import snapshots as snapshots_module
-from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES, check_change
+from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES, check_change
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import StaggeredElectionTimeouts
 from wheelsched.cluster.replication.settings import ReplicaSettings

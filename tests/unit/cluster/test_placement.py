@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
 from wheelsched.model.keys import META_GROUP
 

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from wheelsched.cluster.membership.planner import PlanInput, next_step, plan_changes, plan_handovers, plan_transfer
-from wheelsched.cluster.membership.reports import GroupReport, GroupStep, GroupStepKind, Health, NodeReport, ReplicaReport
-from wheelsched.cluster.replication.conf_change import check_change
+from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health, NodeReport, ReplicaReport
+from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.core.errors import Unavailable
 from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.raft import Change, ChangeKind, Configuration

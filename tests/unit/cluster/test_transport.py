@@ -17,7 +17,7 @@ import pytest
 import structlog
 
 from tests.harness.certificates import Authority
-from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.peer_outbox import Peers
 from wheelsched.cluster.transport import (
     Busy,
     HandshakeIdentity,

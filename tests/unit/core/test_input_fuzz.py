@@ -16,7 +16,7 @@ from tests.support.input_kinds import CRONJOB, KINDS, Kind
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import parse_instant, parse_timestamp, to_rfc_3339
-from wheelsched.core.userfiles import InputError
+from wheelsched.core.text_files import InputError
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron import parse, translate
 

@@ -12,7 +12,7 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import serving
 from wheelsched.cluster.transport.setup import read_secret
-from wheelsched.core.userfiles import MIB, InputError, read_text
+from wheelsched.core.text_files import MIB, InputError, read_text
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.runtime.config import data_dir, load_settings
 

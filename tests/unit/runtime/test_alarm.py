@@ -6,7 +6,7 @@ import time
 import pytest
 import uvloop
 
-from wheelsched.runtime.alarm import alarm
+from wheelsched.runtime.precise_timer import alarm
 
 
 @pytest.mark.linux

@@ -14,8 +14,8 @@ import pytest
 import structlog
 
 from wheelsched.runtime.clock import RealClock, VirtualClock
-from wheelsched.runtime.lag import LoopLag
 from wheelsched.runtime.logs import setup_logs
+from wheelsched.runtime.loop_lag import LoopLag
 
 
 async def settle() -> None:

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from wheelsched.cluster.transport import ClockOffsets
-from wheelsched.node.clock_guard import ClockGuard
+from wheelsched.node.clock_skew_check import ClockGuard
 from wheelsched.runtime.clock import GuardedClock, OffsetClock, VirtualClock
 from wheelsched.testing.clock import SteppedClock
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec import blob_refs, credentials, fast_path, job_keys
+from wheelsched.api.codec import blob_refs, credential_detection, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
@@ -46,7 +46,7 @@ async def parse_job(node: Node, request: Request) -> PendingCreate:
     body, order, item, key = request.body, request.shared.orders.take(), None, header_key(request)
     if key.startswith('"'):
         key = await unquoted_key(node, key, lambda quoted: job_exists(request, ids.keyed_job_id(request.tenant, quoted)))
-    if not request.traceparent and not credentials.needs_check(node, request):
+    if not request.traceparent and not credential_detection.needs_check(node, request):
         item = fast_path.scan_job(body, node.settings.limits.payload_bytes, node.clock.wall_ms() + DELAY_MS_MAX, _specs)
         if item is not None and len(item) == 6:
             return _from_fields(node, request, item, body, key, 0, order)
@@ -68,7 +68,7 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
 
     Return a pending create or an error for each item, or None if the caller must use `_decode_batch` instead.
     """
-    if request.caller.queues is not None or credentials.needs_check(node, request):
+    if request.caller.queues is not None or credential_detection.needs_check(node, request):
         return None
     now_ms = node.clock.wall_ms()
     scanned = fast_path.scan_jobs(request.body, node.settings.limits.payload_bytes, now_ms + DELAY_MS_MAX, _specs)
@@ -166,7 +166,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
     """
     faults: list[Fault] = []
     priority, payload, spec = content_of(node, request.tenant, model, request.traceparent, faults)
-    credentials.check(node, request, model)
+    credential_detection.check(node, request, model)
     run_at_ms, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     if faults:
         raise refuse(faults)

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import credentials, job_spec
+from wheelsched.api.codec import credential_detection, job_spec
 from wheelsched.api.context.request import Request
 from wheelsched.core import instants, limits
 from wheelsched.core.errors import InvalidSchedule
@@ -50,7 +50,7 @@ def parse_definition(node: Node, request: Request, model: ScheduleBody, base: De
             # Omit the traceparent. It differs for each request, so it would make every identical PUT a new version.
             priority, payload, spec = job_spec.content_of(node, request.tenant, model.job_template, "", template_faults)
             spec = job_spec.with_default_retry(spec, node.queues.settings(request.tenant, model.job_template.queue).retry)
-            credentials.check(node, request, model.job_template)
+            credential_detection.check(node, request, model.job_template)
             job_spec.check_queues(request, model.job_template.queue, spec.row)
         faults += [fault | {"pointer": "/job_template" + fault["pointer"]} for fault in template_faults]
         changes |= {

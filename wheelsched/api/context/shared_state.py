@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from wheelsched.api.context.cache import ResponseCache
 from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestCategory
 from wheelsched.api.context.metrics import RejectionMetrics, RequestMetrics
+from wheelsched.api.context.response_cache import ResponseCache
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import CreationOrder
 from wheelsched.services.tenants.auth import AccessControl

@@ -23,11 +23,11 @@ from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.json_surrogates import decode_with_halves
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.jobs import JobResult
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.core.surrogates import decode_with_halves
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
 from wheelsched.model.flows import TaskState, task_queues
 from wheelsched.model.job_keys import OnConflict

@@ -10,7 +10,7 @@ from typing import Annotated, Final, get_args
 
 import msgspec
 
-from wheelsched.api.codec import credentials, cursors, redaction
+from wheelsched.api.codec import credential_detection, cursors, redaction
 from wheelsched.api.codec.query_params import bound_of
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.routing.paging import PageBudget
@@ -113,7 +113,7 @@ def _filter(query: cursors.Query) -> EventFilter:
 
 async def put_sink(node: Node, request: Request) -> Response:
     name, model = _sink_name(request), strict_json.decode(SinkPut, request.body)
-    credentials.check(node, request, model)
+    credential_detection.check(node, request, model)
     target = StoredTarget(model.url, headers=dict(sorted(given(model.headers, {}).items())))
     faults: list[Fault] = []
     check_target(target, faults, "")

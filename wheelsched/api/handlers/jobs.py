@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import blob_refs, credentials, cursors, history, job_keys, preconditions, redaction, responses
+from wheelsched.api.codec import blob_refs, credential_detection, cursors, history, job_keys, preconditions, redaction, responses
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.request import Request, Response, ok
@@ -154,7 +154,7 @@ def _filter(node: Node, request: Request) -> JobFilter:
 async def patch(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
     model = strict_json.decode(job_schemas.JobPatch, request.body)
-    credentials.check(node, request, model)
+    credential_detection.check(node, request, model)
     command = _update(node, request, job_id, model)
     if (faults := task_only_faults(model)) and (await record_of(node, request, job_id)).tasks:
         raise refuse(faults)

@@ -6,7 +6,7 @@ from functools import partial
 
 from msgspec import UnsetType
 
-from wheelsched.api.codec import blob_refs, credentials, cursors, job_spec, redaction, responses
+from wheelsched.api.codec import blob_refs, credential_detection, cursors, job_spec, redaction, responses
 from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.schedule_spec import parse_interval
@@ -35,7 +35,7 @@ async def start_run(node: Node, request: Request) -> Response:
     faults: list[Fault] = []
     run_at_ms, delay_ms = job_spec.time_of(node, model.run_at, model.delay_s, faults)
     payload = job_spec.payload_of(node, model)
-    credentials.check(node, request, model)
+    credential_detection.check(node, request, model)
     if faults:
         raise refuse(faults)
     with inside("/data_interval"):

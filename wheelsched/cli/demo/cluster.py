@@ -16,7 +16,6 @@ from typing import Final
 
 import yaml
 
-from wheelsched.cli.demo.plan import LEASE_S, QUEUE
 from wheelsched.cli.demo.processes import (
     START_S,
     DemoNode,
@@ -29,6 +28,7 @@ from wheelsched.cli.demo.processes import (
 )
 from wheelsched.cli.demo.report import Outage
 from wheelsched.cli.demo.runner import Demo
+from wheelsched.cli.demo.workload import LEASE_S, QUEUE
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.client import Client
 from wheelsched.core.errors import WheelschedError

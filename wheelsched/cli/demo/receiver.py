@@ -11,7 +11,7 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Final
 
-from wheelsched.cli.demo.plan import RECEIVER_FAILURES
+from wheelsched.cli.demo.workload import RECEIVER_FAILURES
 
 
 class _Receiver(ThreadingHTTPServer):

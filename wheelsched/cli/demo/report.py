@@ -15,7 +15,7 @@ from rich.panel import Panel
 from rich.text import Text
 
 from wheelsched.cli import flows
-from wheelsched.cli.demo.plan import KIND_BY_NAME, DemoKind
+from wheelsched.cli.demo.workload import KIND_BY_NAME, DemoKind
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.queues import seconds
 

@@ -18,13 +18,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from wheelsched.cli.demo.plan import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
 from wheelsched.cli.demo.processes import DemoNode, node_process, wait_for_workers, worker_process
 from wheelsched.cli.demo.receiver import receiving
 from wheelsched.cli.demo.report import DemoResults, JobOutcome, Outage, read_runs
+from wheelsched.cli.demo.workload import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
 from wheelsched.cli.errors import CommandFailed
+from wheelsched.cli.node_client import TIMEOUT_S, Remote
 from wheelsched.cli.output import Output
-from wheelsched.cli.remote import TIMEOUT_S, Remote
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
 _WORKERS: Final = 2

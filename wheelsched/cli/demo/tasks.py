@@ -8,7 +8,7 @@ import os
 import time
 from pathlib import Path
 
-from wheelsched.cli.demo.plan import LEASE_S, QUEUE
+from wheelsched.cli.demo.workload import LEASE_S, QUEUE
 from wheelsched.worker import App, Job
 
 # There are more slots than jobs due at once, so that lateness measures the scheduler and not busy workers.

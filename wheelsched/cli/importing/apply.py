@@ -7,11 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from wheelsched.cli.batching import send
+from wheelsched.cli.batch_requests import send
 from wheelsched.cli.errors import CommandFailed, failure_of
 from wheelsched.cli.importing.common import counted
+from wheelsched.cli.node_client import BatchItemResult
 from wheelsched.cli.options import Session
-from wheelsched.cli.remote import BatchItemResult
 from wheelsched.core import exact_json
 from wheelsched.core.errors import NotFound, WheelschedError
 

@@ -10,7 +10,7 @@ import click
 
 from wheelsched.cli.errors import USAGE, CommandFailed
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.userfiles import FILE_BYTES_MAX, InputError, read_text
+from wheelsched.core.text_files import FILE_BYTES_MAX, InputError, read_text
 
 
 def read_file(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:

@@ -15,7 +15,7 @@ from wheelsched.cli.options import DURATION, Session, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant, parse_timestamp
-from wheelsched.core.userfiles import MIB
+from wheelsched.core.text_files import MIB
 
 if TYPE_CHECKING:
     from wheelsched.cron.importers import Comparison, LogFormat, PlannedSchedule, RunSeries

@@ -9,8 +9,8 @@ Guarantees:
 Read `table.py` first, which holds the member table and the changes that operators can request. The other modules are:
 
 - `identity.py`: this node's durable identity, and the data directories that it has seen for its peers.
-- `bootstrap.py`, `placement.py`: forming or joining a cluster, and the initial placement of replicas.
-- `reconciler.py`, `planner.py`, `reports.py`: the loop that moves replicas to match the table, its pure decisions, and its RPCs.
+- `bootstrap.py`, `initial_placement.py`: forming or joining a cluster, and the initial placement of replicas.
+- `reconciler.py`, `planner.py`, `rpcs.py`: the loop that moves replicas to match the table, its pure decisions, and its RPCs.
 - `admin.py`: the operations and the cluster view behind the HTTP API.
 - `service.py`: connects all of these on a node.
 """

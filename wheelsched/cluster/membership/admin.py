@@ -8,7 +8,7 @@ from typing import Final, NoReturn
 
 from wheelsched.cluster.membership.planner import PlanInput
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.reports import GroupReport, GroupStep, GroupStepKind, Health
+from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock

@@ -21,7 +21,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity, lost_data
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock

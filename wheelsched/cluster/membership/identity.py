@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.transport.frames import Hello
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids

@@ -12,9 +12,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.membership.placement import meta_voter_count
-from wheelsched.cluster.membership.reports import GroupReport, GroupStep, GroupStepKind, NodeReport
-from wheelsched.cluster.replication.conf_change import CAUGHT_UP_ENTRIES
+from wheelsched.cluster.membership.initial_placement import meta_voter_count
+from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, NodeReport
+from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
 from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 

@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
     PlanInput,
@@ -27,7 +27,7 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.cluster.membership.reports import ORDER, REPORT, GroupStep, MembershipRpcHandler, NodeReport
+from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupStep, MembershipRpcHandler, NodeReport
 from wheelsched.cluster.membership.table import MemberTable, Propose
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError

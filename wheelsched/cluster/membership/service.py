@@ -9,7 +9,7 @@ from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.reports import Health, MembershipRpcHandler
+from wheelsched.cluster.membership.rpcs import Health, MembershipRpcHandler
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.transport import Transport

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.peer_outbox import Peers
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.leadership import LeadershipTracker
-from wheelsched.cluster.replication.peers import PeerOutbox
+from wheelsched.cluster.replication.peer_outbox import PeerOutbox
 from wheelsched.cluster.replication.replica import ReadRound, Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers

@@ -26,11 +26,11 @@ from functools import cached_property
 from wheelsched.cluster.replication.apply import Applier, EffectSink
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.compaction import LogCompactor
-from wheelsched.cluster.replication.conf_change import check_change
+from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import LogWriter
-from wheelsched.cluster.replication.peers import PeerOutbox, Peers
+from wheelsched.cluster.replication.peer_outbox import PeerOutbox, Peers
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Proposal, ProposalRun, ReplyBatch, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
@@ -438,7 +438,7 @@ class MultiRaft:
         """Propose a membership change, and return a future for the resulting configuration.
 
         The future completes when the change is applied and any joint configuration has ended. It fails with `OutcomeUnknown` if the leader
-        changes first. Raise `NotLeader`, `InvalidRequest` or `Unavailable` if nothing was proposed; `conf_change.py` has the rules.
+        changes first. Raise `NotLeader`, `InvalidRequest` or `Unavailable` if nothing was proposed; `conf_change_checks.py` has the rules.
         """
         replica = self._replicas[group]
         raft, leadership = replica.raft, replica.raft.leadership

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication.peers import Peers
+from wheelsched.cluster.replication.peer_outbox import Peers
 from wheelsched.cluster.replication.replica import Replica, SnapshotInstallation, matches
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import (

@@ -1,7 +1,7 @@
 """The network layer between the nodes of a cluster.
 
 `Transport` carries Raft messages, RPCs and snapshots between nodes, which it addresses by raft id, and measures their clock offsets. It
-implements the `Peers` protocol of `cluster/replication/peers.py`. It knows nothing about jobs or the contents of a group, and passes
+implements the `Peers` protocol of `cluster/replication/peer_outbox.py`. It knows nothing about jobs or the contents of a group, and passes
 whatever arrives to the callbacks in `TransportCallbacks`.
 
 Guarantees:
@@ -24,7 +24,7 @@ Design:
 Read `transport.py` first. The other modules are:
 
 - `options.py`, `setup.py`, `stats.py`, `errors.py`: what a transport is built from, and what it reports and raises.
-- `frames.py`, `connection.py`, `link.py`: the wire format, and a single connection.
+- `frames.py`, `connection.py`, `connection_state.py`: the wire format, and a single connection.
 - `dialer.py`, `listener.py`, `handshake.py`, `handshake_exchange.py`: opening connections and authenticating the peer.
 - `peer.py`, `outbound_rpc.py`, `inbound_rpc.py`: the send queues for each peer, and both ends of an RPC.
 - `snapshot_stream.py`, `clock_offsets.py`: both ends of a snapshot transfer, and clock measurement.

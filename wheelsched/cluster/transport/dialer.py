@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.connection_state import Link
 from wheelsched.cluster.transport.frames import FrameError
-from wheelsched.cluster.transport.link import Link
 from wheelsched.cluster.transport.options import Tls, TransportOptions
 from wheelsched.cluster.transport.peer import Peer
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot

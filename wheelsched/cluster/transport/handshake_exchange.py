@@ -9,6 +9,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
+from wheelsched.cluster.transport.connection_state import Link
 from wheelsched.cluster.transport.frames import Confirm, FrameError, FrameKind, Hello, Refusal, decode_body, encode_body
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
@@ -23,7 +24,6 @@ from wheelsched.cluster.transport.handshake import (
     proof_of,
     secret_refusal,
 )
-from wheelsched.cluster.transport.link import Link
 from wheelsched.cluster.transport.options import Tls
 from wheelsched.cluster.transport.peer import Peer
 from wheelsched.core.clock import Rng

@@ -19,6 +19,7 @@ import structlog
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
 from wheelsched.cluster.transport.connection import PeerConnection
+from wheelsched.cluster.transport.connection_state import Link
 from wheelsched.cluster.transport.dialer import Dialer
 from wheelsched.cluster.transport.errors import NotConnected
 from wheelsched.cluster.transport.frames import (
@@ -39,7 +40,6 @@ from wheelsched.cluster.transport.frames import (
 from wheelsched.cluster.transport.handshake import HandshakeIdentity
 from wheelsched.cluster.transport.handshake_exchange import HandshakeExchange
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
-from wheelsched.cluster.transport.link import Link
 from wheelsched.cluster.transport.listener import Listener
 from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
@@ -59,8 +59,8 @@ _DEFAULT_OPTIONS: Final = TransportOptions()
 class Transport:
     """Carries Raft messages, RPCs and snapshots between this node and its peers, which are identified by raft id.
 
-    It implements the `Peers` protocol of `cluster/replication/peers.py`. Connections exist only while `run` is running. At other times,
-    messages are dropped and requests are rejected.
+    It implements the `Peers` protocol of `cluster/replication/peer_outbox.py`. Connections exist only while `run` is running. At other
+    times, messages are dropped and requests are rejected.
     """
 
     def __init__(

@@ -14,9 +14,9 @@ cannot express exactly is reported as a problem and never approximated.
 A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
 although our defaults do. Each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
 
-Read `plan.py` first, then `crontab.py`, the simplest reader. `fields.py` has what the cron dialects share, `manifests.py` finds Kubernetes
-objects, and `python_reader.py` reads Python files without running them. `run_logs.py` and `shadow.py` compare a plan with past runs, and
-`dst_differences.py` with the old scheduler's behaviour in the coming year.
+Read `plan.py` first, then `crontab.py`, the simplest reader. `cron_fields.py` has what the cron dialects share, `kubernetes_manifests.py`
+finds Kubernetes objects, and `python_reader.py` reads Python files without running them. `run_logs.py` and `run_comparison.py` compare a
+plan with past runs, and `dst_differences.py` with the old scheduler's behaviour in the coming year.
 """
 
 from wheelsched.cron.importers.airflow import read_airflow
@@ -25,8 +25,16 @@ from wheelsched.cron.importers.crontab import first_of, read_crontab
 from wheelsched.cron.importers.eventbridge import read_eventbridge
 from wheelsched.cron.importers.kubernetes import read_kubernetes
 from wheelsched.cron.importers.plan import MARK, ImportProblem, ImportSettings, Plan, PlannedSchedule, read_plan
+from wheelsched.cron.importers.run_comparison import (
+    Comparison,
+    PlannedRuns,
+    RunSeries,
+    ScheduleComparison,
+    compare,
+    planned_runs,
+    recorded_runs,
+)
 from wheelsched.cron.importers.run_logs import LogFormat, LoggedRun, read_log
-from wheelsched.cron.importers.shadow import Comparison, PlannedRuns, RunSeries, ScheduleComparison, compare, planned_runs, recorded_runs
 
 __all__ = [
     "MARK",

@@ -14,14 +14,14 @@ from typing import Any, Final
 
 from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import TIMEOUT_S_MAX
-from wheelsched.core.userfiles import normalise
+from wheelsched.core.text_files import normalise
 from wheelsched.cron import translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
-from wheelsched.cron.importers.documents import TypedObject, json_documents, quoted
-from wheelsched.cron.importers.fields import DAY, REWRITE, WEEKDAY
+from wheelsched.cron.importers.cron_fields import DAY, REWRITE, WEEKDAY
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, timing_of, whole
 from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, Unknown, ZoneName, first_unknown
 from wheelsched.cron.importers.times import parse_instant
+from wheelsched.cron.importers.typed_fields import TypedObject, json_documents, quoted
 
 DEFAULT_QUEUE: Final = "airflow"
 _PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # Airflow's other presets are also our macros

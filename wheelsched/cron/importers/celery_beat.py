@@ -20,12 +20,11 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import TIMEOUT_S_MAX
-from wheelsched.core.userfiles import InputError
+from wheelsched.core.text_files import InputError
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers.celery_python import read_module
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
-from wheelsched.cron.importers.documents import TypedObject, json_documents, quoted
-from wheelsched.cron.importers.fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
+from wheelsched.cron.importers.cron_fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
 from wheelsched.cron.importers.plan import (
     NAME,
     ImportSettings,
@@ -39,6 +38,7 @@ from wheelsched.cron.importers.plan import (
 )
 from wheelsched.cron.importers.python_values import LibraryCall, contents, first_unknown
 from wheelsched.cron.importers.times import parse_instant
+from wheelsched.cron.importers.typed_fields import TypedObject, json_documents, quoted
 
 _LITERAL: Final = "use a literal value there, or export the schedule as JSON"
 _CRONTAB_ORDER: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
 from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 from wheelsched.cron.importers.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
+from wheelsched.cron.importers.typed_fields import TypedObject, quoted
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
 

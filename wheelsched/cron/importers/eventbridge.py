@@ -9,15 +9,15 @@ import re
 from typing import Any, Final
 
 from wheelsched.core.json_documents import load_json
-from wheelsched.core.userfiles import MIB, InputError, normalise
+from wheelsched.core.text_files import MIB, InputError, normalise
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
 from wheelsched.cron.importers.cloudformation_functions import short_tag
-from wheelsched.cron.importers.documents import TypedObject, whole_file
 from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, Rejected
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
 from wheelsched.cron.importers.template_values import line_of, mark_repeated_keys, require_value, template_scalar
+from wheelsched.cron.importers.typed_fields import TypedObject, whole_file
 
 _PROGRAMS: Final = (
     (re.compile(r'^(?:resource|module|provider) +"[\w-]+"', re.MULTILINE), "a Terraform configuration", DEPLOYED_EXPORT),

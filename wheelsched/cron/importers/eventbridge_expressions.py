@@ -11,10 +11,10 @@ from typing import Final
 
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.documents import quoted
-from wheelsched.cron.importers.fields import DAY, FIELDS, REWRITE, WEEKDAY, WEEKDAYS, FieldKind, Item, items_of, spread, written
+from wheelsched.cron.importers.cron_fields import DAY, FIELDS, REWRITE, WEEKDAY, WEEKDAYS, FieldKind, Item, items_of, spread, written
 from wheelsched.cron.importers.plan import Rejected
 from wheelsched.cron.importers.times import parse_instant, year_start_ms
+from wheelsched.cron.importers.typed_fields import quoted
 
 _LENGTH_MAX: Final = 256  # EventBridge's own limit
 _EXPRESSION: Final = re.compile(r"\s*(?P<kind>cron|rate|at)\s*\((?P<inside>.*)\)\s*", re.DOTALL)

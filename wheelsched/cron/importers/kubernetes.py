@@ -15,10 +15,10 @@ from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.expression import MACROS
-from wheelsched.cron.importers.documents import TypedObject, quoted
-from wheelsched.cron.importers.fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
-from wheelsched.cron.importers.manifests import ManifestObject, check_keys, manifests, placeholder_in
+from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
+from wheelsched.cron.importers.kubernetes_manifests import ManifestObject, check_keys, manifests, placeholder_in
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, capped_attempts, capped_timeout
+from wheelsched.cron.importers.typed_fields import TypedObject, quoted
 from wheelsched.cron.translation import extended_readings, split_zone
 
 DEFAULT_QUEUE: Final = "kubernetes"

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, load_json, repeated_keys
-from wheelsched.core.userfiles import InputError, normalise
+from wheelsched.core.text_files import InputError, normalise
 from wheelsched.core.yaml_documents import kubernetes_scalar, load_yaml
-from wheelsched.cron.importers.documents import whole_file
 from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.typed_fields import whole_file
 
 _PLACEHOLDER: Final = re.compile(r"\{\{.{0,60}?\}\}|\$\{\{?\w+\}?\}|\$\w+")
 # A command may contain braces of its own, so there only Helm's well-known objects count.

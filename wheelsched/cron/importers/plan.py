@@ -27,7 +27,7 @@ from wheelsched.core.limits import (
     TIMEOUT_S_MIN,
     WINDOW_S_MAX,
 )
-from wheelsched.core.userfiles import STRAY_BYTE, InputError
+from wheelsched.core.text_files import STRAY_BYTE, InputError
 from wheelsched.cron import Timing, ZoneData, parse, warnings
 from wheelsched.cron.importers.dst_differences import DIALECTS, Divergence, divergence
 from wheelsched.cron.importers.times import parse_instant

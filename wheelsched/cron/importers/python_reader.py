@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.userfiles import STRAY_BYTE, normalise
+from wheelsched.core.text_files import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
 from wheelsched.cron.importers.python_expressions import STRAY, ExpressionReader
 from wheelsched.cron.importers.python_state import Definition, Function, NameScope, own_nodes, source_of

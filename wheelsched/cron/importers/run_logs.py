@@ -14,10 +14,10 @@ from typing import Final, Literal
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.core.json_documents import load_json
-from wheelsched.core.userfiles import check_encoding, normalise
+from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.documents import whole_file
 from wheelsched.cron.importers.times import instants_of_reading, parse_instant
+from wheelsched.cron.importers.typed_fields import whole_file
 
 LogFormat = Literal["csv", "jsonl", "syslog"]
 

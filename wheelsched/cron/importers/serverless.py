@@ -10,10 +10,9 @@ from typing import Any, Final
 
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, load_one_json
-from wheelsched.core.userfiles import InputError
+from wheelsched.core.text_files import InputError
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
 from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
 from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 from wheelsched.cron.importers.serverless_variables import VariableResolver
@@ -27,6 +26,7 @@ from wheelsched.cron.importers.template_values import (
     require_value,
     walk,
 )
+from wheelsched.cron.importers.typed_fields import TypedObject, quoted
 
 _EXPORT: Final = (
     "import the output of `serverless print --stage STAGE`, or the deployed schedules from `aws events list-rules` "

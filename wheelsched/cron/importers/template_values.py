@@ -14,8 +14,8 @@ from typing import Any, Final
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.documents import TypedObject, quoted
 from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.typed_fields import TypedObject, quoted
 
 GAP: Final = "\0"
 STEPS_MAX: Final = 1_000_000

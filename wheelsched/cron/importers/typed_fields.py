@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_json
-from wheelsched.core.userfiles import InputError, normalise
+from wheelsched.core.text_files import InputError, normalise
 from wheelsched.cron.importers.plan import Rejected
 
 _SHOWN_MAX: Final = 60

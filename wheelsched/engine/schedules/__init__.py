@@ -10,13 +10,13 @@ The leader computes all times and puts them in the command. If it computed them 
 nothing and is rejected with `OUTDATED`, and the leader computes again. `OCCURRENCE_DUE` means that the next occurrence is due and must be
 processed first. Clients see neither code.
 
-Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual.py` handle users' commands. `next_occurrence.py`, `runs.py`,
-`skips.py` and `common.py` hold the operations that these four share.
+Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual_runs.py` handle users' commands. `next_occurrence.py`,
+`runs.py`, `skips.py` and `common.py` hold the operations that these four share.
 """
 
 from wheelsched.engine.schedules.common import OCCURRENCE_DUE, OUTDATED
 from wheelsched.engine.schedules.definitions import drop_schedule, forget_schedule, pause_schedule, put_schedule, rezone
-from wheelsched.engine.schedules.manual import move, run_held, start_run, take_away
+from wheelsched.engine.schedules.manual_runs import move, run_held, start_run, take_away
 from wheelsched.engine.schedules.occurrences import backfill, backfill_room, occur
 from wheelsched.engine.schedules.overlap import forget_pending_cancel, offer_set, redriven, run_ended
 from wheelsched.engine.schedules.runs import cancel_job, withdraw

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.flow_slots import FlowSlots
+from wheelsched.engine.flow_concurrency import FlowSlots
 from wheelsched.engine.schedules.common import (
     ALLOW,
     OCCURRENCE_DUE,

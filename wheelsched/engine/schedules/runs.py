@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import flows
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.flow_slots import slots_of
+from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.schedules.common import BACKFILL, BUFFERED, CATCH_UP, COUNTED
 from wheelsched.model.commands import Create

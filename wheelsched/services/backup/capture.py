@@ -23,7 +23,7 @@ from wheelsched.raft import Configuration, InstallSnapshot
 from wheelsched.services.backup.format import MANIFEST, GroupEntry, GroupWriter, Manifest, group_name, write_manifest
 from wheelsched.services.backup.object_store import move_file
 from wheelsched.store import Store
-from wheelsched.store.objects import ObjectStore
+from wheelsched.store.object_store import ObjectStore
 from wheelsched.store.raftlog import read_group_state
 
 # The size of one RPC response, half of the message size limit. No chunk is larger, so every batch has at least one.

@@ -20,7 +20,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.placement import InitialCluster
+from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from wheelsched.store.objects import ObjectStore
+from wheelsched.store.object_store import ObjectStore
 
 # Created exclusively by the node that writes a backup, so that two nodes cannot write to the same place.
 CLAIM: Final = ".claim"

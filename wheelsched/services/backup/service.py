@@ -29,7 +29,7 @@ from wheelsched.services.backup import Manifest, take_backup
 from wheelsched.services.backup.capture import BackupProgress, ChunkBatch, OpenSnapshots, Read
 from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
-from wheelsched.store.objects import ObjectStore
+from wheelsched.store.object_store import ObjectStore
 
 RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024

@@ -1,5 +1,5 @@
 """Data that a node keeps in object storage: payloads too large for the log (`service.py`) and expired jobs (`archive.py`).
 
 An outage of the object store never stops a node. A job is purged only after it has been archived, unless the disk runs low during an
-outage. Read `service.py` first; the storage client is `store/objects.py`.
+outage. Read `service.py` first; the storage client is `store/object_store.py`.
 """

@@ -32,7 +32,7 @@ from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
-from wheelsched.store.objects import ObjectStore
+from wheelsched.store.object_store import ObjectStore
 
 EVERY_S: Final = 3_600
 AGAIN_MS: Final = 60_000

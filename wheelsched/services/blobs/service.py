@@ -24,7 +24,7 @@ from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.store import Store
-from wheelsched.store.objects import MEMORY_URL, PIECE_BYTES, ObjectStore
+from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
 
 # Concurrent uploads. The same number is reserved for tenants with no upload in progress, so another's slow uploads cannot block them.
 UPLOADS_MAX: Final = 8

@@ -3,9 +3,9 @@
 A release serves its own format and the one before it. Format 0 is older, so it cannot run beside today's nodes: the whole cluster is
 stopped, and every node converts its own directory.
 
-Read `directory.py` first, which builds the new database beside the old one and swaps them. `rows.py` converts rows, and `log.py` applies
-the entries that the node had not applied yet. The replicas of a group stopped at different entries, so `replica_selection.py` then keeps
-one of them, and the others receive it as a snapshot.
+Read `directory.py` first, which builds the new database beside the old one and swaps them. `rows.py` converts rows, and `log_replay.py`
+applies the entries that the node had not applied yet. The replicas of a group stopped at different entries, so `replica_selection.py` then
+keeps one of them, and the others receive it as a snapshot.
 
 Only node startup and `services/backup/verify.py` call into this package.
 """

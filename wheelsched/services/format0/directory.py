@@ -21,7 +21,7 @@ from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, decode_configuration
-from wheelsched.services.format0.log import apply_tail
+from wheelsched.services.format0.log_replay import apply_tail
 from wheelsched.services.format0.replica_selection import Position, add_positions
 from wheelsched.services.format0.rows import convert_group
 from wheelsched.store import Store, StoreCorrupt, StoreError, StoreRefused
