@@ -1,8 +1,8 @@
 """The book that shares a queue's cap and rate out among nodes: random days, with lost messages, dead nodes, and
 groups and coordinators that move.
 
-The nodes here are as simple as they can be and keep the rules that `coordinator.py` asks of them. What runs is counted beside them, as the
-logs of the groups would have it.
+The nodes here are as simple as they can be and keep the rules that `limit_coordinator.py` asks of them. What runs is counted beside them,
+as the logs of the groups would have it.
 """
 
 from __future__ import annotations
