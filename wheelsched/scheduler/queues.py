@@ -67,7 +67,7 @@ class LimitSharingHook(Protocol):
         ...
 
     def on_freed(self, queue: QueueState) -> None:
-        """Note that a job may have ended in a queue whose capacity other nodes are waiting for (`is_recalled`)."""
+        """Check whether this node can give up part of its share of a queue's concurrency limit, which other nodes are waiting for."""
         ...
 
     def on_started(self, queue: QueueState) -> None:
