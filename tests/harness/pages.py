@@ -82,7 +82,8 @@ def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
         patch.syspath_prepend(folder)
         patch.chdir(folder)
         yield reader
-    assert "Traceback" not in reader.shown, reader.shown
+    # Some examples' jobs fail, and a worker logs that with an indented traceback. Any other traceback is a crash.
+    assert "Traceback" not in re.sub(r"(?m)(\] job \w+ in queue .*\n) +Traceback", r"\1", reader.shown), reader.shown
 
 
 class Reader:

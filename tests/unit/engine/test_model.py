@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import random
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
+from msgspec.structs import replace
 
 from tests.harness.process import share
 from tests.support.builders import one_by_one
 from tests.support.engine_model import MOVES_SEEN, STEPS, Step, merged, play_again, random_stories, told
+from wheelsched.model import keys
+from wheelsched.model.rows import decode_attempt
 from wheelsched.model.states import FINAL, LEGAL, Status
 
 
@@ -22,14 +25,23 @@ def test_the_machine_does_what_the_obvious_model_does(steps: list[Step]) -> None
         assert (before, cause, after) in MOVES_SEEN, (before.name, cause, after.name)
 
 
+def without_entry_bounds(reader):
+    """Leave out what records where an entry began: the feed's rows, and the feed position in each row of a job's history."""
+    rows = reader.without_feed()
+    return rows | {keys.ATTEMPTS: {key: replace(decode_attempt(row), event_count=0) for key, row in rows[keys.ATTEMPTS].items()}}
+
+
 @settings(max_examples=share(200), deadline=None)
 @given(steps=STEPS)
+@example(steps=[Step("create", "a", 0, 0, False), Step("cancel", "a", 0, 0, False)])
 def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
     """`applied_agrees`, whether rows were read ahead or one by one, and however the commands of one stamp fall into entries."""
     story = told(steps)
     for entries, keeps_cache in ((story.entries, False), (merged(story.entries), True), (merged(story.entries), False)):
         group, effects = play_again(entries, keeps_cache=keeps_cache)
-        assert group.reader.without_feed() == story.group.reader.without_feed()
+        if entries is story.entries:
+            assert group.reader.families == story.group.reader.families
+        assert without_entry_bounds(group.reader) == without_entry_bounds(story.group.reader)
         assert group.state == story.group.state
         assert one_by_one(effects) == one_by_one(story.all_effects)
 

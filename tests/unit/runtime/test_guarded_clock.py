@@ -78,10 +78,10 @@ def test_the_offset_of_a_file_is_added_to_the_wall_clock_alone(tmp_path: Path) -
     clock = OffsetClock(file)
     before_ms = clock.wall_ms()
     file.write_text(str(HOUR_MS))
-    clock._look_at_ms = 0
+    clock._next_read_ms = 0
     assert 0 <= clock.wall_ms() - before_ms - HOUR_MS < 10_000
     file.write_text("nonsense")
-    clock._look_at_ms = 0
+    clock._next_read_ms = 0
     assert clock.wall_ms() - before_ms >= HOUR_MS
 
 
