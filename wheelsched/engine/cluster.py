@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import cluster, keys
 from wheelsched.model.cluster import ClusterRow, GroupRow, MemberRow, MemberState
@@ -20,6 +22,8 @@ _GROUPS_MAX = 256  # 128 data groups, and the meta group
 def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
     """Write the command's member and group rows, all or none. The reply's `count` is the new version of the membership."""
     txn = context.txn
+    if context.group_state.format < 2:
+        command = _as_format_1(command)
     data = txn.get(keys.META, cluster.CLUSTER_KEY)
     before = None if data is None else cluster.decode_cluster(data)
     if before is None:
@@ -35,7 +39,7 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
         )
         return Reply(refusal="version-mismatch", detail=detail)
     else:
-        after = ClusterRow(before.version + 1, before.cluster_id, before.replication_factor)
+        after = replace(before, version=before.version + 1, era=max(before.era, command.era))
     if fault := _find_fault(context, command.members, command.groups):
         return Reply(refusal="invalid-request", detail=fault)
     txn.put(keys.META, cluster.CLUSTER_KEY, cluster.encode(after))
@@ -46,6 +50,11 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
     if command.members:
         context.record_audit(command.author, "", command.members[-1].name)
     return Reply(count=after.version)
+
+
+def _as_format_1(command: ChangeMembers) -> ChangeMembers:
+    """Return the command as a replica of the format 1 release decodes it, which is without the fields that were appended since."""
+    return replace(command, members=[replace(member, zone="", machine="", standby=False) for member in command.members], era=0)
 
 
 def _find_fault(context: ApplyContext, changed: Sequence[MemberRow], groups: Sequence[GroupRow]) -> str:

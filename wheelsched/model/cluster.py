@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.invariants import invariant
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.keys import META_GROUP, group_prefix, prefix_end
 
 _FORMAT: Final = b"\x01"
@@ -55,6 +56,8 @@ class MemberRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `generation`: 1 for the first member with this name, 2 for the second, and so on.
     `leaves`: the member is removed once it holds no replicas.
     `is_gone`: an operator has declared that the node will never return, so nothing waits for it.
+    `zone`, `machine`: where the node runs, as it last reported; empty if its settings do not say. Since format 2.
+    `standby`: the node belongs to the standby region. It keeps copies of groups, but neither votes nor serves callers. Since format 2.
     """
 
     raft_id: int
@@ -66,6 +69,9 @@ class MemberRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     generation: int = 1
     leaves: bool = False
     is_gone: bool = False
+    zone: str = ""
+    machine: str = ""
+    standby: bool = False
 
 
 class GroupChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -96,11 +102,15 @@ class GroupRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class ClusterRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The cluster's identity and replication factor. `version` increases with every change to members or groups."""
+    """The cluster's identity and replication factor. `version` increases with every change to members or groups.
+
+    `era`: increases with every promotion of the standby nodes, and is 0 until the first. Since format 2.
+    """
 
     version: int
     cluster_id: bytes
     replication_factor: int
+    era: int = 0
 
 
 def member_key(raft_id: int) -> bytes:
@@ -115,10 +125,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_cluster = msgspec.msgpack.Decoder(ClusterRow).decode
 _decode_member = msgspec.msgpack.Decoder(MemberRow).decode
 _decode_group = msgspec.msgpack.Decoder(GroupRow).decode
+_LAST_RELEASED_FIELD: Final = {ClusterRow: "replication_factor", MemberRow: "is_gone", GroupRow: "change"}
 
 
 def encode(row: ClusterRow | MemberRow | GroupRow) -> bytes:
-    return _FORMAT + _encode(row)
+    return _FORMAT + _encode(used_fields(row, _LAST_RELEASED_FIELD[type(row)]))
 
 
 def _body(row: bytes) -> memoryview:

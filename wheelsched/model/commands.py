@@ -353,7 +353,10 @@ class Backfill(Command, frozen=True, tag="B"):
 
 
 class ChangeMembers(Command, frozen=True, tag="A"):
-    """Write member and group rows atomically (meta group) if the membership is at `if_version`. Version 0 initialises a new cluster."""
+    """Write member and group rows atomically (meta group) if the membership is at `if_version`. Version 0 initialises a new cluster.
+
+    `era`: the cluster's new era, if it is above the current one. A planned promotion of the standby nodes sets it. Since format 2.
+    """
 
     if_version: int
     members: list[MemberRow] = []
@@ -361,6 +364,7 @@ class ChangeMembers(Command, frozen=True, tag="A"):
     cluster_id: bytes = b""  # this and `replication_factor` are used only with version 0
     replication_factor: int = 0
     author: Author = NOBODY
+    era: int = 0
 
 
 class RaiseFormat(Command, frozen=True, tag="format"):

@@ -107,3 +107,20 @@ def test_the_command_goes_through_the_log_unchanged() -> None:
     command = ChangeMembers(7, [a_member(1)], [GroupRow(3, (1, 2), (3,), 1, GroupChange(4, 1))], CLUSTER_ID, 3, Author("me"))
     entry = EntryPayload(1, 5, [command])
     assert decode_entry(encode_entry(entry)) == entry
+
+
+def test_format_1_stores_members_as_its_release_does(meta: EngineGroup) -> None:
+    """That release drops the fields that it does not know, so a newer replica must drop them too."""
+    meta.state.format = 1
+    meta.apply(ChangeMembers(1, [a_member(4, zone="a", machine="m", standby=True)], era=1))
+    rows = meta.reader.families[keys.META]
+    assert msgspec.msgpack.decode(rows[cluster.member_key(4)][1:]) == [4, "n4", "h4:80", "h4:70", 1, b"\x04" * 16, 1, False, False]
+    assert msgspec.msgpack.decode(rows[cluster.CLUSTER_KEY][1:]) == [2, CLUSTER_ID, 3]
+
+
+def test_format_2_stores_locations_and_an_era_that_only_grows(meta: EngineGroup) -> None:
+    meta.state.format = 2
+    member = a_member(4, zone="a", machine="m", standby=True)
+    meta.apply(ChangeMembers(1, [member], era=2), ChangeMembers(2, [a_member(5)]), ChangeMembers(3, era=1))
+    assert member_of(meta, 4) == member
+    assert cluster_of(meta) == ClusterRow(4, CLUSTER_ID, 3, era=2)
