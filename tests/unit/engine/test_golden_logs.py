@@ -10,7 +10,7 @@ import pytest
 from tests.formats.golden import Replica, read_golden
 from wheelsched.engine import context, fast_path
 from wheelsched.model import keys, rows
-from wheelsched.model.commands import AnyCommand, PutTenant, decode_entry, encode_entry
+from wheelsched.model.commands import AnyCommand, ChangeMembers, PutTenant, decode_entry, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
 SERVED = range(OLDEST_SERVED, NEWEST_FORMAT + 1)
@@ -27,6 +27,8 @@ def only_appends(recorded, encoded):
     for command, earlier in zip(new[2], old[2], strict=True):
         if command[0] == PutTenant.__struct_config__.tag:  # its settings are a nested row, whose appended fields are ignored too
             command[3] = command[3][: len(earlier[3])]
+        if command[0] == ChangeMembers.__struct_config__.tag:  # and so are its members
+            command[2] = [member[: len(before)] for member, before in zip(command[2], earlier[2], strict=True)]
     return new == old
 
 
