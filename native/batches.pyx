@@ -13,7 +13,7 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.math cimport ceil, fmax
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport qsort
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcmp, memcpy, strncmp
 
 from fields cimport field
 
@@ -26,6 +26,9 @@ cdef enum:
     ITEMS_MAX = 1000
     NAME_LENGTH_MAX = 128
     KEY_LENGTH_MAX = 255
+    PLACE_AT = 17  # where the place starts and ends in a placed key
+    PLACE_END = 33
+    PLACED_TAIL_MAX = 128
     SPEC_SPANS_MAX = 6
     SPEC_KEY_BYTES_MAX = 512
     DEPTH_MAX = 126  # for one item, which is nested two levels deep in the body
@@ -690,6 +693,21 @@ cdef inline int priority_of(Text at, Text end) noexcept nogil:
     return 0 if is_word(at, end, "critical", 8) else -1
 
 
+cdef Text skip_placed_key(Text key) noexcept nogil:
+    """Return the end of the placed key (`core/placed_keys.py`) that starts at `key`, or `key` itself if none does."""
+    cdef Text at = key + PLACE_AT
+    if strncmp(<const char*>key, "wheelsched-retry:", PLACE_AT) != 0:
+        return key
+    while b"0" <= at[0] <= b"9" or b"a" <= at[0] <= b"f":
+        at += 1
+    if at - key != PLACE_END or at[0] != b" ":
+        return key
+    at += 1
+    while IN_NAME[at[0]]:
+        at += 1
+    return at if 1 <= at - key - PLACE_END - 1 <= PLACED_TAIL_MAX else key
+
+
 cdef class _Jobs:
     """The state that is shared while the items of one request body are scanned."""
 
@@ -764,6 +782,8 @@ cdef Text read_job(_Jobs jobs, Text start) except? NULL:
                 idempotency_key = after = value + 1
                 while b"!" <= after[0] <= b"~" and IN_STRING[after[0]]:
                     after += 1
+                if after[0] == b" ":
+                    after = skip_placed_key(idempotency_key)
                 key_size = after - idempotency_key
                 after = after + 1 if after[0] == b'"' and 1 <= key_size <= KEY_LENGTH_MAX else NULL
         elif member == PRIORITY:

@@ -12,6 +12,7 @@ import msgspec
 
 from wheelsched.api.routes import ROUTES, Param, Route
 from wheelsched.core.errors import BY_CODE
+from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
 from wheelsched.core.schemas.attempts import BatchCompletion, BatchHeartbeat
 from wheelsched.core.schemas.base import NAME_PATTERN
 from wheelsched.core.schemas.events import EVENT_DATA
@@ -230,6 +231,10 @@ _HEADERS: Final[dict[str, Any]] = {
         "schema": {"type": "string"},
         "description": "`true` if the key was used before and this is the original result.",
     },
+    PLACE_HEADER: {
+        "schema": {"type": "string", "pattern": f"^{PLACE_PATTERN}$"},
+        "description": "A place for the next short-lived idempotency keys. Jobs whose keys share a place cost the server less.",
+    },
 }
 
 
@@ -253,6 +258,8 @@ def _response(route: Route, status: int, model: type | None) -> dict[str, Any]:
             headers.append("Location")
         elif 201 in route.responses and route.method == "POST":
             headers += ["Location", "Idempotent-Replayed"]
+    if route.operation_id in ("jobs_create", "jobs_create_batch"):
+        headers.append(PLACE_HEADER)
     if headers:
         response["headers"] = {name: _HEADERS[name] for name in headers}
     return response | {"content": {"application/json": {"schema": schema}}}

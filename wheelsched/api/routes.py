@@ -36,6 +36,7 @@ from wheelsched.api.handlers import (
 )
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of
+from wheelsched.core.placed_keys import KEY_PATTERN
 from wheelsched.core.schemas.attempts import (
     Attempts,
     Claimed,
@@ -317,7 +318,7 @@ _BY_CONTENT: Final = Param(
 )
 _KEY: Final = Param(
     "Idempotency-Key",
-    {"type": "string", "pattern": "^[!-~]{1,255}$"},
+    {"type": "string", "pattern": KEY_PATTERN},
     "Repeating a request with the same key and body returns the original result. "
     f"A key that starts with `{limits.RETRY_KEY_PREFIX}` keeps its job for 14 minutes at least, instead of 24 hours.",
 )

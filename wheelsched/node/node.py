@@ -17,6 +17,7 @@ from wheelsched.cluster.membership.reconciler import NodeRemoved
 from wheelsched.cluster.membership.rpcs import Health
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.replication.fast_path import with_groups
+from wheelsched.cluster.routing.places import PlacePicker
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PartitionPicker, new_job_id
@@ -53,6 +54,7 @@ class Node(Components):
         )
         self._draining = False
         self._partition_picker = PartitionPicker(self.rng)
+        self._places = PlacePicker(self.replicas, self.dispatcher.led, self.group_count, self.clock, self.rng)
         self._stop = asyncio.Event()
         self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
         self.started_at_s = time.time()
@@ -177,6 +179,16 @@ class Node(Components):
         if self.replicas.groups_share_fate and not self.quotas.minute_max(tenant):
             return self._partition_picker.take(count, now_ms, self.replicas.entry_count)
         return [new_job_id(now_ms, self.rng) for _ in range(count)]
+
+    def place_headers(self, tenant: str, job_count: int) -> tuple[bytes, ...]:
+        """Return the `Wheelsched-Place` header line for the response to a create of `job_count` jobs, or nothing.
+
+        Before data format 2, a node of the previous release may still be serving, and it rejects placed keys. A tenant with a
+        `max_due_per_minute` quota gets no place either, because each group enforces an equal part of that quota.
+        """
+        if self.upgrade.format < 2 or self.quotas.minute_max(tenant):
+            return ()
+        return (self._places.header_after(job_count),)
 
     def check_admission(self, *, new_jobs: bool = True) -> None:
         """Raise `Unavailable` if the node is draining, its event loop is lagging, or its disk is low.

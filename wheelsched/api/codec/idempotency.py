@@ -14,12 +14,13 @@ from wheelsched.api.context.request import Request
 from wheelsched.core import limits
 from wheelsched.core.errors import NotFound
 from wheelsched.core.ids import format_job_id
+from wheelsched.core.placed_keys import KEY_PATTERN, PLACE_HEADER, is_placed
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.idempotency import SHORT_LIVED_MARK
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import Node
 
-_KEY: Final = re.compile(r"[!-~]{1,255}\Z")
+_KEY: Final = re.compile(KEY_PATTERN)
 _is_retry_key: Final = methodcaller("startswith", limits.RETRY_KEY_PREFIX)
 # A string as a structured header writes it (RFC 8941, 3.3.3), which is the form that the IETF draft gives for Idempotency-Key.
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
@@ -31,7 +32,11 @@ _UPLOADED_AT: Final = re.compile(rb'(?<="payload_ref":"blob_)[0-9a-f]{12}')
 def header_key(request: Request) -> str:
     """Return the validated `Idempotency-Key` header, or an empty string if there is none."""
     key = request.headers.get("Idempotency-Key")
-    return "" if key is None else checked_key(key, "", "Idempotency-Key")
+    if key is None:
+        return ""
+    if key.startswith('"') and key.endswith('"') and is_placed(key[1:-1]):
+        return key[1:-1]  # no release has stored a placed key with its quotes, so `unquoted_key` need not look for one
+    return checked_key(key, "", "Idempotency-Key")
 
 
 async def unquoted_key(node: Node, key: str, is_in_use: Callable[[str], Awaitable[bool]]) -> str:
@@ -61,7 +66,13 @@ async def job_exists(request: Request, job_id: bytes) -> bool:
 
 def checked_key(key: str, pointer: str, what: str) -> str:
     """Return `key`, or raise `InvalidRequest` if it is not a valid idempotency key. `what` names the field in the error."""
-    if _KEY.match(key) is None:
+    if _KEY.fullmatch(key) is None:
+        if _is_retry_key(key) and " " in key:
+            raise invalid(
+                pointer,
+                f"{what} has a space but is not a placed key; after {limits.RETRY_KEY_PREFIX} use the value of a {PLACE_HEADER} header, "
+                "one space, and 1 to 128 characters from A-Z a-z 0-9 . _ -",
+            )
         bad = next((letter for letter in key if not "!" <= letter <= "~"), None)
         fault = f"contains {bad!a} (U+{ord(bad):04X})" if bad else f"has {len(key)} characters"
         raise invalid(pointer, f"{what} {fault}; use 1 to {limits.IDEMPOTENCY_KEY_LENGTH_MAX} visible ASCII characters")

@@ -47,8 +47,11 @@ async def create(node: Node, request: Request) -> Response:
     command = draft.command
     replies = await _propose(node, request, [command])
     if type(command) is Create and (body := fast_path.created_job_json(draft, replies)) is not None:
-        return Response(201, body, headers=(_location(ids.format_job_id(command.job_id)), responses.etag(1)))
-    return await _created(node, request, draft, replies[0])
+        place = node.place_headers(request.tenant, 1)
+        return Response(201, body, headers=(*place, _location(ids.format_job_id(command.job_id)), responses.etag(1)))
+    response = await _created(node, request, draft, replies[0])
+    response.headers = (*node.place_headers(request.tenant, 1 + _task_count([command])), *response.headers)
+    return response
 
 
 async def create_batch(node: Node, request: Request) -> Response:
@@ -64,7 +67,7 @@ async def create_batch(node: Node, request: Request) -> Response:
         return await _create_in_chunks(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
     if len(replied) == len(drafts) and (body := fast_path.created_batch_json(drafts, replied)) is not None:
-        return Response(200, body)
+        return Response(200, body, headers=node.place_headers(request.tenant, len(good)))
     given = iter(replied)
     replies = [next(given) if type(draft) is PendingCreate else None for draft in drafts]
     results: list[bytes | None] = []
@@ -75,7 +78,7 @@ async def create_batch(node: Node, request: Request) -> Response:
         if index % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
         results.append(encode(await _result(node, request, draft, reply)))
-    return Response(200, fast_path.mixed_batch_json(drafts, replies, results))
+    return Response(200, fast_path.mixed_batch_json(drafts, replies, results), headers=node.place_headers(request.tenant, len(good)))
 
 
 def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCreate | WheelschedError], commands: list[Create]) -> bool:
@@ -99,8 +102,7 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
 
 async def _propose(node: Node, request: Request, creates: list[Create], *, in_chunks: bool = False) -> list[Reply]:
     """Check the tenant's quotas, propose the creates, and return a reply for each."""
-    task_count = sum([len(task_queues(create.spec)) for create in creates]) if not _ARE_PLAIN.issuperset(map(type, creates)) else 0
-    await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], task_count)
+    await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], _task_count(creates))
     creates = node.quotas.with_minute_max(request.tenant, creates)
     replies = await (_propose_in_chunks(node, creates) if in_chunks else node.propose_many(creates))
     return (
@@ -110,6 +112,11 @@ async def _propose(node: Node, request: Request, creates: list[Create], *, in_ch
     )
 
 
+def _task_count(creates: list[Create]) -> int:
+    """Return the number of tasks in the flows among `creates`."""
+    return 0 if _ARE_PLAIN.issuperset(map(type, creates)) else sum([len(task_queues(create.spec)) for create in creates])
+
+
 async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:
     """Create a batch that contains flows or job keys, and return the response."""
     replies = iter(await _propose(node, request, creates, in_chunks=True))
@@ -117,7 +124,7 @@ async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCr
     for draft in drafts:
         results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is PendingCreate else None)))
         await asyncio.sleep(0)
-    return Response(200, results_json(results))
+    return Response(200, results_json(results), headers=node.place_headers(request.tenant, len(creates) + _task_count(creates)))
 
 
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:

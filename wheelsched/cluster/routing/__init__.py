@@ -4,5 +4,5 @@ A caller need not know which node leads a group, or whether there are other node
 log is retried at the next leader. A request with an unknown outcome is retried only if repeating it is harmless.
 
 Read `router.py` first. `rpc.py` defines typed RPCs between nodes, `paging.py` merges pages from several nodes, and `reachability.py`
-decides whether this node is cut off from the cluster.
+decides whether this node is cut off from the cluster. `places.py` steers clients' new jobs to the groups that this node leads.
 """

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
+from wheelsched.core.placed_keys import KEY_PATTERN
 from wheelsched.core.schemas.base import NAME_PATTERN, DelayS, Instant, Json, Labels, Model, Name, ResponseModel, Result, SpreadS, TimeoutS
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
 
@@ -156,7 +157,8 @@ class BatchJob(JobCreate, kw_only=True):
     """One job in a batch."""
 
     idempotency_key: (
-        Annotated[str, Meta(description="1 to 255 visible ASCII characters.", extra_json_schema={"pattern": "^[!-~]{1,255}$"})] | UnsetType
+        Annotated[str, Meta(description="1 to 255 visible ASCII characters, or a placed key.", extra_json_schema={"pattern": KEY_PATTERN})]
+        | UnsetType
     ) = UNSET
 
 

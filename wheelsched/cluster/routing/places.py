@@ -1,0 +1,51 @@
+"""Chooses the place (see `core/placed_keys.py`) that this node suggests to clients for their next jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.core.limits import ENTRY_COMMANDS_MAX
+from wheelsched.core.placed_keys import PLACE_HEADER, format_place
+from wheelsched.model.keys import META_GROUP
+
+
+class PlacePicker:
+    """Picks one partition for new jobs, and moves on to another group after `JOBS_PER_PLACE` of them.
+
+    It picks among the groups that this node leads (`led`, a live list), so that creates need no forwarding. If the cluster has more nodes
+    than a group has replicas, it picks among all groups instead, or a client that stays with one node would fill only some of the disks.
+    """
+
+    JOBS_PER_PLACE = ENTRY_COMMANDS_MAX
+
+    def __init__(self, replicas: MultiRaft, led: Sequence[int], group_count: int, clock: Clock, rng: Rng) -> None:
+        self._replicas = replicas
+        self._led = led
+        self._group_count = group_count
+        self._clock = clock
+        self._rng = rng
+        self._turn = self._left = 0
+        self._led_count = -1
+        self._header = b""
+
+    def header_after(self, job_count: int) -> bytes:
+        """Count `job_count` new jobs, and return the `Wheelsched-Place` header line for the response to their request."""
+        self._left -= job_count
+        if self._left < job_count or len(self._led) != self._led_count:
+            self._left, self._led_count = self.JOBS_PER_PLACE, len(self._led)
+            self._header = f"{PLACE_HEADER}: {format_place(self._clock.wall_ms(), self._next_partition())}\r\n".encode()
+        return self._header
+
+    def _next_partition(self) -> int:
+        groups = self._led if self._led and self._is_on_every_node(self._led[0]) else range(self._group_count)
+        self._turn += 1
+        width = PARTITION_COUNT // self._group_count
+        return groups[self._turn % len(groups)] * width + self._rng.getrandbits(10) % width
+
+    def _is_on_every_node(self, group: int) -> bool:
+        """Return whether the group has as many replicas as the meta group, which has one on every node."""
+        configuration = self._replicas.configuration
+        return len(configuration(group).members()) >= len(configuration(META_GROUP).members())

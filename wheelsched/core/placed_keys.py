@@ -1,0 +1,58 @@
+"""Placed keys: idempotency keys that say in which partition their job is stored.
+
+An ordinary key is hashed, so the jobs of one request land in many Raft groups and each needs a log entry of its own. To avoid that, the
+response to a create names a *place* in the `Wheelsched-Place` header, and the client makes its next automatic keys from it:
+
+    wheelsched-retry:<place> <random text>
+
+Jobs with the same place share log entries when they are created, claimed and completed. Clients treat the place as opaque, and an old one
+still works. Releases that would hash such a key, and so create a retried job twice, reject it because of the space.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX, RETRY_KEY_PREFIX
+
+PLACE_HEADER: Final = "Wheelsched-Place"
+PLACE_PATTERN: Final = "[0-9a-f]{16}"
+PLACED_KEY_PATTERN: Final = f"{RETRY_KEY_PREFIX}{PLACE_PATTERN} [0-9A-Za-z._-]{{1,128}}"
+# Every valid idempotency key, placed or not.
+KEY_PATTERN: Final = f"^(?:{PLACED_KEY_PATTERN}|[!-~]{{1,{IDEMPOTENCY_KEY_LENGTH_MAX}}})$"
+# Where the place is within a placed key.
+PLACE_IN_KEY: Final = slice(len(RETRY_KEY_PREFIX), len(RETRY_KEY_PREFIX) + 16)
+
+_RANDOM_BYTES: Final = 12
+_match_place: Final = re.compile(PLACE_PATTERN).fullmatch
+_match_key: Final = re.compile(PLACED_KEY_PATTERN).fullmatch
+
+
+def read_place(header: str | None) -> str:
+    """Return the place in the value of a `Wheelsched-Place` header, or an empty string if the header is missing or malformed."""
+    return header if header and _match_place(header) else ""
+
+
+def new_key(place: str) -> str:
+    """Return a new short-lived idempotency key for `place`. If `place` is empty, the key is an ordinary one that every release accepts."""
+    return f"{RETRY_KEY_PREFIX}{place} {os.urandom(_RANDOM_BYTES).hex()}" if place else RETRY_KEY_PREFIX + os.urandom(16).hex()
+
+
+def new_keys(place: str, count: int) -> list[str]:
+    """Return `count` keys as `new_key` makes them, at a fraction of the cost per key. No key needs escaping in JSON."""
+    if count <= 0:
+        return []
+    prefix, size = (f"{RETRY_KEY_PREFIX}{place} ", _RANDOM_BYTES) if place else (RETRY_KEY_PREFIX, 16)
+    return (prefix + os.urandom(size * count).hex(",", size).replace(",", "," + prefix)).split(",")
+
+
+def is_placed(key: str) -> bool:
+    """Return whether `key` is a well-formed placed key."""
+    return _match_key(key) is not None
+
+
+def format_place(now_ms: int, partition: int) -> str:
+    """Return the place for a partition. `now_ms` becomes the start of the job ids, so that jobs created together are stored together."""
+    return f"{now_ms & 0xFFFF_FFFF_FFFF:012x}{partition:04x}"
