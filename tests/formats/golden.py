@@ -104,9 +104,19 @@ class Writer:
             self._succeed_without_result()
         for command in self._of_upkeep():
             self.enter(DATA, command)
+        if self._format > 1:
+            self._delete_queue()
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+
+    def _delete_queue(self) -> None:
+        """Delete a queue whose discarded job has left a tombstone."""
+        job_id = b"tombstone".ljust(16, b"\0")
+        self.enter(META, c.PutQueue("a", "unused"))
+        self.enter(DATA, c.StoreBulkResponse(job_id, "a", "unused", bytes(16), b"{}"))
+        self.enter(DATA, c.WipeQueue("a", "unused"))
+        self.enter(META, c.DropQueue("a", "unused", self._author()), c.DropQueue("a", "unused", self._author()))
 
     def _succeed_without_result(self) -> None:
         """Store a queue's default retry policy, and report successes with an error that is kept and with one that is not."""

@@ -177,10 +177,11 @@ def why(session: Session, job_id: str) -> None:
 @jobs.command("list")
 @filter_options
 @click.option("--newest-first", is_flag=True, help="List the newest jobs first.")
+@click.option("--recent", is_flag=True, help="List the jobs that changed most recently first.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @remote_options
-def list_(session: Session, newest_first: bool, limit: int, everything: bool, **chosen: Any) -> None:
+def list_(session: Session, newest_first: bool, recent: bool, limit: int, everything: bool, **chosen: Any) -> None:
     """List jobs by due time, oldest first.
 
     \b
@@ -188,7 +189,9 @@ def list_(session: Session, newest_first: bool, limit: int, everything: bool, **
       wheelsched jobs list --queue mail --status DEAD
       wheelsched jobs list --label order=4711 --all --json
     """
-    order = "desc" if newest_first else None
+    if recent and newest_first:
+        raise click.UsageError("--recent and --newest-first are different orders; give only one")
+    order = "activity" if recent else "desc" if newest_first else None
     found = list(session.remote.listed(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
     if session.output.as_json:
         session.output.document({"jobs": found})
@@ -196,6 +199,33 @@ def list_(session: Session, newest_first: bool, limit: int, everything: bool, **
     session.output.table(COLUMNS, map(job_cells, found))
     if len(found) == limit and not everything:
         session.output.say(f"showing the first {limit}; use --all for the rest")
+
+
+@jobs.command()
+@click.argument("text")
+@click.option("--queue", help="Only jobs in this queue.")
+@remote_options
+def search(session: Session, text: str, queue: str | None) -> None:
+    """Find jobs by the end of their id or by job key.
+
+    TEXT is the last 8 or more digits of a job id, or a whole job key.
+
+    \b
+    Example:
+      wheelsched jobs search 1bf000f2
+      wheelsched jobs search invoice-7 --queue reminders
+    """
+    page = first = session.remote.call_json(session.client.jobs.search, text, queue=queue)
+    found = list(first["jobs"])
+    while page["next_cursor"] is not None:
+        page = session.remote.call_json(session.client.jobs.search, text, queue=queue, cursor=page["next_cursor"])
+        found += page["jobs"]
+    if session.output.as_json:
+        session.output.document({"jobs": found, "is_exact": first["is_exact"]})
+    rows = [(*job_cells(job)[:-1], short(job.get("error_summary")), short(job.get("payload_preview"))) for job in found]
+    session.output.table((*COLUMNS, "~PAYLOAD"), rows)
+    if not first["is_exact"]:
+        session.output.say("older jobs may have this key too" + ("" if queue else "; use --queue to search further back"))
 
 
 def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:

@@ -1,4 +1,4 @@
-"""`wheelsched queues …`: inspect, configure, pause and resume queues."""
+"""`wheelsched queues …`: inspect, configure, pause, resume and delete queues."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ import click
 
 from wheelsched.cli.errors import OK
 from wheelsched.cli.options import DURATION, ParamType, Session, remote_options
+from wheelsched.core.instants import format_instant, parse_instant
 
 _SHOWN: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "DEAD")
 
 
 @click.group()
 def queues() -> None:
-    """Inspect, configure, pause and resume queues.
+    """Inspect, configure, pause, resume and delete queues.
 
     \b
     Example:
@@ -82,6 +83,31 @@ def get(session: Session, queue: str) -> None:
       wheelsched queues get mail
     """
     session.output.document(session.remote.call_json(session.client.queues.get, queue))
+
+
+@queues.command()
+@click.argument("queue")
+@remote_options
+def history(session: Session, queue: str) -> None:
+    """Show a queue's last hour, minute by minute.
+
+    QUEUED and RUNNING are each minute's peaks, and the other columns are its totals.
+
+    \b
+    Example:
+      wheelsched queues history mail
+    """
+    found = session.remote.call_json(session.client.queues.history, queue)
+    if session.output.as_json:
+        session.output.document(found)
+    steps = list(zip(*(found[name] for name in ("ready", "running", "started", "failed", "dead")), strict=True))
+    per_minute, rows = 60 // found["step_s"], []
+    for first in range(0, len(steps), per_minute):
+        if known := [step for step in steps[first : first + per_minute] if None not in step]:
+            ready, running, *counts = zip(*known, strict=True)
+            at = format_instant(parse_instant(found["from"]) + first * found["step_s"] * 1_000)
+            rows.append((at, max(ready), max(running), *map(sum, counts)))
+    session.output.table(("FROM", ">QUEUED", ">RUNNING", ">STARTED", ">FAILED", ">DIED"), rows)
 
 
 _SECONDS_BY_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
@@ -204,6 +230,22 @@ def resume(session: Session, queue: str) -> None:
       wheelsched queues resume mail
     """
     _switch(session, queue, session.client.queues.resume, "resumed")
+
+
+@queues.command()
+@click.argument("queue")
+@remote_options
+def delete(session: Session, queue: str) -> None:
+    """Delete an empty queue and its settings.
+
+    \b
+    Example:
+      wheelsched queues delete old-reports
+    """
+    session.remote.call_sdk(session.client.queues.delete, queue)
+    if session.output.as_json:
+        session.output.document({"deleted": queue})
+    session.output.say(f"deleted queue {queue}")
 
 
 def _switch(session: Session, queue: str, call: Callable[[str], object], message: str) -> None:

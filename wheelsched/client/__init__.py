@@ -24,7 +24,7 @@ client, and `earlier.py` keeps the names of earlier releases working.
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
 from wheelsched.client.calls import BatchFailed
 from wheelsched.client.events import FeedEvent, Sink
-from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, Overview, Trouble, Waiting
+from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
 from wheelsched.client.jobs import JobFailed, JobOptions, NewJob, RetryPolicy
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
@@ -82,8 +82,10 @@ __all__ = [
     "FlowTask",
     "Forecast",
     "Heartbeat",
+    "History",
     "Job",
     "JobFailed",
+    "JobMatches",
     "JobOptions",
     "LastRun",
     "Lateness",

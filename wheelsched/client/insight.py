@@ -8,7 +8,7 @@ from datetime import datetime
 
 from msgspec import Struct, field
 
-from wheelsched.client.types import Lateness
+from wheelsched.client.types import Job, Lateness
 
 
 class Trouble(Struct, frozen=True, kw_only=True):
@@ -40,6 +40,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     Attributes:
         lateness: Start delays for `precise` and `flexible` jobs.
         jobs: How many jobs are `scheduled`, `ready` (QUEUED), `running`, `retrying` and `dead`.
+        finished: How many `succeeded`, `cancelled` and `skipped` jobs are still kept. It is empty if the server is too old to say.
         trouble: The current problems.
     """
 
@@ -49,6 +50,20 @@ class Overview(Struct, frozen=True, kw_only=True):
     jobs: Mapping[str, int]
     trouble: tuple[Trouble, ...]
     history: History
+    finished: Mapping[str, int] = {}
+
+
+class JobMatches(Struct, frozen=True, kw_only=True):
+    """The jobs that `jobs.search` found.
+
+    Attributes:
+        is_exact: False if other jobs may have the job key too.
+        next_cursor: None unless there are more job ids to search, which takes millions of jobs.
+    """
+
+    jobs: tuple[Job, ...]
+    is_exact: bool
+    next_cursor: str | None
 
 
 class WaitReason(Struct, frozen=True, kw_only=True):

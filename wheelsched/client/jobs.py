@@ -15,7 +15,7 @@ from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
-from wheelsched.client.insight import BulkResult, Waiting
+from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
@@ -154,12 +154,12 @@ class Listed(_Filter, total=False):
     """Filters and display options for listing jobs.
 
     Attributes:
-        order: `asc` lists the earliest `fire_at` first, and `desc` the latest.
-        view: `basic` returns `error_summary` instead of the payload, result, progress and error.
+        order: `asc` lists the earliest `fire_at` first, `desc` the latest, and `activity` the jobs that changed most recently.
+        view: `basic` returns `error_summary` instead of the payload, result, progress and error. `preview` adds `payload_preview`.
     """
 
-    order: Literal["asc", "desc"] | None
-    view: Literal["full", "basic"] | None
+    order: Literal["asc", "desc", "activity"] | None
+    view: Literal["full", "basic", "preview"] | None
 
 
 class Chosen(_Filter, total=False):
@@ -519,6 +519,16 @@ class Jobs:
             cursor: The `next_cursor` of the previous page.
         """
         return await job_page(self._calls, "/v1/jobs", _query(**listed) + paging(limit, cursor))
+
+    async def search(self, text: str, *, queue: str | None = None, cursor: str | None = None) -> JobMatches:
+        """Find jobs by the end of their id or by their job key, including finished jobs. They come as with `view="preview"`.
+
+        Args:
+            text: The last 8 or more digits of a job id, as the console shows them, or a whole job key.
+            queue: Only jobs in this queue. The search for a job key then goes further back.
+            cursor: The `next_cursor` of the previous result.
+        """
+        return await self._calls.ask("GET", "/v1/jobs:search", JobMatches, query=[*given(text=text, queue=queue, cursor=cursor).items()])
 
     async def iterate(self, *, page_size: int = PAGE_MAX, **listed: Unpack[Listed]) -> AsyncIterator[Job]:
         """Iterate over all matching jobs in order of `fire_at`, fetching `page_size` jobs at a time."""

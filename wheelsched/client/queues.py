@@ -11,7 +11,7 @@ from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds
 from wheelsched.client.earlier import CallableDeadLetters, CallableQueues
 from wheelsched.client.encoding import encode_object, path_segment
-from wheelsched.client.insight import DeadLetterSummary
+from wheelsched.client.insight import DeadLetterSummary, History
 from wheelsched.client.jobs import RetryPolicy, job_page, work_of
 from wheelsched.client.types import Job, Page, Queue
 from wheelsched.core.errors import NotFound
@@ -74,7 +74,7 @@ def _path(queue: str) -> str:
 
 
 class Queues(CallableQueues):
-    """Inspect, configure, pause and resume queues. Available as `client.queues`."""
+    """Inspect, configure, pause, resume and delete queues. Available as `client.queues`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -126,6 +126,14 @@ class Queues(CallableQueues):
     async def resume(self, queue: str) -> Queue:
         """Start handing out jobs from `queue` again."""
         return await self._calls.ask("POST", _path(queue) + ":resume", Queue)
+
+    async def history(self, queue: str) -> History:
+        """Return the depth and the attempts of `queue` over the last hour. Raises `NotFound`."""
+        return await self._calls.ask("GET", _path(queue) + "/history", History)
+
+    async def delete(self, queue: str) -> None:
+        """Delete `queue` and its settings. Raises `NotFound`, or `QueueInUse` if it has jobs, a schedule or waiting workers."""
+        await self._calls.transport.call("DELETE", _path(queue), echo=NotFound)
 
 
 class DeadLetters(CallableDeadLetters):

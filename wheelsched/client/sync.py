@@ -42,6 +42,7 @@ class BlockingJobs(Blocking[Jobs]):
     attempts = blocking(Jobs.attempts)
     events = blocking(Jobs.events)
     list = blocking(Jobs.list)
+    search = blocking(Jobs.search)
     iterate = blocking_iterator(Jobs.iterate)
 
 
@@ -52,6 +53,8 @@ class BlockingQueues(Blocking[Queues]):
     set = blocking(Queues.set)
     pause = blocking(Queues.pause)
     resume = blocking(Queues.resume)
+    history = blocking(Queues.history)
+    delete = blocking(Queues.delete)
     __call__ = blocking(Queues.__call__)
 
 

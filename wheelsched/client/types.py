@@ -65,6 +65,7 @@ class Job(_Record, frozen=True, kw_only=True):
         version: Increases with every change. Pass it to `jobs.set` as `if_version`.
         attempt: The number of the current or last attempt, or 0 before the first.
         error_summary: A short form of the last error, in listings with `view="basic"`.
+        payload_preview: The start of the payload's JSON text, in listings with `view="preview"`.
         trigger: Why a schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`.
         flow_run: For a flow's task, the id of the flow's job.
         tasks: For a flow, the state of each task. It is empty in listings and batch results.
@@ -95,6 +96,7 @@ class Job(_Record, frozen=True, kw_only=True):
     next_attempt_at: datetime | None = None
     last_error_raw: msgspec.Raw = field(name="last_error", default=_NULL)
     error_summary: str | None = None
+    payload_preview: str | None = None
     result_raw: msgspec.Raw = field(name="result", default=_NULL)
     progress_raw: msgspec.Raw = field(name="progress", default=_NULL)
     schedule: str | None = None

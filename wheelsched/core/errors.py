@@ -132,6 +132,12 @@ class TooManyToReplace(WheelschedError):
     code, status, title = "too-many-to-replace", 409, "Too many jobs to replace"
 
 
+class QueueInUse(WheelschedError):
+    """The queue cannot be deleted because it has jobs, a schedule or waiting workers."""
+
+    code, status, title = "queue-in-use", 409, "Queue in use"
+
+
 class CursorExpired(WheelschedError):
     """The events after this cursor are no longer kept."""
 
@@ -220,6 +226,7 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         ConcurrencyLimit,
         TaskRunning,
         TooManyToReplace,
+        QueueInUse,
         VersionMismatch,
         PayloadTooLarge,
         UnsupportedMediaType,

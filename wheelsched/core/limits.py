@@ -50,6 +50,7 @@ BATCH_BYTES_MAX, BATCH_ITEMS_MAX = 32 * 1024 * 1024, 1_000
 HEADER_BYTES_MAX = 16 * 1024
 DEPTH_MAX = 128
 # One command may start all tasks of a flow, which blocks the event loop for 5 to 10 ms at this size.
+PAYLOAD_PREVIEW_BYTES = 200
 FLOW_TASKS_MAX, FLOW_BYTES_MAX = 200, 256 * 1024
 ERROR_BYTES_MAX = 4 * 1024
 PROGRESS_BYTES_MAX = 4 * 1024

@@ -53,6 +53,8 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.Purge: purge.purge,
     c.PutQueue: queues.put_queue,
     c.PauseQueue: queues.pause_queue,
+    c.DropQueue: queues.drop_queue,
+    c.WipeQueue: queues.wipe_queue,
     c.PutSchedule: schedules.put_schedule,
     c.DropSchedule: schedules.drop_schedule,
     c.PauseSchedule: schedules.pause_schedule,

@@ -1,15 +1,21 @@
-"""The meta group's handlers for queue settings, for starting dispatch after a restore, and for standalone audit rows."""
+"""The handlers for configuring and deleting queues, for starting dispatch after a restore, and for standalone audit rows."""
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
-from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.context import DISCARDED, ApplyContext
+from wheelsched.engine.purge import forget_finished
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
-from wheelsched.model.commands import PauseQueue, PutQueue, RecordAudit, ReleaseHold, Reply
-from wheelsched.model.effects import HoldReleased, QueueChanged
-from wheelsched.model.rows import QueueSettings, decode_queue, encode_row
+from wheelsched.model.commands import DropQueue, PauseQueue, PutQueue, RecordAudit, ReleaseHold, Reply, WipeQueue
+from wheelsched.model.effects import HoldReleased, QueueChanged, QueueDropped
+from wheelsched.model.rate_limit_rows import last_start_key
+from wheelsched.model.rows import QueueSettings, decode_done, decode_queue, encode_row
+
+_NEEDS_FORMAT_2: Final = Reply("unavailable", "deleting a queue needs data format 2; retry once the cluster has switched")
 
 
 def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
@@ -28,6 +34,31 @@ def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
     settings = existing or QueueSettings()
     pause = (settings.pause or Pause(context.time_ms, command.author.name, command.note)) if command.paused else None
     return _write(context, command, existing, replace(settings, pause=pause))
+
+
+def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
+    """Delete a queue's settings. This succeeds even if there are none, because a node may know a queue whose row was lost in a crash."""
+    if context.group_state.format < 2:
+        return _NEEDS_FORMAT_2
+    context.effects.append(QueueDropped(command.tenant, command.queue))
+    if _read(context, command.tenant, command.queue) is None:
+        return Reply(replayed=True)
+    context.txn.delete(keys.META, keys.queue_row_key(command.tenant, command.queue))
+    context.record_audit(command.author, command.tenant, command.queue)
+    return Reply()
+
+
+def wipe_queue(context: ApplyContext, command: WipeQueue) -> Reply:
+    """Delete up to `limit` tombstones, which hold the idempotency keys of a queue's discarded jobs, and the time of its last start."""
+    if context.group_state.format < 2:
+        return _NEEDS_FORMAT_2
+    prefix = keys.done_prefix(context.group, command.tenant, command.queue, DISCARDED)
+    rows = context.txn.scan(keys.DONE, prefix, keys.prefix_end(prefix), command.limit)
+    for key, row in rows:
+        forget_finished(context, decode_done(row))
+        context.txn.delete(keys.DONE, key)
+    context.txn.delete(keys.META, last_start_key(context.group, command.tenant, command.queue))
+    return Reply(count=len(rows))
 
 
 def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:

@@ -73,6 +73,8 @@ TRAITS: Final[dict[type[c.Command], Traits]] = {
     # Queues
     c.PutQueue: Traits(RepeatSafety.SAFE, constant_work=True),
     c.PauseQueue: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.DropQueue: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.WipeQueue: Traits(RepeatSafety.SAFE),
     # Schedules
     c.PutSchedule: Traits(RepeatSafety.SAFE, new_work=True),
     c.DropSchedule: Traits(RepeatSafety.SAFE, constant_work=True),

@@ -248,6 +248,22 @@ class PauseQueue(Command, frozen=True, tag="z"):
     note: str = ""
 
 
+class DropQueue(Command, frozen=True, tag="-queue"):
+    """Delete a queue's settings (meta group, from format 2 on). Jobs are not affected."""
+
+    tenant: str
+    queue: str
+    author: Author = NOBODY
+
+
+class WipeQueue(Command, frozen=True, tag="wipe-queue"):
+    """Delete what a queue's former jobs have left in one data group: up to `limit` tombstones, and its last start (from format 2 on)."""
+
+    tenant: str
+    queue: str
+    limit: int = 200
+
+
 # Schedule commands. Computing occurrences needs time zone data, so the leader does it and puts the times in the command. The command also
 # names what they were computed from (the definition's version and the next occurrence), and changes nothing if that is outdated.
 
@@ -535,6 +551,8 @@ AnyCommand = (
     | Purge
     | PutQueue
     | PauseQueue
+    | DropQueue
+    | WipeQueue
     | PutSchedule
     | DropSchedule
     | PauseSchedule

@@ -45,6 +45,13 @@ class QueueChanged(msgspec.Struct, frozen=True, gc=False):
     queue: str
 
 
+class QueueDropped(msgspec.Struct, frozen=True, gc=False):
+    """A queue's settings were deleted from the meta group, although its tenant remains."""
+
+    tenant: str
+    queue: str
+
+
 class ScheduleChanged(msgspec.Struct, frozen=True, gc=False):
     """A schedule was created, replaced, paused, resumed or deleted."""
 
@@ -114,6 +121,7 @@ Effect = (
     JobsChanged
     | WatermarkAdvanced
     | QueueChanged
+    | QueueDropped
     | ScheduleChanged
     | OccurrencesSkipped
     | MissedRunCreated

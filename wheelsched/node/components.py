@@ -38,7 +38,9 @@ from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGroups
+from wheelsched.services.diagnostics.job_search import JobSearch
 from wheelsched.services.diagnostics.overview import OverviewService
+from wheelsched.services.diagnostics.recent_jobs import RecentJobs
 from wheelsched.services.diagnostics.wait_reasons import WaitExplainer
 from wheelsched.services.events.alerts import TroubleMonitor
 from wheelsched.services.events.maintenance import FeedMaintenance
@@ -46,6 +48,7 @@ from wheelsched.services.events.reader import FeedReader
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.forecast import ForecastService
 from wheelsched.services.jobs import JobService
+from wheelsched.services.queue_deletion import QueueDeleter
 from wheelsched.services.queues import QueueService
 from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.schedules import ScheduleService
@@ -147,6 +150,7 @@ class Components:
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
+        self.queue_deleter = QueueDeleter(store, queues, self.schedules, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
@@ -173,6 +177,8 @@ class Components:
 
         # Bulk selection and diagnostics.
         self.selections = BulkJobSelector(store, replicas, jobs, leaders)
+        self.recent_jobs = RecentJobs(store, jobs, leaders)
+        self.job_search = JobSearch(store, dispatcher.queues, jobs, leaders)
         self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
@@ -275,6 +281,7 @@ class Components:
         self.heads.forget(keys.group_prefix(group))
         if group == keys.META_GROUP and self._started:
             self._read_settings()
+            self.queues.load()
             self.upgrade.wake()
 
     def _read_settings(self) -> None:

@@ -27,6 +27,7 @@ from wheelsched.model.effects import (
     MissedRunCreated,
     OccurrencesSkipped,
     QueueChanged,
+    QueueDropped,
     ScheduleChanged,
     TenantChanged,
     WatermarkAdvanced,
@@ -362,6 +363,8 @@ class Dispatcher:
                     self.firing.on_watermark(group, effect.watermark_ms)
                 case QueueChanged():
                     self._queue_changed(effect.tenant, effect.queue)
+                case QueueDropped():
+                    self.drop_queue(effect.tenant, effect.queue)
                 case OccurrencesSkipped():
                     self._metrics.occurrences_skipped[effect.reason] += effect.count
                 case MissedRunCreated():
@@ -391,6 +394,14 @@ class Dispatcher:
         queue = self.queues.ensure(tenant, name)
         self._set_settings(queue, decode_queue(row))
         self.claims.on_settings(queue)
+
+    def drop_queue(self, tenant: str, name: str) -> None:
+        """Forget a deleted queue. If a job or a claim has arrived in the meantime, keep the queue and only reset its settings."""
+        if (queue := self.queues.get(tenant, name)) is not None:
+            self._set_settings(queue, QueueSettings())
+            self.claims.on_settings(queue)
+            if not any(queue.cells) and not queue.waiters:
+                self.queues.forget(tenant, name)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
         """Apply a queue's new settings. If `max_concurrency_per_key` has changed, reconsider which jobs belong in its ready queues."""

@@ -39,6 +39,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
     c.Purge: lambda command: command.limit / 2,
     c.WipeTenant: lambda command: command.limit,
+    c.WipeQueue: lambda command: command.limit / 2,
     c.TrimFeed: lambda command: len(command.tenants),
     c.NoteTokensUsed: lambda command: len(command.tokens) * _ROW,
     c.ChangeMembers: lambda command: (len(command.members) + len(command.groups)) * _ROW,

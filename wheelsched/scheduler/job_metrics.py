@@ -37,6 +37,7 @@ class JobMetrics:
         hour = self._queues.hours[queue.tenant]
         hour.add("started", states[0].started_at_ms, len(states))
         queue.activity.starts.add(states[0].started_at_ms, len(states))
+        queue.activity.history.started += len(states)
         # A snoozed job is on attempt 1 again, but it is not late. Version 2 is the common case: created, then claimed.
         starts = counted(
             [
@@ -64,12 +65,14 @@ class JobMetrics:
             self._metrics.run_duration.observe(max(after.updated_at_ms - before.started_at_ms, 0) / 1000)
             if outcome in _FAILURES:
                 self._queues.hours[queue.tenant].add("failed", after.updated_at_ms)
+                queue.activity.history.failed += 1
             if outcome == _LEASE_EXPIRED:
                 self._metrics.lease_expired += 1
         if before.status <= _CANCEL_REQUESTED < after.status:
             if after.status == _DEAD:
                 self._queues.hours[queue.tenant].add("dead", after.updated_at_ms)
                 queue.activity.deaths.add(after.updated_at_ms)
+                queue.activity.history.dead += 1
                 queue.activity.last_dead_id = after.job_id
             self._metrics.jobs_finished.add(queue.tenant, queue.name, after.status)
 

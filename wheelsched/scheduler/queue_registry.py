@@ -90,7 +90,7 @@ class QueueRegistry:
         return queue
 
     def forget(self, tenant: str, name: str) -> None:
-        """Remove a queue whose tenant was deleted. Its number is never reused, because timers may still carry it."""
+        """Remove a queue that was deleted, alone or with its tenant. Its number is never reused, because timers may still carry it."""
         if (queue := self._by_name.pop((tenant, name), None)) is not None:
             self._by_number[queue.number] = None
             self._spilling.pop(queue, None)
@@ -103,7 +103,7 @@ class QueueRegistry:
         return self._by_tenant.get(tenant, {}).values()
 
     def by_number(self, number: int) -> QueueState | None:
-        """Return the queue with this number, or None if it was deleted with its tenant."""
+        """Return the queue with this number, or None if it was deleted."""
         return self._by_number[number]
 
     def spilled(self) -> list[QueueState]:

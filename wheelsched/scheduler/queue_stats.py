@@ -84,14 +84,58 @@ class MovingCount:
         return max((count for _, last_ms, count in self._buckets[-2:] if last_ms >= from_ms), default=0)
 
 
+class QueueHistory:
+    """One queue's values of `SERIES` over the last hour.
+
+    There may be 100,000 queues, so only the steps in which something happened are stored: none for an idle queue, and 9 KB for a busy one.
+    The caller increments `started`, `failed` and `dead`, and `sample` moves those counts into a step.
+    """
+
+    __slots__ = ("_rows", "dead", "failed", "started")
+    _WIDTH: Final = 1 + len(SERIES)
+
+    def __init__(self) -> None:
+        self.started = self.failed = self.dead = 0
+        self._rows = array("I")  # for each stored step, oldest first: the step, and then a value for each of `SERIES`
+
+    def sample(self, step: int, ready: int, running: int) -> None:
+        """Record the gauges at `step`, and the events since the previous call."""
+        rows, width = self._rows, self._WIDTH
+        gauges = (rows[1 - width], rows[2 - width]) if rows else (0, 0)
+        if (ready, running) == gauges and not (self.started or self.failed or self.dead):
+            return
+        if rows and step < rows[-width] - 1:  # the clock was set back
+            del rows[:]
+        if not rows or step > rows[-width]:
+            rows.extend((step, 0, 0, 0, 0, 0))
+        rows[-5:] = array("I", (ready, running, rows[-3] + self.started, rows[-2] + self.failed, rows[-1] + self.dead))
+        self.started = self.failed = self.dead = 0
+        # Keep the last row from before the hour, because its gauges hold until the next row.
+        while len(rows) > width and rows[width] <= step - STEP_COUNT:
+            del rows[:width]
+
+    def read(self, step: int) -> list[list[int]]:
+        """Return the values of each of `SERIES` for the hour that ends with `step`."""
+        rows, width = self._rows, self._WIDTH
+        stored = {rows[at]: rows[at + 1 : at + width].tolist() for at in range(0, len(rows), width)}
+        first = step - STEP_COUNT + 1
+        values = next((row for at, row in reversed(stored.items()) if at < first), [0] * len(SERIES))
+        steps = []
+        for at in range(first, step + 1):
+            values = stored.get(at) or [*values[:2], 0, 0, 0]
+            steps.append(values)
+        return [list(series) for series in zip(*steps, strict=True)]
+
+
 class QueueStats:
     """The recent activity of one queue. A time of 0 means never."""
 
-    __slots__ = ("deaths", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_capacity_at_ms", "starts")
+    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_capacity_at_ms", "starts")
 
     def __init__(self) -> None:
         self.last_claim_at_ms = 0  # when a worker last claimed or stopped waiting
         self.no_capacity_at_ms = 0  # when this node's share of `max_concurrency` was last found exhausted
+        self.history = QueueHistory()
         self.lateness = LatenessSamples()
         self.starts = MovingCount(STARTS_WINDOW_MS)
         self.deaths = MovingCount(DEATHS_WINDOW_MS)

@@ -13,7 +13,7 @@ Listing order is by `fire_at`, and then by creation. A held job is one that the 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -89,7 +89,9 @@ class JobScanner:
                     span.start, span.end = (best[-1], span.end) if wanted.descending else (span.start, best[-1])
         return sorted(best, reverse=wanted.descending)[:count]
 
-    async def walk(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, one_in: int = 32) -> AsyncIterator[list[Row]]:
+    async def walk(
+        self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, one_in: int = 32
+    ) -> AsyncGenerator[list[Row], None]:
         """Yield batches of (sort key, row if the job is finished) for all jobs in `span` that may match the filter, in no particular order.
 
         The caller may narrow `span` between batches. If the filter has labels, about one in `one_in` of the rows without the label is

@@ -16,6 +16,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
+from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Reply, RunNow, Update
@@ -251,7 +252,7 @@ class JobService:
                     await asyncio.sleep(0)
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
-                if (record := self._matching(wanted, place, None)) is not None:
+                if (record := self.matching(wanted, place, None)) is not None:
                     if not budget.takes(record):
                         return JobPage(jobs, cursor)
                     jobs.append(record)
@@ -270,10 +271,14 @@ class JobService:
             for place, row in rows:
                 if (index := index + 1) % _JOBS_AT_ONCE == 0:
                     await asyncio.sleep(0)
-                yield self._matching(wanted, place, row)
+                yield self.matching(wanted, place, row)
         self._leaders.require(*groups)
 
-    def _matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
+    def matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
+        """Return the job with the sort key `place`, or None if it fails the filter. The caller checks the queue, time and job key.
+
+        `done_row` is the job's row if the job is finished and the caller has already read it.
+        """
         record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
         if record is None or not _is_of_schedule(wanted, record.state):
             return None
@@ -281,7 +286,7 @@ class JobService:
             return None
         if wanted.error_group and wanted.error_group != error_group(record.state.queue, error_pattern(record.error)):
             return None
-        return replace(record, payload=b"", result=b"", progress=b"") if wanted.is_basic else record
+        return replace(record, payload=record.payload[: PAYLOAD_PREVIEW_BYTES + 1], result=b"", progress=b"") if wanted.is_basic else record
 
     def _at(self, wanted: JobFilter, place: bytes) -> JobRecord | None:
         """Return the job with this sort key, or None if its state does not match the filter.

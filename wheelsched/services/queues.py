@@ -16,7 +16,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
-from wheelsched.model.effects import Effect, QueueChanged
+from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
 from wheelsched.model.flows import decode_graph, is_flow, task_queues
 from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Status
@@ -66,16 +66,23 @@ class QueueService:
     # Registering queues.
 
     def load(self) -> None:
-        """Find the queues that are registered in the meta group. Call this at start-up.
+        """Find the queues that are registered in the meta group. Call this at start-up, and after a snapshot has replaced that group.
 
         A queue that has jobs but no row lost that row in a crash before the log was synced. Its next job registers it again.
         """
-        for queue in self._dispatcher.queues:
+        for queue in list(self._dispatcher.queues):
             if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:
                 self._recorded[queue.tenant].add(queue.name)
+            elif queue.name in self._recorded[queue.tenant]:  # it was deleted while this node lagged behind
+                self._dispatcher.drop_queue(queue.tenant, queue.name)
+                self._unregister(queue.tenant, queue.name)
+
+    def _unregister(self, tenant: str, name: str) -> None:
+        self.privacy_epochs[tenant] += 1
+        self._recorded[tenant].discard(name)
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
-        """Apply the meta group's effects: queues that other nodes registered, and queues that were deleted with their tenant."""
+        """Apply the meta group's effects: queues that other nodes registered, and queues that were deleted."""
         for effect in effects:
             if isinstance(effect, QueueChanged):
                 queue = self._dispatcher.queues.get(effect.tenant, effect.queue)
@@ -85,6 +92,8 @@ class QueueService:
                     self._recorded[effect.tenant].discard(effect.queue)
                 else:
                     self._recorded[effect.tenant].add(effect.queue)
+            elif isinstance(effect, QueueDropped):
+                self._unregister(effect.tenant, effect.queue)
 
     def note(self, tenant: str, name: str) -> None:
         """Register a queue in the meta group if it is new. Raise `QuotaExceeded` if there are too many queues."""

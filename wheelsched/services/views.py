@@ -40,7 +40,7 @@ class JobFilter:
     schedule: str = ""
     error_group: str = ""
     descending: bool = False
-    is_basic: bool = False  # records come without payload, result and progress
+    is_basic: bool = False  # records come without result and progress, and with only enough of the payload for a preview
     job_key: str = ""  # only unfinished jobs with this key; needs `queue`
 
 

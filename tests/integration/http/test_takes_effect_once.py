@@ -38,6 +38,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
     "POST /v1/jobs:redrive": ("", ALL_DEAD),
     "POST /v1/jobs:discard": ("", ALL_DEAD),
     "PUT /v1/queues/{queue}": ("q", {"lease_s": 30}),
+    "DELETE /v1/queues/{queue}": ("old", None),
     "POST /v1/queues/{queue}:pause": ("q", None),
     "POST /v1/queues/{queue}:resume": ("paused", None),
     "POST /v1/queues/{queue}/dead-letters:redrive": ("d", {"all": True}),

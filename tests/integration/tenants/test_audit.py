@@ -19,6 +19,8 @@ CALLS: list[tuple[str, str, Any, str]] = [
     ("PUT", "/v1/queues/mail", {"max_concurrency": 3}, "mail"),
     ("POST", "/v1/queues/mail:pause", None, "mail"),
     ("POST", "/v1/queues/mail:resume", None, "mail"),
+    ("PUT", "/v1/queues/unused", {"max_concurrency": 3}, "unused"),
+    ("DELETE", "/v1/queues/unused", None, "unused"),
     ("POST", "/v1/schedules", {"name": "a"} | SCHEDULE, "a"),
     ("PUT", "/v1/schedules/b", SCHEDULE, "b"),
     ("PATCH", "/v1/schedules/b", {"cron": "0 10 * * *"}, "b"),

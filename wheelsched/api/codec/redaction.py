@@ -11,6 +11,7 @@ from msgspec import UNSET
 
 from wheelsched.api.codec import responses
 from wheelsched.api.context.request import Request, Response
+from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.core.schemas.jobs import Job
 from wheelsched.core.schemas.schedules import Schedule
 from wheelsched.model.flows import is_flow
@@ -64,11 +65,14 @@ def error_visibility(node: Node, request: Request) -> Callable[[FeedEvent], bool
     return lambda event: not private or not (event.queue in private or (event.state is not None and is_flow(event.state)))
 
 
-def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = False) -> Job:
-    """Render a job without the fields that the caller may not see. `is_basic` omits the large fields for any caller."""
+def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") -> Job:
+    """Render a job without the fields that the caller may not see.
+
+    The views `basic` and `preview` omit the large fields for any caller, and `preview` adds the start of the payload.
+    """
     rendered = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
-    if is_hidden or is_basic:
+    if is_hidden or view != "full":
         rendered.payload = rendered.result = rendered.progress = rendered.last_error = UNSET
         if record.spec.target:
             rendered.target = responses.target_of(record.spec, has_content=False)
@@ -78,7 +82,14 @@ def job(node: Node, request: Request, record: JobRecord, *, is_basic: bool = Fal
             rendered.error_summary = error_summary(record.error)
     if hides_inherited_payload(node, request, record):
         rendered.payload = rendered.payload_ref = UNSET
+    elif view == "preview" and not is_hidden and record.payload not in (b"", b"null"):
+        rendered.payload_preview = _preview(record.payload)
     return rendered
+
+
+def _preview(payload: bytes) -> str:
+    """Return the start of a payload's JSON text, cut between characters. An ellipsis marks a cut."""
+    return payload[:PAYLOAD_PREVIEW_BYTES].decode(errors="ignore") + "…" * (len(payload) > PAYLOAD_PREVIEW_BYTES)
 
 
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:

@@ -1,7 +1,7 @@
 """Handlers that help an operator investigate jobs and queues.
 
-They return raw payloads and results, the reasons why a job is waiting, dead letters grouped by error, the overview, the forecast of due
-jobs, and the list of workers.
+They search for jobs, and return raw payloads and results, the reasons why a job is waiting, dead letters grouped by error, the overview,
+the forecast of due jobs, and the list of workers.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 from wheelsched.scheduler.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import ErrorGroup
+from wheelsched.services.diagnostics.job_search import JobQuery
 from wheelsched.services.error_summary import error_group
 from wheelsched.services.forecast import iterate_yielding
 from wheelsched.services.trouble import Trouble, age_s
@@ -40,6 +41,19 @@ FORECAST_TOP_MAX: Final = 10_000
 _FORECAST_TTL_S: Final = 60
 _MINUTE_MS: Final = 60_000
 _HOURS_DEFAULT: Final = 24
+
+
+async def search(node: Node, request: Request) -> Response:
+    text, queue = request.query.get("text", [""])[0], name_in(request, "queue")
+    if not 1 <= len(text) <= limits.JOB_KEY_LENGTH_MAX:
+        raise invalid("?text", f"text must have 1 to {limits.JOB_KEY_LENGTH_MAX} characters; send the end of a job id, or a job key")
+    if queue:
+        request.check_queue(queue)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "search", repr((request.tenant, queue, text)))
+    query = JobQuery(request.tenant, text, queue, request.caller.queues)
+    found = await node.job_search.find(query, cursors.position_of(request.query, codec))
+    rendered = [redaction.job(node, request, job, view="preview") for job in found.jobs]
+    return ok(diagnostics.JobMatches(jobs=rendered, is_exact=found.is_exact, next_cursor=codec.cursor(found.cursor)))
 
 
 async def payload(node: Node, request: Request) -> Response:
@@ -125,10 +139,16 @@ async def _render_overview(node: Node, tenant: str) -> bytes:
             oldest_ready_age_s=age_s(view.oldest_due_at_ms, view.now_ms),
             lateness=diagnostics.LatenessByTiming(*map(responses.lateness, view.lateness)),
             jobs=diagnostics.JobSums(*view.jobs),
+            finished=diagnostics.FinishedSums(*view.finished),
             trouble=list(map(_trouble, view.trouble)),
-            history=diagnostics.HistoryInfo(format_instant(view.history_from_ms), STEP_MS // 1000, *view.history),
+            history=history_info(view.history_from_ms, view.history),
         )
     )
+
+
+def history_info(from_ms: int, series: list[list[int | None]]) -> diagnostics.HistoryInfo:
+    """Render the time series of the last hour, which are in the order of `queue_stats.SERIES`."""
+    return diagnostics.HistoryInfo(format_instant(from_ms), STEP_MS // 1000, *series)
 
 
 def _trouble(found: Trouble) -> diagnostics.TroubleInfo:

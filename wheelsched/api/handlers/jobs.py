@@ -105,17 +105,24 @@ async def list_jobs(node: Node, request: Request) -> Response:
     query = request.query
     wanted = _filter(node, request)
     limit = cursors.limit_of(query)
-    codec = cursors.CursorCodec(node.settings.cluster.name, "jobs", wanted)
+    by_activity = _order(request) == "activity"
+    codec = cursors.CursorCodec(node.settings.cluster.name, "activity" if by_activity else "jobs", wanted)
     position = cursors.position_of(query, codec)
-    found = await node.jobs.page(wanted, cursor=position, limit=limit)
-    return await page_of(node, request, found, codec, is_basic=wanted.is_basic)
+    found = await (node.recent_jobs if by_activity else node.jobs).page(wanted, cursor=position, limit=limit)
+    return await page_of(node, request, found, codec, view=_view(request))
 
 
-async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, is_basic: bool = False) -> Response:
+def _order(request: Request) -> str:
+    return choice_in(request, "order", "asc", "desc", "activity")
+
+
+def _view(request: Request) -> str:
+    return choice_in(request, "view", "full", "basic", "preview")
+
+
+async def page_of(node: Node, request: Request, page: JobPage, codec: cursors.CursorCodec, *, view: str = "full") -> Response:
     """Return the response for one page of a job listing."""
-    rendered = [
-        redaction.job(node, request, job, is_basic=is_basic) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some
-    ]
+    rendered = [redaction.job(node, request, job, view=view) async for some in in_slices(page.jobs, _RENDERED_AT_ONCE) for job in some]
     return ok(job_schemas.JobPage(jobs=rendered, next_cursor=codec.cursor(page.cursor)))
 
 
@@ -142,8 +149,8 @@ def _filter(node: Node, request: Request) -> JobFilter:
         from_ms,
         to_ms,
         name_in(request, "schedule"),
-        descending=choice_in(request, "order", "asc", "desc") == "desc",
-        is_basic=choice_in(request, "view", "full", "basic") == "basic",
+        descending=_order(request) == "desc",
+        is_basic=_view(request) != "full",
         job_key=job_keys.checked_filter(node, query["job_key"][0] if "job_key" in query else UNSET, name_in(request, "queue"), "?job_key"),
     )
 

@@ -1,4 +1,4 @@
-"""Handlers for queues: listing, settings, pausing and resuming, and dead letters."""
+"""Handlers for queues: listing, settings, history, pausing and resuming, deletion, and dead letters."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wheelsched.api.codec.idempotency import fingerprint, header_key
 from wheelsched.api.codec.query_params import choice_in, name_in
 from wheelsched.api.context.partial_failure import after_change
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.handlers.diagnostics import summary_ttl_s
+from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.api.handlers.jobs import page_of
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids
@@ -106,8 +106,28 @@ async def get(node: Node, request: Request) -> Response:
     queue = _queue(request)
     view = await node.queues.view(request.tenant, queue)
     if view is None:
-        raise NotFound(f"queue {queue} not found; a queue is created by its first job, claim or settings update")
+        raise _missing(queue)
     return ok(_render(node, view))
+
+
+def _missing(queue: str) -> NotFound:
+    return NotFound(f"queue {queue} not found; a queue is created by its first job, claim or settings update")
+
+
+async def history(node: Node, request: Request) -> Response:
+    queue = _queue(request)
+    found = await node.overviews.queue_history(request.tenant, queue)
+    if found is None:
+        raise _missing(queue)
+    return ok(history_info(*found))
+
+
+async def delete(node: Node, request: Request) -> Response:
+    queue = _queue(request)
+    node.upgrade.require(2, "deleting a queue")
+    await node.queue_deleter.delete(request.tenant, queue, request.author)
+    await node.tenants.wait_known()
+    return Response(204, b"")
 
 
 async def put(node: Node, request: Request) -> Response:
@@ -188,7 +208,7 @@ async def dead_letters(node: Node, request: Request) -> Response:
     position = cursors.position_of(request.query, codec)
     found = await node.jobs.page(wanted, cursor=position, limit=limit)
     if not found.jobs and position is None and await node.queues.view(request.tenant, wanted.queue) is None:
-        raise NotFound(f"queue {wanted.queue} not found; a queue is created by its first job, claim or settings update")
+        raise _missing(wanted.queue)
     return await page_of(node, request, found, codec)
 
 

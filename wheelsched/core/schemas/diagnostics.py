@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, UnsetType
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
 from wheelsched.core.schemas.base import Instant, Labels, Model, Name, ResponseModel
 from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
-from wheelsched.core.schemas.jobs import JobKey
+from wheelsched.core.schemas.jobs import Job, JobKey
 from wheelsched.core.schemas.queues import LatenessInfo
 
 
@@ -37,12 +37,26 @@ class WorkerPage(ResponseModel, kw_only=True):
     next_cursor: str | None
 
 
+class JobMatches(ResponseModel, kw_only=True):
+    """The result of a search for jobs. `is_exact` is false if jobs other than these may have the job key too."""
+
+    jobs: list[Job]
+    is_exact: bool
+    next_cursor: str | None
+
+
 class JobSums(ResponseModel):
     scheduled: int
     ready: int
     running: int
     retrying: int
     dead: int
+
+
+class FinishedSums(ResponseModel):
+    succeeded: int
+    cancelled: int
+    skipped: int
 
 
 class LatenessByTiming(ResponseModel):
@@ -68,6 +82,7 @@ class Overview(ResponseModel, kw_only=True):
     oldest_ready_age_s: float | None
     lateness: LatenessByTiming
     jobs: JobSums
+    finished: Annotated[FinishedSums, Meta(description="The finished jobs that are still kept, other than dead ones.")]
     trouble: Annotated[list[TroubleInfo], Meta(description="Up to 50 problems, errors first and then oldest first.")]
     history: HistoryInfo
 

@@ -223,6 +223,7 @@ class Job(ResponseModel, kw_only=True):
     target: TargetJson
     payload: Json | UnsetType = UNSET
     payload_ref: str | UnsetType = UNSET
+    payload_preview: Annotated[str, Meta(description="With `view=preview`: the start of the payload's JSON text.")] | UnsetType = UNSET
     retry: RetryInfo
     timeout_s: float
     start_deadline_s: float | UnsetType = UNSET

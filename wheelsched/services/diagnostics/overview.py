@@ -17,9 +17,11 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.schemas.enums import TroubleCode
+from wheelsched.model.states import Status
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, HourlySeries, Quantiles
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.services.trouble import NEVER, QueueLoad, Trouble
 from wheelsched.store import Store
@@ -40,6 +42,7 @@ class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
     lateness: list[Quantiles | None]
     history: list[list[int]]
     loads: list[QueueLoad]
+    finished: tuple[int, int, int] = (0, 0, 0)  # succeeded, cancelled and skipped jobs; an older release does not report them
 
 
 class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
@@ -50,6 +53,7 @@ class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
 
 
 OVERVIEW: Final[Rpc[_NodeOverview]] = Rpc("overview", tuple[str, int], _NodeOverview, is_safe=True)
+QUEUE_HISTORY: Final[Rpc[list[list[int]]]] = Rpc("queue_history", tuple[str, str, int], list[list[int]], is_safe=True)
 CONDITION: Final[Rpc[_NodeHealth]] = Rpc("condition", tuple[()], _NodeHealth, is_safe=True)
 
 
@@ -58,6 +62,7 @@ class OverviewView:
     """A tenant's job counts, lateness, problems (`trouble`) and recent history, merged from all nodes.
 
     `jobs` has the numbers of scheduled, queued, running, retrying and dead jobs, in that order.
+    `finished` has the numbers of succeeded, cancelled and skipped jobs.
     `lateness` has the quantiles of how late jobs started: first for precise jobs, then for flexible ones.
     `history` has one time series for each name in `queue_stats.SERIES`, with a value every 10 seconds. A value is None if no node was
     running yet.
@@ -66,6 +71,7 @@ class OverviewView:
     now_ms: int
     oldest_due_at_ms: int
     jobs: list[int]
+    finished: list[int]
     lateness: list[Quantiles | None]
     trouble: list[Trouble]
     history_from_ms: int
@@ -97,6 +103,7 @@ class OverviewService:
         self._first_step = clock.wall_ms() // STEP_MS
         self._since_ms: dict[tuple[str, int], int] = {}  # by code and node
         leaders.serve(OVERVIEW, self._overview_here)
+        leaders.serve(QUEUE_HISTORY, self._queue_history_here)
         leaders.serve(CONDITION, self._condition)
 
     async def read(self, tenant: str) -> OverviewView:
@@ -108,11 +115,18 @@ class OverviewService:
             self._clock.wall_ms(),
             min((load.due_at_ms for part in parts for load in part.loads), default=NEVER),
             [sum(counts) for counts in zip(*(part.jobs for part in parts), strict=True)],
+            [sum(counts) for counts in zip(*(part.finished for part in parts), strict=True)],
             [worst_quantiles(of_lane) for of_lane in zip(*(part.lateness for part in parts), strict=True)],
             sorted(trouble, key=Trouble.rank)[:TROUBLE_MAX],
             (step - STEP_COUNT + 1) * STEP_MS,
             [_summed(series) for series in zip(*(part.history for part in parts), strict=True)],
         )
+
+    async def queue_history(self, tenant: str, queue: str) -> tuple[int, list[list[int | None]]] | None:
+        """Return the start time and the series of one queue's last hour, as in `OverviewView`. Return None if no node knows the queue."""
+        step = self._clock.wall_ms() // STEP_MS
+        parts = [part for part in (await self._leaders.ask_everyone(QUEUE_HISTORY, tenant, queue, step)).values() if part]
+        return ((step - STEP_COUNT + 1) * STEP_MS, [_summed(series) for series in zip(*parts, strict=True)]) if parts else None
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -127,9 +141,29 @@ class OverviewService:
         now_ms = self._clock.wall_ms()
         jobs = await self._record_totals(tenant, now_ms // STEP_MS)
         hour = self._dispatcher.queues.hours.get(tenant) or HourlySeries()
+        history = self._since_start(hour.read(now_ms // STEP_MS), step)
+        lateness = [lane.quantiles(now_ms) for lane in hour.lateness]
+        return _NodeOverview(jobs, lateness, history, await self._queues.loads_here(tenant), await self._count_finished(tenant))
+
+    async def _count_finished(self, tenant: str) -> tuple[int, int, int]:
+        """Return a tenant's numbers of succeeded, cancelled and skipped jobs."""
+        cells = [0] * 3 * Status.DISCARDED
+        async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 1_000):
+            cells = list(map(sum, zip(cells, *(queue.cells for queue in queues), strict=False)))
+        succeeded, cancelled, skipped = (sum(cells[3 * at : 3 * at + 3]) for at in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED))
+        return succeeded, cancelled, skipped
+
+    async def _queue_history_here(self, tenant: str, name: str, step: int) -> list[list[int]]:
+        if (queue := self._dispatcher.queues.get(tenant, name)) is None:
+            return []
+        own_step = self._clock.wall_ms() // STEP_MS
+        _sample(queue, own_step)
+        return self._since_start(queue.activity.history.read(own_step), step)
+
+    def _since_start(self, history: list[list[int]], step: int) -> list[list[int]]:
+        """Remove the steps before this node started from series that end with `step`."""
         known = max(step - self._first_step + 1, 1)
-        history = [values[-known:] for values in hour.read(now_ms // STEP_MS)]
-        return _NodeOverview(jobs, [lane.quantiles(now_ms) for lane in hour.lateness], history, await self._queues.loads_here(tenant))
+        return [values[-known:] for values in history]
 
     async def _keep_history(self) -> None:
         clock = self._clock
@@ -148,7 +182,7 @@ class OverviewService:
         """
         sums = [0] * 5
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):
-            sums = [sum(counts) for counts in zip(sums, *(queue.sums() for queue in queues), strict=True)]
+            sums = [sum(counts) for counts in zip(sums, *(_sample(queue, from_step) for queue in queues), strict=True)]
         if (hour := self._dispatcher.queues.hours.get(tenant)) is not None:
             step = self._clock.wall_ms() // STEP_MS
             hour.fill("ready", from_step, step, max(sums[1], 0))
@@ -192,6 +226,13 @@ class OverviewService:
                 yield "clock-off", node, 1, f"the clock of node {self._name_of(node)} differs from the majority's; check NTP"
             if condition.lag_ms >= DISPATCH_LATE_MS:
                 yield "dispatch-late", node, 1, f"node {self._name_of(node)} is firing timers {condition.lag_ms / 1000:.1f} s late"
+
+
+def _sample(queue: QueueState, step: int) -> tuple[int, int, int, int, int]:
+    """Record a queue's current state in its history, and return its job counts (`QueueState.sums`)."""
+    sums = queue.sums()
+    queue.activity.history.sample(step, max(sums[1], 0), max(sums[2], 0))
+    return sums
 
 
 def _summed(parts: tuple[list[int], ...]) -> list[int | None]:

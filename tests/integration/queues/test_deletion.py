@@ -1,0 +1,111 @@
+"""Deleting a queue."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from tests.harness.callers import open_callers
+from tests.harness.cluster import open_test_cluster
+from wheelsched.core.errors import NotFound, QueueInUse
+from wheelsched.model import keys
+from wheelsched.model.audit import Author
+from wheelsched.model.commands import DropQueue
+from wheelsched.services import queue_deletion
+from wheelsched.testing import open_test_node
+
+
+async def test_a_deleted_queue_stays_gone_and_comes_back_with_default_settings() -> None:
+    async with open_test_node() as node:
+        await node.client.queues.put("old", max_concurrency=3, private=True)
+        await node.client.queues.pause("old")
+        await node.client.queues.delete("old")
+        await node.crash()
+        await node.open()
+        assert not (await node.client.queues.list()).items
+        with pytest.raises(NotFound):
+            await node.client.queues.delete("old")
+        await node.client.queues.put("old", max_concurrency=3)
+        await node.client.queues.delete("old")
+        job = await node.client.jobs.create("old")
+        assert (await node.client.queues.get("old")).settings.max_concurrency is None
+        assert [claimed.job_id for claimed in await node.client.claim("old")] == [job.job_id]
+
+
+async def test_a_queue_with_jobs_a_schedule_or_a_waiting_worker_is_kept() -> None:
+    async with open_test_node() as node:
+        client = node.client
+        job = await client.jobs.create("mail", delay_s=60)
+        with pytest.raises(QueueInUse, match="1 SCHEDULED"):
+            await client.queues.delete("mail")
+        await client.jobs.cancel(job.job_id)
+        with pytest.raises(QueueInUse, match="1 CANCELLED"):
+            await client.queues.delete("mail")
+
+        await client.schedules.put("digest", "reports", cron="@daily")
+        await client.schedules.pause("digest")
+        with pytest.raises(QueueInUse, match="schedule digest"):
+            await client.queues.delete("reports")
+
+        await client.queues.put("polled")
+        polling = asyncio.ensure_future(client.claim("polled", wait_s=30))
+        while not (await client.queues.get("polled")).waiting_workers:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        with pytest.raises(QueueInUse, match="workers are polling"):
+            await client.queues.delete("polled")
+        await client.jobs.create("polled")
+        assert len(await polling) == 1
+
+
+async def test_the_tombstones_of_discarded_jobs_go_with_the_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_callers(tmp_path) as callers:
+        for key in "abc":
+            await callers.ok("POST", "/v1/jobs", {"queue": "old"}, Idempotency_Key=key)
+        await callers.ok("POST", "/v1/jobs:cancel", {"filter": {"queue": "old"}})
+        await callers.ok("POST", "/v1/jobs:discard", {"filter": {"queue": "old"}, "finished": True})
+        store = callers.node.store
+        assert len(store.scan(keys.DONE, b"", b"", 10)) == 3
+        monkeypatch.setattr(queue_deletion, "_WIPES_MAX", 1)
+        assert (await callers.call("DELETE", "/v1/queues/old")).status == 503
+        assert (await callers.call("DELETE", "/v1/queues/old")).status == 204
+        assert store.scan(keys.DONE, b"", b"", 10) == store.scan(keys.STATE, b"", b"", 10) == []
+
+
+async def test_a_job_that_arrives_between_the_check_and_the_deletion_still_runs(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        await callers.ok("PUT", "/v1/queues/old", {"max_concurrency": 3})
+        await callers.ok("POST", "/v1/queues/old:pause")
+        job = await callers.ok("POST", "/v1/jobs", {"queue": "old"})
+        await callers.node.node.leaders.propose_meta(DropQueue("default", "old"))
+        (claimed,) = (await callers.ok("POST", "/v1/queues/old:claim"))["jobs"]
+        assert claimed["job_id"] == job["job_id"]
+        queue = await callers.ok("GET", "/v1/queues/old")
+        assert (queue["running"], queue["settings"]["max_concurrency"]) == (1, None)
+
+
+async def test_deleting_needs_the_operate_scope_and_access_to_the_queue(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        reader, other, own = (
+            await callers.token("read"),
+            await callers.token("operate", queues=["mail"]),
+            await callers.token("operate", queues=["old"]),
+        )
+        await callers.ok("PUT", "/v1/queues/old", {}, tenant="acme")
+        assert [(await callers.call("DELETE", "/v1/queues/old", token=token)).status for token in (reader, other, own)] == [403, 403, 204]
+
+
+@pytest.mark.virtual_time
+async def test_every_node_forgets_the_queue_even_one_that_learns_it_from_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_test_cluster() as cluster:
+        await cluster.call(1, "PUT", "/v1/queues/old", {"private": True})
+        lagging = cluster.face(3)
+        for part, method in ((lagging.dispatcher, "drop_queue"), (lagging.queues, "on_effects")):
+            monkeypatch.setattr(part, method, lambda *_: None)  # a snapshot brings rows without effects
+        await cluster.face(2).queue_deleter.delete("default", "old", Author("ada"))
+        await cluster.face(2).tenants.wait_known()
+        assert [cluster.face(node).dispatcher.queues.get("default", "old") is None for node in (1, 2, 3)] == [True, True, False]
+        monkeypatch.undo()
+        lagging.on_replaced(keys.META_GROUP)
+        assert (await cluster.call(3, "GET", "/v1/queues"))["queues"] == []

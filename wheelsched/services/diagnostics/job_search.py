@@ -1,0 +1,159 @@
+"""Finds jobs by a piece of text that a person has at hand: the end of a job id, or a job key.
+
+Neither needs an index of its own. The last bits of an id name its group, so only that group's ids are scanned. A job key names one group
+for each queue. There, the key's unfinished jobs are indexed, and the queue's newest finished jobs are scanned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from contextlib import aclosing
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.core.ids import ID_BYTES, group_of, key_digest, partition_of
+from wheelsched.model import keys
+from wheelsched.model.rows import decode_state, place_of
+from wheelsched.model.states import FINAL, Status
+from wheelsched.model.tenants import covers
+from wheelsched.scheduler.queue_registry import QueueRegistry
+from wheelsched.services.job_listing import SortKeyRange
+from wheelsched.services.jobs import JobService
+from wheelsched.services.views import JobFilter, JobRecord
+from wheelsched.store import Store
+
+MATCHES_MAX = 50
+# The most ids that one request scans. With 32 groups, that covers three million jobs.
+IDS_SCANNED_MAX = 100_000
+# The most finished jobs that a leader scans for a job key, shared between the queues. A job counts once more for each `_ROW_BYTES`.
+FINISHED_SCANNED_MAX = 20_000
+_ROW_BYTES: Final = 2_048
+_IDS_AT_ONCE: Final = 1_000
+_QUEUES_AT_ONCE: Final = 200
+# Lists show an id as an ellipsis and its last 8 digits.
+_ID_END: Final = re.compile(r"(?:job_|…|\.\.\.)?([0-9a-f]{8,32})")
+
+
+class JobQuery(msgspec.Struct, frozen=True):
+    """What to search for. `queue` is empty for any queue, and `allowed` has the queue patterns that the caller's token is restricted to."""
+
+    tenant: str
+    text: str
+    queue: str = ""
+    allowed: tuple[str, ...] | None = None
+
+    def includes(self, queue: str) -> bool:
+        return self.queue in ("", queue) and covers(self.allowed, queue)
+
+
+class FoundJobs(msgspec.Struct, array_like=True):
+    """The result of a search. `cursor` continues the scan of ids. `is_exact` is False if other jobs may have the job key too."""
+
+    jobs: list[JobRecord] = []
+    cursor: bytes | None = None
+    is_exact: bool = True
+
+
+FIND_BY_ID: Final[Rpc[FoundJobs]] = Rpc("find_by_id", tuple[JobQuery, int, str, bytes | None], FoundJobs, is_safe=True)
+FIND_BY_KEY: Final[Rpc[FoundJobs]] = Rpc("find_by_key", tuple[JobQuery, list[int]], FoundJobs, is_safe=True)
+
+
+class JobSearch:
+    """Searches for jobs by the end of their id and by their job key, with a fixed limit on the work of each request."""
+
+    def __init__(self, store: Store, queues: QueueRegistry, jobs: JobService, leaders: LeaderRouter) -> None:
+        self._store = store
+        self._queues = queues
+        self._jobs = jobs
+        self._leaders = leaders
+        leaders.serve(FIND_BY_ID, self._by_id_here)
+        leaders.serve(FIND_BY_KEY, self._by_key_here)
+
+    async def find(self, query: JobQuery, cursor: bytes | None) -> FoundJobs:
+        """Return the matching jobs, the latest due first. Only the first page, which has no `cursor`, includes the matches by job key."""
+        found = FoundJobs()
+        if cursor is None:
+            parts = await self._leaders.ask_all(FIND_BY_KEY, lambda groups: (query, groups))
+            found = _newest([job for part in parts for job in part.jobs], is_exact=all(part.is_exact for part in parts))
+        if match := _ID_END.fullmatch(query.text):
+            group = group_of(bytes.fromhex(match[1].zfill(2 * ID_BYTES)), self._leaders.group_count)
+            by_id = await self._leaders.ask(group, FIND_BY_ID, query, group, match[1], cursor)
+            found.jobs, found.cursor = found.jobs + by_id.jobs, by_id.cursor
+        distinct = {job.state.job_id: job for job in found.jobs}
+        found.jobs = sorted(distinct.values(), key=lambda job: place_of(job.state), reverse=True)
+        return found
+
+    async def _by_id_here(self, query: JobQuery, group: int, digits: str, cursor: bytes | None) -> FoundJobs:
+        """Scan a group's ids downwards from `cursor` for those that end with `digits`. Time-ordered ids thus come newest first."""
+        prefix, tail = keys.group_prefix(group), bytes.fromhex(digits[len(digits) % 2 :])
+        end = keys.prefix_end(prefix) if cursor is None else prefix + cursor
+        wanted, found = JobFilter(query.tenant, is_basic=True), FoundJobs()
+        for scanned in count(0, _IDS_AT_ONCE):
+            self._leaders.require(group)
+            rows = self._store.scan_back(keys.STATE, prefix, end, _IDS_AT_ONCE)
+            if rows and (scanned >= IDS_SCANNED_MAX or len(found.jobs) >= MATCHES_MAX):
+                # The last id may be another tenant's, so the cursor has only as much of it as is needed to continue.
+                size = next(size for size in range(len(prefix), len(end) + 1) if end[:size] > rows[0][0])
+                found.cursor = end[len(prefix) : size]
+                break
+            for state in [decode_state(row) for key, row in rows if key.endswith(tail) and key.hex().endswith(digits)]:
+                if query.includes(state.queue) and (record := self._jobs.matching(wanted, place_of(state), None)) is not None:
+                    found.jobs.append(record)
+            if len(rows) < _IDS_AT_ONCE:
+                break
+            end = rows[-1][0]
+            await asyncio.sleep(0)
+        return found
+
+    async def _by_key_here(self, query: JobQuery, groups: Sequence[int]) -> FoundJobs:
+        self._leaders.require(*groups)
+        jobs: list[JobRecord] = []
+        is_exact = True
+        ranges: list[tuple[str, bytes, Status]] = []  # (queue, the key's digest, a final status that the queue has jobs of)
+        async for queues in in_slices(list(self._queues.of_tenant(query.tenant)), _QUEUES_AT_ONCE):
+            for queue in queues:
+                digest = key_digest(query.tenant, queue.name, query.text)
+                if not query.includes(queue.name) or (group := group_of(digest, self._leaders.group_count)) not in groups:
+                    continue
+                ranges += [(queue.name, digest, status) for status in FINAL if any(queue.cells[3 * status : 3 * status + 3])]
+                if any(queue.cells[: 3 * Status.SUCCEEDED]) and len(jobs) <= MATCHES_MAX:
+                    wanted = JobFilter(query.tenant, queue.name, descending=True, is_basic=True, job_key=query.text)
+                    jobs += (await self._jobs.page_here(wanted, [group], None, MATCHES_MAX + 1)).jobs
+        for name, digest, status in ranges:
+            finished = await self._finished(query, name, digest, status, FINISHED_SCANNED_MAX // len(ranges))
+            jobs += finished.jobs
+            is_exact &= finished.is_exact
+        self._leaders.require(*groups)
+        return _newest(jobs, is_exact=is_exact)
+
+    async def _finished(self, query: JobQuery, queue: str, digest: bytes, status: Status, budget: int) -> FoundJobs:
+        """Return the jobs that have the key among the newest `budget` jobs with one final status in the key's group."""
+        wanted = JobFilter(query.tenant, queue, frozenset({status}), descending=True, is_basic=True)
+        group, partition, key = group_of(digest, self._leaders.group_count), partition_of(digest), query.text.encode()
+        found = FoundJobs()
+        async with aclosing(self._jobs.listing.walk(wanted, [group], SortKeyRange.of(wanted))) as batches:
+            async for rows in batches:
+                if budget < 0 or len(found.jobs) > MATCHES_MAX:
+                    found.is_exact = False
+                    break
+                for place, row in rows:
+                    assert row is not None
+                    budget -= 1 + len(row) // _ROW_BYTES
+                    if partition_of(place[-ID_BYTES:]) == partition and key in row:
+                        record = self._jobs.matching(wanted, place, row)
+                        if record is not None and record.state.job_key == query.text:
+                            found.jobs.append(record)
+        return found
+
+
+def _newest(jobs: list[JobRecord], *, is_exact: bool) -> FoundJobs:
+    """Keep the `MATCHES_MAX` jobs that were due last."""
+    jobs.sort(key=lambda job: place_of(job.state), reverse=True)
+    return FoundJobs(jobs[:MATCHES_MAX], None, is_exact and len(jobs) <= MATCHES_MAX)

@@ -1,0 +1,82 @@
+"""Deletes a queue that is not in use: it has no jobs, no schedule and no waiting worker.
+
+The check and the deletion are not one atomic step, because the jobs and the settings are in different Raft groups. A job that arrives in
+between is kept, and the queue then exists again with default settings, just as if the job had arrived after the deletion.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.rpc import Rpc
+from wheelsched.core.errors import NotFound, QueueInUse, Unavailable
+from wheelsched.core.schemas.problem import refusal
+from wheelsched.model import keys
+from wheelsched.model.audit import Author
+from wheelsched.model.commands import DropQueue, WipeQueue
+from wheelsched.model.rate_limit_rows import last_start_key
+from wheelsched.model.states import Status
+from wheelsched.services.queues import QueueService
+from wheelsched.services.schedules import ScheduleService
+from wheelsched.store import Store
+
+# The most `WipeQueue` commands that one request proposes to each group.
+_WIPES_MAX: Final = 20
+
+QUEUE_LEFTOVERS: Final[Rpc[list[int]]] = Rpc("queue_leftovers", tuple[str, str, list[int]], list[int], is_safe=True)
+
+
+class QueueDeleter:
+    """Deletes an unused queue's settings, and the rows that its former jobs have left in the other groups."""
+
+    def __init__(self, store: Store, queues: QueueService, schedules: ScheduleService, leaders: LeaderRouter) -> None:
+        self._store = store
+        self._queues = queues
+        self._schedules = schedules
+        self._leaders = leaders
+        leaders.serve(QUEUE_LEFTOVERS, self._groups_with_leftovers)
+
+    async def delete(self, tenant: str, queue: str, author: Author) -> None:
+        """Delete a queue. Raise `NotFound` if it does not exist, and `QueueInUse` if something still uses it."""
+        await self._check_unused(tenant, queue)
+        await self._wipe(tenant, queue)
+        reply = await self._leaders.propose_meta(DropQueue(tenant, queue, author))
+        if reply.refusal:
+            raise refusal(reply)
+
+    async def _check_unused(self, tenant: str, queue: str) -> None:
+        view = await self._queues.view(tenant, queue)
+        if view is None:
+            raise NotFound(f"queue {queue} not found")
+        after: str | None = ""
+        while after is not None:
+            schedules, after = await self._schedules.page(tenant, queue=queue, after=after, limit=1)
+            if schedules:
+                name = schedules[0].definition.name
+                raise QueueInUse(f"schedule {name} creates jobs in queue {queue}; delete the schedule or change its queue first")
+        if jobs := [f"{sum(counts):,} {status.name}" for status, counts in view.depth.items() if any(counts)]:
+            raise QueueInUse(f"queue {queue} still has jobs ({', '.join(jobs)}); cancel the unfinished ones, then discard all of them")
+        if view.load.waiting_workers:
+            raise QueueInUse(f"workers are polling queue {queue} and would create it again; stop them first")
+
+    async def _wipe(self, tenant: str, queue: str) -> None:
+        """Delete the queue's remaining rows in the data groups. Retention only visits queues that exist, so it would never find them."""
+        for _ in range(_WIPES_MAX):
+            parts = await self._leaders.ask_all(QUEUE_LEFTOVERS, lambda groups: (tenant, queue, groups))
+            commands = [(group, WipeQueue(tenant, queue)) for groups in parts for group in groups]
+            if not commands:
+                return
+            await self._leaders.propose(commands)
+        raise Unavailable(f"the idempotency keys of queue {queue} are still being deleted; retry to continue", retry_after_s=1)
+
+    async def _groups_with_leftovers(self, tenant: str, queue: str, groups: Sequence[int]) -> list[int]:
+        self._leaders.require(*groups)
+
+        def has_rows(group: int) -> bool:
+            prefix = keys.done_prefix(group, tenant, queue, Status.DISCARDED)
+            has_tombstones = bool(self._store.scan(keys.DONE, prefix, keys.prefix_end(prefix), 1))
+            return has_tombstones or self._store.get(keys.META, last_start_key(group, tenant, queue)) is not None
+
+        return list(filter(has_rows, groups))
