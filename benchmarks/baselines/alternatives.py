@@ -7,25 +7,32 @@ Their workers sleep until the next job that they know of is due, `POLL_S` at mos
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import lru_cache, partial
+from itertools import cycle
+from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final, NamedTuple, Protocol
 
 import asyncpg
 import hiredis
+from wheelsched.core.placed_keys import PLACE_HEADER, new_keys
 
 from benchmarks.baselines.postgres import postgres
-from benchmarks.harness.client import PAYLOAD_BYTES, Connection, a_job, batch_request, connections, decode_claims, instant_ms, now_ms, post
-from benchmarks.harness.common import BenchmarkFailed, end_group, running_node, temporary_directory
+from benchmarks.harness.client import PAYLOAD_BYTES, Connection, a_job, connections, decode_claims, instant_ms, now_ms, post
+from benchmarks.harness.common import ROOT, BenchmarkFailed, end_group, process_cpu_s, temporary_directory
+from benchmarks.harness.served import served_cluster
 from tests.harness.links import free_ports
 
 POLL_S: Final = 0.02
 PAYLOAD: Final = "x" * PAYLOAD_BYTES
+_PLACE: Final = re.compile(rb"%b: (\w+)" % PLACE_HEADER.encode())
 
 
 class Caller(Protocol):
@@ -39,8 +46,20 @@ class Caller(Protocol):
 
 
 class Server(NamedTuple):
-    pid: int
+    pids: Sequence[int]
     connect: Callable[[], AbstractAsyncContextManager[Caller]]
+
+    def cpu_s(self) -> float:
+        """Return the CPU time so far of the server's processes and their children."""
+        total = sum(map(process_cpu_s, self.pids))
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(OSError):  # the process has ended
+                if int(stat.read_text().rpartition(")")[2].split()[1]) in self.pids:
+                    total += process_cpu_s(int(stat.parent.name))
+        return total
+
+    def rss_bytes(self) -> int:
+        return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in self.pids) * os.sysconf("SC_PAGE_SIZE")
 
 
 async def _wait_for(due_ms: float | None) -> tuple[int, float]:
@@ -52,13 +71,31 @@ async def _wait_for(due_ms: float | None) -> tuple[int, float]:
 
 
 class NodeCaller:
-    def __init__(self, line: Connection) -> None:
+    """Makes its idempotency keys as the SDK does, from the place that the node named last, unless `own_keys` is set."""
+
+    def __init__(self, line: Connection, *, own_keys: bool) -> None:
         self._line, self._ends = line, ""
+        self._own_keys, self._place = own_keys, ""
 
     async def create(self, queue: str, count: int, at_ms: int, has_keys: bool) -> None:
-        answer = await self._line.ask(_creating(queue, count, at_ms, has_keys))
-        if count > 1 and answer.count(b'{"status":201,') != count:
-            raise BenchmarkFailed(f"a job was refused: {answer[:500]!r}")
+        job = _job(queue, at_ms)
+        keys = [key.encode() for key in self._new_keys(count)] if has_keys else []
+        if count == 1:
+            request = post("/v1/jobs", job, has_key=False)
+            request = request.replace(b"\r\n", b"\r\nIdempotency-Key: %b\r\n" % keys[0], 1) if keys else request
+        else:
+            jobs = [b'%b,"idempotency_key":"%b"}' % (job[:-1], key) for key in keys] or [job] * count
+            request = post("/v1/jobs:batch", b'{"jobs":[%b]}' % b",".join(jobs))
+        # An overloaded node rejects single items, which is safe to retry only if they have keys.
+        while (answer := await self._line.ask(request)).count(b'{"status":20') != count > 1:
+            if not has_keys or (b'{"status":503' not in answer and b'{"status":429' not in answer):
+                raise BenchmarkFailed(f"a job was rejected: {answer[:500]!r}")
+            await asyncio.sleep(POLL_S)
+        if named := _PLACE.search(self._line.head):
+            self._place = named[1].decode()
+
+    def _new_keys(self, count: int) -> list[str]:
+        return [token_hex(18) for _ in range(count)] if self._own_keys else new_keys(self._place, count)
 
     async def work(self, queue: str, count: int) -> tuple[int, float]:
         body = f'{{"max":{count},"wait_s":0.2,"completions":[{self._ends}]}}'
@@ -68,22 +105,22 @@ class NodeCaller:
 
 
 @lru_cache(maxsize=1)
-def _creating(queue: str, count: int, at_ms: int, has_keys: bool) -> bytes:
-    job = a_job(queue, 0, run_at_ms=at_ms)
-    if count == 1:
-        return post("/v1/jobs", job, has_key=has_keys)
-    return batch_request([job] * count) if has_keys else post("/v1/jobs:batch", b'{"jobs":[%b]}' % b",".join([job] * count))
+def _job(queue: str, at_ms: int) -> bytes:
+    return a_job(queue, 0, run_at_ms=at_ms)
 
 
 @contextmanager
-def node() -> Iterator[Server]:
-    @asynccontextmanager
-    async def connect(port: int) -> AsyncIterator[Caller]:
-        async with connections(port, 1) as (line,):
-            yield NodeCaller(line)
+def node(size: int = 1, tree: Path = ROOT, *, own_keys: bool = False) -> Iterator[Server]:
+    """Run `size` nodes from the source tree `tree`. Connections go to the nodes in turn."""
 
-    with running_node() as started:
-        yield Server(started.pid, partial(connect, started.port))
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[Caller]:
+        async with connections(next(ports), 1) as (line,):
+            yield NodeCaller(line, own_keys=own_keys)
+
+    with served_cluster(size, tree) as cluster:
+        ports = cycle(cluster.http_ports.values())
+        yield Server([each.pid for each in cluster.nodes.values()], connect)
 
 
 # --- a PostgreSQL table ---------------------------------------------------------------------------------------------------------
@@ -130,7 +167,7 @@ def table() -> Iterator[Server | None]:
             await connection.close()
 
     with postgres() as server:
-        yield server and Server(server.pid, partial(connect, server.port, server.password))
+        yield server and Server([server.pid], partial(connect, server.port, server.password))
 
 
 # --- a Redis sorted set ---------------------------------------------------------------------------------------------------------
@@ -197,6 +234,6 @@ def sorted_set() -> Iterator[Server | None]:
         try:
             while process.poll() is None and subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
                 time.sleep(0.02)
-            yield Server(process.pid, connect)
+            yield Server([process.pid], connect)
         finally:
             end_group(process)

@@ -140,12 +140,13 @@ def completion_request(jobs: Sequence[Claimed]) -> bytes:
 class Connection(asyncio.Protocol):
     """Keep-alive, one request at a time. `on_answer(status, body)` is called for each answer, `on_lost()` where there comes none."""
 
-    __slots__ = ("_buffer", "_header", "_needed", "_transport", "on_answer", "on_lost", "refused")
+    __slots__ = ("_buffer", "_header", "_needed", "_transport", "head", "on_answer", "on_lost", "refused")
 
     def __init__(self, header: str = "") -> None:
         """`header`: a line that every request gets."""
         self._header = f"\r\n{header}\r\n".encode() if header else b""
         self.refused = 0  # answers after which `ask` asked again
+        self.head = b""  # the status line and headers of the last response
         self._buffer = b""
         self._needed = 0
         self._transport: asyncio.Transport | None = None
@@ -176,7 +177,8 @@ class Connection(asyncio.Protocol):
         if end < 0:
             self._buffer = data
             return
-        self._needed = end + 4 + _content_length(data[:end])
+        self.head = data[:end]
+        self._needed = end + 4 + _content_length(self.head)
         if len(data) < self._needed:
             self._buffer = data
             return
