@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -12,7 +13,7 @@ import yaml
 from http_calls import wait_until
 
 from tests.formats.fixtures import CLUSTER_GROUPS, RECORDED, set_clock, single_node, three_nodes, unpack
-from tests.formats.story import Caller
+from tests.formats.story import ADMIN, Caller
 from wheelsched.core.instants import format_instant
 from wheelsched.model.formats import NEWEST_FORMAT
 
@@ -194,3 +195,50 @@ def test_three_nodes(format_version, source, tmp_path):
     finally:
         cluster.kill()
     assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
+
+
+@pytest.mark.parametrize("source", ["directory", "backup"])
+def test_the_data_of_dev_is_split_into_32_groups_on_three_nodes(source, tmp_path):
+    """The backup is either the recorded one, or a new one of the recorded directory."""
+    story = unpack(RECORDED[-1], "single", tmp_path / "recorded")
+    backup, held = tmp_path / "recorded/backup", story["held"]
+    story["answers"] = {
+        path: answer for path, answer in story["answers"].items() if "cursor=" not in path
+    }  # they belong to the old cluster
+    if source == "directory":
+        backup = tmp_path / "new-backup"
+        node = single_node(tmp_path / "recorded", arguments=("--clock", "virtual", "--clock-start", format_instant(story["ended_ms"])))
+        try:
+            check_formats(Caller(node.start()))
+            command = [sys.executable, "-m", "wheelsched.cli", "backup", str(backup), "--url", node.url]
+            done = subprocess.run(command, env=os.environ | {"WHEELSCHED_TOKEN": ADMIN}, capture_output=True, text=True, check=False)
+            assert done.returncode == 0, done.stdout + done.stderr
+        finally:
+            node.kill()
+    cluster = three_nodes(tmp_path / "restored", group_count=32)
+    restore(backup, cluster.file)
+    api = Caller(cluster.nodes["n1"].url)
+    try:
+        set_clock([cluster.clock_file(name) for name in cluster.names], story["ended_ms"])
+        cluster.start()
+        check_formats(api)
+        assert len(api.ok("GET", "/v1/cluster")["groups"]) == 33
+        check_reads(api, story, is_restored=True)
+        assert Caller(cluster.nodes["n2"].url, held["token"]).call("GET", "/v1/queues")[0] == 200
+        check_keys_replay(api, held)
+        check_work_goes_on(api, held)
+        cluster.kill()
+        set_clock([cluster.clock_file(name) for name in cluster.names], story["ended_ms"] + 2 * HOUR_MS)
+        cluster.start()
+        check_timers_fired_once(api, held)
+    finally:
+        cluster.kill()
+    assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
+
+
+def test_a_format_0_backup_is_not_split(tmp_path):
+    unpack(0, "single", tmp_path / "recorded")
+    cluster = three_nodes(tmp_path / "restored", group_count=32)
+    with pytest.raises(AssertionError, match=r"cannot be split into more groups; restore it with cluster\.group_count: 8"):
+        restore(tmp_path / "recorded/backup", cluster.file)
+    assert not (tmp_path / "restored/n1").exists()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from itertools import islice
 from pathlib import Path
 
@@ -82,3 +83,38 @@ async def test_an_error_with_half_a_surrogate_pair_reaches_a_sink(url: str) -> N
         await client.complete(job.lease_token, "fatal_failure", error="cannot open caf\udce9.txt")
         (event,) = json.loads(await taken.get())
     assert event["data"]["error"] == "cannot open caf\udce9.txt"
+
+
+async def test_undelivered_events_reach_the_sink_in_order_after_a_restore_into_more_groups(make_node: MakeNode, tmp_path: Path) -> None:
+    taken: asyncio.Queue[bytes] = asyncio.Queue()
+    is_up = False
+
+    async def receive(request: web.BaseRequest) -> web.Response:
+        if is_up:
+            taken.put_nowait(await request.read())
+        return web.Response(status=204 if is_up else 500)
+
+    old, new = make_node(), make_node("new", settings={"cluster.group_count": 32})
+    (tmp_path / "new.yaml").write_text(json.dumps({"cluster": {"group_count": 32}, "node": {"data_dir": str(new.data_dir)}}))
+    async with RawTestServer(receive) as server:
+        async with AsyncClient(await asyncio.to_thread(old.start)) as client:
+            await client.sinks.put("all", str(server.make_url("/")))
+            job_ids = [(await client.jobs.create("mail", delay_s=3_600, job_key=f"key-{number}")).job_id for number in range(JOBS)]
+        for command in (
+            ("backup", str(tmp_path / "b"), "--url", old.url),
+            ("restore", str(tmp_path / "b"), "-c", str(tmp_path / "new.yaml")),
+        ):
+            process = await asyncio.create_subprocess_exec(sys.executable, "-m", "wheelsched.cli", *command)
+            assert await process.wait() == 0
+        await asyncio.to_thread(old.kill)
+        async with AsyncClient(await asyncio.to_thread(new.start)) as client, asyncio.timeout(120):
+            assert sum(((await client.queues.get("mail")).depth["SCHEDULED"]).values()) == JOBS
+            for number, job_id in enumerate(job_ids):
+                assert (await client.jobs.create("mail", job_key=f"key-{number}", on_conflict="keep")).job_id == job_id
+                await client.jobs.cancel(job_id)
+            is_up = True
+            versions: dict[str, list[int]] = {}
+            while sum(map(len, versions.values())) < 2 * JOBS:
+                for event in json.loads(await taken.get()):
+                    versions.setdefault(event["subject"], []).append(event["data"]["version"])
+    assert versions == {job_id: [1, 2] for job_id in job_ids}

@@ -29,8 +29,8 @@ def single_node(folder: Path, **options: Any) -> NodeProcess:
     return NodeProcess(folder / "n1", settings=_settings(folder) | options.pop("settings", {}), **options)
 
 
-def three_nodes(folder: Path) -> ClusterProcesses:
-    return ClusterProcesses(folder, group_count=CLUSTER_GROUPS, settings=_settings(folder))
+def three_nodes(folder: Path, group_count: int = CLUSTER_GROUPS) -> ClusterProcesses:
+    return ClusterProcesses(folder, group_count=group_count, settings=_settings(folder))
 
 
 def use_release(node: NodeProcess, tree: Path, format_version: int) -> None:

@@ -79,7 +79,9 @@ class ClusterSettings(_Section, frozen=True):
     group_count: Annotated[
         int,
         Meta(
-            ge=1, le=128, description="Number of Raft groups that the 1,024 partitions are split into. A power of two, fixed at creation."
+            ge=1,
+            le=128,
+            description="Number of Raft groups that the 1,024 partitions are split into. A power of two. Only a restore can raise it.",
         ),
     ] = GROUP_COUNT_DEFAULT
     nodes: Annotated[tuple[NodeAddress, ...], _doc("All nodes of the cluster, listed identically on each. Empty for a single node.")] = ()

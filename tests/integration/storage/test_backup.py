@@ -239,10 +239,10 @@ async def test_without_a_manifest_it_is_no_backup(tmp_path: Path) -> None:
         check_backup(tmp_path / "nowhere", make_settings())
 
 
-async def test_another_format_and_another_number_of_groups_are_refused_with_the_way_out(tmp_path: Path) -> None:
+async def test_another_format_and_fewer_groups_are_refused_with_the_way_out(tmp_path: Path) -> None:
     folder = await a_backup(tmp_path / "b")
     with pytest.raises(BackupUnusable, match=r"set cluster\.group_count: 4"):
-        check_backup(folder, make_settings({"cluster": {"group_count": 8}}))
+        check_backup(folder, make_settings({"cluster": {"group_count": 2}}))
     document = json.loads((folder / MANIFEST).read_text())
     (folder / MANIFEST).write_text(json.dumps(document | {"format": 127, "new": 1}))
     with pytest.raises(BackupUnusable, match="use the release that wrote it"):

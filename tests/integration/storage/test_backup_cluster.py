@@ -249,11 +249,11 @@ async def test_a_node_gets_the_groups_that_it_is_to_hold_and_no_others(tmp_path:
     held: dict[int, int] = {}
     for name in NAMES:
         store, settings = MemoryStore(), settings_of(name, replication_factor=1)
-        entries = fill_node(store, folder, check_backup(folder, settings), settings)
+        groups = fill_node(store, folder, check_backup(folder, settings), settings)
         identity = LocalIdentity.open(store, settings, random.Random())
-        for entry in entries:
-            held[entry.group] = held.get(entry.group, 0) + 1
-            assert identity.raft_id in InitialCluster.of(settings).configuration(entry.group).members()
+        for group in groups:
+            held[group] = held.get(group, 0) + 1
+            assert identity.raft_id in InitialCluster.of(settings).configuration(group).members()
     assert held == {0: 1, 1: 1, 2: 1, 3: 1, META_GROUP: 3}
 
 
@@ -348,7 +348,7 @@ def test_verify_and_restore_as_commands(tmp_path: Path, capsys: pytest.CaptureFi
 
     code, _, error = run("restore", str(folder), "-c", a_file(tmp_path, NAMES, str(tmp_path / "one")), capsys=capsys)
     assert code == 2 and "--node" in error and not (tmp_path / "one").exists()
-    code, _, error = run("restore", str(folder), "-c", a_file(tmp_path, (), str(tmp_path / "two"), 8), capsys=capsys)
+    code, _, error = run("restore", str(folder), "-c", a_file(tmp_path, (), str(tmp_path / "two"), 2), capsys=capsys)
     assert code == 1 and "set cluster.group_count: 4" in error and not (tmp_path / "two").exists()
     assert run("restore", str(folder), capsys=capsys)[0] == 2
 

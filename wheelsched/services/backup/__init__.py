@@ -10,7 +10,7 @@ copied one after another, so a change that spans two groups may appear in only o
 - A restored group's fencing counter is far above any token that the lost cluster can have issued since the backup (`token_grows`).
 
 Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `service.py` handles backup requests on a node, `verify.py`
-checks a backup offline, and `data_dirs.py` creates the data directories of restored nodes.
+checks a backup offline, `split.py` divides its groups into more, and `data_dirs.py` creates the data directories of restored nodes.
 """
 
 from wheelsched.services.backup.capture import ChunkBatch, OpenSnapshots, take_backup

@@ -25,6 +25,8 @@ from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
 from wheelsched.services.backup.format import GroupEntry
+from wheelsched.services.backup.restore import check_splittable
+from wheelsched.services.backup.split import GroupSplitter, groups_from
 from wheelsched.store import Store, StoreError
 from wheelsched.store.directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.format import add_directory_format
@@ -60,6 +62,7 @@ def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[GroupE
     if faults:
         raise BackupUnusable("; ".join(faults))
     check_target_groups(manifest, settings.cluster.group_count)
+    check_splittable(folder, manifest, settings.cluster.group_count)
     return manifest
 
 
@@ -110,15 +113,22 @@ def _restore_node(
     cluster = settings.cluster
     identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=node)
     store = RocksStore(staging, settings.store, identity=identity, fatal=_fail)
+    row_count = 0
+
+    def count_rows(count: int) -> None:
+        nonlocal row_count
+        row_count += count
+        on_rows(count)
+
     try:
-        restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=on_rows)
+        restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows)
     finally:
         store.close()
     sync_directory(staging / DB_NAME)
     (staging / DB_NAME).rename(path / DB_NAME)
     sync_directory(path)
     shutil.rmtree(staging)
-    return RestoredNode(node, path, len(restored) - 1, sum(entry.rows for entry in restored))
+    return RestoredNode(node, path, len(restored) - 1, row_count)
 
 
 def fill_node(
@@ -129,21 +139,24 @@ def fill_node(
     *,
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
-) -> list[GroupEntry]:
-    """Write the groups that belong on `settings.node.id` into a new store, without syncing it. Return their manifest entries."""
+) -> list[int]:
+    """Write the groups that belong on `settings.node.id` into a new store, without syncing it. Return their numbers."""
     marker = bytes.fromhex(manifest.id) if hold else b""
-    held = list(manifest.groups)
+    old_count, new_count = manifest.group_count, settings.cluster.group_count
+    held = [*range(new_count), META_GROUP]
     if settings.cluster.nodes:
         identity = LocalIdentity.open(store, settings, random.SystemRandom())
         founding = InitialCluster.of(settings, origin=origin_of(manifest, hold=hold))
-        held = [entry for entry in held if identity.raft_id in founding.configuration(entry.group).members()]
+        held = [group for group in held if identity.raft_id in founding.configuration(group).members()]
         identity.restore(founding)
-    for entry in held:
-        fill_group(store, folder, entry, hold=marker, on_rows=on_rows)
+    for entry in manifest.groups:
+        if wanted := [group for group in groups_from(entry.group, old_count, new_count) if group in held]:
+            splitter = None if new_count == old_count else GroupSplitter(entry.group, old_count, new_count, wanted)
+            fill_group(store, folder, entry, hold=marker, on_rows=on_rows, splitter=splitter)
     puts: Puts = {}
     add_directory_format(store, puts, manifest.format)
     store.write(puts)
-    assert any(entry.group == META_GROUP for entry in held), "every node has the meta group"
+    assert META_GROUP in held, "every node has the meta group"
     return held
 
 

@@ -15,6 +15,7 @@ from wheelsched.engine.fencing import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.rows import GroupState
 from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFileReader, Manifest, read_manifest
+from wheelsched.services.backup.split import GroupSplitter
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 
@@ -25,16 +26,30 @@ _CLOCKS_APART_MS: Final = 1_000
 
 def check_target_groups(manifest: Manifest, group_count: int) -> None:
     """Raise `BackupUnusable` unless the backup fits a cluster of `group_count` groups and this release's partition count."""
-    if manifest.group_count != group_count:
+    if group_count < manifest.group_count:
         raise BackupUnusable(
-            f"the backup has {manifest.group_count} groups, but cluster.group_count is {group_count}; the count cannot change, so set "
-            f"cluster.group_count: {manifest.group_count}"
+            f"the backup has {manifest.group_count} groups, but cluster.group_count is {group_count}; a restore can split groups but not "
+            f"merge them, so set cluster.group_count: {manifest.group_count} or more"
         )
     if manifest.partition_count != PARTITION_COUNT:
         raise BackupUnusable(
             f"the backup has {manifest.partition_count:,} partitions, but this release uses {PARTITION_COUNT:,}; use the release that "
             "wrote it"
         )
+
+
+def check_splittable(folder: Path, manifest: Manifest, group_count: int) -> None:
+    """Raise `BackupUnusable` if restoring with `group_count` groups would split a group whose rows are still in format 0."""
+    if group_count == manifest.group_count:
+        return
+    for entry in manifest.groups:
+        file = GroupFileReader(folder, entry)
+        next(file.chunks(), None)
+        if file.state.format == 0:
+            raise BackupUnusable(
+                f"the backup is in data format 0, which cannot be split into more groups; restore it with cluster.group_count: "
+                f"{manifest.group_count}, start the nodes so that they convert it, and split a new backup"
+            )
 
 
 def restored_state(state: GroupState) -> GroupState:
@@ -56,23 +71,33 @@ def restored_state(state: GroupState) -> GroupState:
 
 
 def fill_group(
-    store: Store, folder: Path, entry: GroupEntry, *, hold: bytes = b"", on_rows: Callable[[int], None] = lambda _: None
+    store: Store,
+    folder: Path,
+    entry: GroupEntry,
+    *,
+    hold: bytes = b"",
+    on_rows: Callable[[int], None] = lambda _: None,
+    splitter: GroupSplitter | None = None,
 ) -> None:
     """Write a group's rows from a backup into a store that has none of them, and then the rows that start its Raft log.
 
     `hold` is the backup's id if the cluster is to start no jobs until an operator releases it, and otherwise empty. It matters only for the
-    meta group.
+    meta group. With a `splitter`, the rows go to the new groups that it chooses, each of which starts from the old group's state.
+
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
-    group = entry.group
     file = GroupFileReader(folder, entry)
     for chunk in file.chunks():
-        rows: dict[bytes, bytes | None] = {key: value for key, value in chunk.rows if not _is_of_old_cluster(chunk.family, key)}
+        given = chunk.rows if splitter is None else splitter.split(chunk)
+        rows: dict[bytes, bytes | None] = {key: value for key, value in given if not _is_of_old_cluster(chunk.family, key)}
         store.write({chunk.family: rows})
-        on_rows(len(chunk.rows))
+        on_rows(len(rows))
     puts: Puts = {}
-    add_first_rows(puts, group, restored_state(file.state))
-    if group == keys.META_GROUP:
+    if splitter is not None:
+        puts[keys.COUNTS] = splitter.counts_rows()
+    for group in (entry.group,) if splitter is None else splitter.wanted:
+        add_first_rows(puts, group, restored_state(file.state))
+    if entry.group == keys.META_GROUP:
         deleted = tenants.encode(tenants.TenantRow(deleted_at_ms=max(file.state.time_ms, 1)))
         puts[keys.META] = {tenants.tenant_key(tenant): deleted for tenant in _deleted_tenants(store, folder)}
         if hold:
