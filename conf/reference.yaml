@@ -5,7 +5,7 @@
 cluster:
   # The cluster's name. Nodes with a different name are rejected. (1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit)
   name: wheelsched
-  # Number of Raft groups that the 1,024 partitions are split into. A power of two, fixed at creation. (1 to 128)
+  # Number of Raft groups that the 1,024 partitions are split into. A power of two. Only a restore can raise it. (1 to 128)
   group_count: 32
   # All nodes of the cluster, listed identically on each. Empty for a single node. (a list of {id: …, http: …, peer: …})
   nodes: []
