@@ -22,13 +22,13 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import asyncpg
 import hiredis
-from wheelsched.core.placed_keys import PLACE_HEADER, new_keys
 
 from benchmarks.baselines.postgres import postgres
 from benchmarks.harness.client import PAYLOAD_BYTES, Connection, a_job, connections, decode_claims, instant_ms, now_ms, post
 from benchmarks.harness.common import ROOT, BenchmarkFailed, end_group, process_cpu_s, temporary_directory
 from benchmarks.harness.served import served_cluster
 from tests.harness.links import free_ports
+from wheelsched.core.placed_keys import PLACE_HEADER, new_keys
 
 POLL_S: Final = 0.02
 PAYLOAD: Final = "x" * PAYLOAD_BYTES
