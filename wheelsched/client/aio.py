@@ -6,7 +6,7 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 import msgspec
 from msgspec import UNSET
@@ -30,6 +30,9 @@ from wheelsched.client.workers import Workers
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName
+
+if TYPE_CHECKING:
+    from wheelsched.client.auto_batch import AutoBatcher
 
 R = TypeVar("R")
 
@@ -72,8 +75,14 @@ class Completion(msgspec.Struct, frozen=True):
     retry_after_s: Seconds | None = None
 
     def body(self) -> dict[str, Any]:
-        said = {name: msgspec.Raw(encode_json(value)) for name, value in given(error=self.error, result=self.result).items()}
-        return given(token=self.token, outcome=self.outcome, retry_after_s=self.retry_after_s) | said
+        members: dict[str, Any] = {"token": self.token, "outcome": self.outcome}
+        if self.retry_after_s is not None:
+            members["retry_after_s"] = seconds(self.retry_after_s)
+        if self.error is not None:
+            members["error"] = msgspec.Raw(encode_json(self.error))
+        if self.result is not None:
+            members["result"] = msgspec.Raw(encode_json(self.result))
+        return members
 
 
 class _Claimed(msgspec.Struct):
@@ -130,6 +139,8 @@ class AsyncClient(EarlierAsyncClient):
         backoff: The delay between tries. A `Retry-After` header of up to 30 seconds is also honoured.
         auto_idempotency: Give each create a random idempotency key if it has none, so that a retry cannot create a duplicate. Such jobs are
             kept for at least 14 minutes. If False, a create is retried only if the server accepted nothing.
+        auto_batch: Send the `jobs.create` calls that tasks make in the same iteration of the event loop as one request. Each call keeps
+            its own result, and none waits for others to join it.
         connections_max: The size of the connection pool.
         transport: A custom transport. It replaces every argument except `auto_idempotency`.
     """
@@ -144,12 +155,15 @@ class AsyncClient(EarlierAsyncClient):
         retries: int = 4,
         backoff: Backoff | None = None,
         auto_idempotency: bool = True,
+        auto_batch: bool = True,
         connections_max: int = 100,
         transport: Transport | None = None,
         **access: Unpack[AccessOptions],
     ) -> None:
+        batcher_of: Callable[[Calls], AutoBatcher] | None = None
         if transport is None:
             # Not before it is needed: a blocking client does without, and aiohttp takes longer to import than a call.
+            from wheelsched.client import auto_batch as batching
             from wheelsched.client.pooled import PooledTransport
 
             transport = PooledTransport(
@@ -160,9 +174,10 @@ class AsyncClient(EarlierAsyncClient):
                 access=Access(**access),
                 connections_max=connections_max,
             )
+            batcher_of = batching.AutoBatcher if auto_batch else None
         self._transport = transport
         self._calls = Calls(transport, auto_idempotency=auto_idempotency)
-        self.jobs = Jobs(self._calls)
+        self.jobs = Jobs(self._calls, None if batcher_of is None else batcher_of(self._calls))
         self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
         self.events = Events(self._calls)
         self.sinks = Sinks(self._calls)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import uuid
+import os
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -45,10 +46,6 @@ class Valued(Protocol[R_co]):
     def value(self) -> R_co | WheelschedError: ...
 
 
-class _Results(msgspec.Struct):
-    results: list[msgspec.Raw]
-
-
 class Calls:
     """Calls by path. `long_s` is the time for those that work through much."""
 
@@ -68,7 +65,14 @@ class Calls:
         """The idempotency key of a create: the one given, or a short-lived one that covers this client's retries."""
         if given is not None:
             return header_value("idempotency_key", given, length_max=IDEMPOTENCY_KEY_LENGTH_MAX)
-        return RETRY_KEY_PREFIX + uuid.uuid4().hex if self._auto_idempotency else None
+        return RETRY_KEY_PREFIX + os.urandom(16).hex() if self._auto_idempotency else None
+
+    def job_keys(self, given: Sequence[str | None]) -> list[str | None]:
+        """Return the idempotency keys for jobs that are created together: those that were given, and automatic ones for the rest."""
+        if not self._auto_idempotency:
+            return [self.key(key) for key in given]
+        randoms = os.urandom(16 * len(given)).hex(" ", 16).split()
+        return [RETRY_KEY_PREFIX + random if key is None else self.key(key) for key, random in zip(given, randoms, strict=True)]
 
     def once(self, given: str | None = None) -> dict[str, Any]:
         """Options of a call that must take effect once, however often it is sent."""
@@ -146,14 +150,23 @@ def decoded(body: bytes | msgspec.Raw, kind: type[T]) -> T:
 
 
 def batch_values(body: bytes, kind: type[Valued[R]], count: int) -> list[R | WheelschedError]:
-    raws = decoded(body, _Results).results
-    if len(raws) != count:
-        raise WheelschedError(f"the server returned {len(raws)} results for {count} items")
-    return [decoded(raw, kind).value() for raw in raws]
+    results = decoded(body, _results_of(kind)).results
+    if len(results) != count:
+        raise WheelschedError(f"the server returned {len(results)} results for {count} items")
+    return [result.value() for result in results]
+
+
+@cache
+def _results_of(kind: Any) -> type[Any]:
+    """Return the type of a response whose `results` are a list of `kind`."""
+    return msgspec.defstruct("Results", [("results", list[kind])])
 
 
 def chunks(items: Sequence[bytes], *, overhead: int) -> Iterator[Sequence[bytes]]:
     """Runs of items that fit a batch; one that is too large by itself goes alone, for the server to refuse."""
+    if 0 < len(items) <= BATCH_ITEMS_MAX and overhead + sum(map(len, items)) + len(items) <= BATCH_BYTES_MAX:
+        yield items
+        return
     start, size = 0, overhead
     for index, item in enumerate(items):
         if index > start and (index - start == BATCH_ITEMS_MAX or size + len(item) + 1 > BATCH_BYTES_MAX):

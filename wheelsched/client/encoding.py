@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final, TypeVar
@@ -27,15 +27,22 @@ _MS: Final = timedelta(milliseconds=1)
 # Of one value; a batch puts three levels around it.
 _DEPTH_MAX: Final = DEPTH_MAX - 3
 _ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=json_default)
+_SCALARS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
+_SCALARS_AND_RAW: Final = _SCALARS | {msgspec.Raw}
+_encode_unchecked: Final = msgspec.json.Encoder().encode
 
 
 def encode_json(value: Any) -> bytes:
     """`value` as JSON bytes; `bytes`, and the `payload_raw` of a job, are taken as JSON text and come back unchanged.
 
     Raises ValueError for NaN, Infinity, a circular or too deeply nested value (the server would refuse all that travels with it) and
-    for bytes that are not one JSON value, TypeError for a type that has no encoding in `values.py`. The standard library writes it:
-    msgspec turns NaN into null without a word.
+    for bytes that are not one JSON value, TypeError for a type that has no encoding in `values.py`.
     """
+    try:
+        if _are_plain((value,), _DEPTH_MAX):
+            return _encode_unchecked(value)
+    except (ValueError, RecursionError):  # half a surrogate pair, or an integer of too many digits
+        pass
     try:
         if isinstance(value, bytes | bytearray | memoryview | msgspec.Raw):
             raw = _checked(bytes(value))
@@ -49,6 +56,30 @@ def encode_json(value: Any) -> bytes:
     return raw
 
 
+def _are_plain(values: Iterable[Any], levels: int, scalars: frozenset[type] = _SCALARS) -> bool:
+    """Return whether msgspec writes `values` exactly as the much slower standard library does, and they nest at most `levels` deep.
+
+    msgspec turns NaN into null, accepts sets and bytes, and writes exponents differently. Even the last matters, because the server
+    compares numbers as written when an idempotency key is repeated.
+    """
+    for value in values:
+        kind = type(value)
+        if kind in scalars:
+            continue
+        if kind is float:
+            if not 1e-4 <= abs(value) < 1e16 and value != 0.0:
+                return False
+        elif kind is dict:
+            for name in value:
+                if type(name) is not str:
+                    return False
+            if not levels or not _are_plain(value.values(), levels - 1):
+                return False
+        elif (kind is not list and kind is not tuple) or not levels or not _are_plain(value, levels - 1):
+            return False
+    return True
+
+
 def _dumps(value: Any) -> str:
     try:
         return _ENCODER.encode(value)
@@ -59,8 +90,18 @@ def _dumps(value: Any) -> str:
     return _ENCODER.encode(to_plain(value))
 
 
+def encode_plain_object(members: dict[str, Any], scalars: frozenset[type] = _SCALARS) -> bytes | None:
+    """Encode a JSON object with string keys in one pass. Return None if a value needs the conversions or checks of `encode_json`."""
+    try:
+        return _encode_unchecked(members) if _are_plain(members.values(), _DEPTH_MAX - 1, scalars) else None
+    except (ValueError, RecursionError):
+        return None
+
+
 def encode_object(members: Mapping[str, Any]) -> bytes:
     """A JSON object; members that are `msgspec.Raw` stand in it as they are, and durations in seconds. Raises as `encode_json` does."""
+    if type(members) is dict and (encoded := encode_plain_object(members, _SCALARS_AND_RAW)) is not None:
+        return encoded
     members = in_seconds(members)
     plain = encode_json({name: value for name, value in members.items() if not isinstance(value, msgspec.Raw)})
     raws = [encode_json(name) + b":" + bytes(value) for name, value in members.items() if isinstance(value, msgspec.Raw)]

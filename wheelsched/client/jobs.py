@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Literal, TypedDict, Unpack
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
 import msgspec
 
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, holding
-from wheelsched.client.calls import BatchFailed, Calls, at_version, given, item_error, paging
+from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
+from wheelsched.client.creating import CreateResult, create_alone
 from wheelsched.client.durations import Seconds, in_seconds, seconds
-from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
+from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX
+from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
+
+if TYPE_CHECKING:
+    from wheelsched.client.auto_batch import AutoBatcher
 
 
 class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -207,11 +212,30 @@ class NewJob(_TimedWork, frozen=True):
 
     def body(self) -> dict[str, Any]:
         """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
-        timed = time_of(self.run_at, self.delay_s) | given(job_key=self.job_key, on_conflict=self.on_conflict)
-        return {"queue": self.queue, **timed, **work_of({name: getattr(self, name) for name in WORK}), **payload_of(self.payload)}
+        return self._options() | payload_of(self.payload)
+
+    def _options(self) -> dict[str, Any]:
+        members = {"queue": self.queue}
+        if self.run_at is not None or self.delay_s is not None:
+            members |= time_of(self.run_at, self.delay_s)
+        if self.job_key is not None or self.on_conflict is not None:
+            members |= given(job_key=self.job_key, on_conflict=self.on_conflict)
+        if (work := _work_values(self)) != _NO_WORK:
+            members |= work_of({name: value for name, value in zip(WORK, work, strict=True) if value is not None})
+        return members
+
+    def _encode(self, key: str | None = None) -> bytes:
+        """Return `body()` as JSON, with the idempotency key of a batch item if there is one."""
+        members = self._options()
+        if key is not None:
+            members["idempotency_key"] = key
+        if self.payload is not None:
+            members["payload"] = self.payload
+        return encode_plain_object(members) or encode_object(members | payload_of(self.payload))
 
 
 WORK: Final = Work.__struct_fields__
+_work_values, _NO_WORK = attrgetter(*WORK), (None,) * len(WORK)
 # At a rate, so many seconds' worth are sent at a time: whoever stops leaves the rest as it is.
 _RATE_STEP_S: Final = 10
 _ERROR_SHOWN_MAX: Final = 500
@@ -221,9 +245,11 @@ _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
 def time_of(run_at: datetime | str | None, delay_s: Seconds | None) -> dict[str, Any]:
-    if run_at is not None and delay_s is not None:
+    if run_at is None:
+        return {} if delay_s is None else {"delay_s": seconds(delay_s)}
+    if delay_s is not None:
         raise ValueError("pass either run_at or delay_s, not both")
-    return given(run_at=None if run_at is None else format_instant(run_at), delay_s=delay_s)
+    return {"run_at": format_instant(run_at)}
 
 
 def payload_of(payload: Any) -> dict[str, Any]:
@@ -263,15 +289,6 @@ class _Events(msgspec.Struct):
     events: tuple[Event, ...]
 
 
-class _Created(msgspec.Struct):
-    status: int
-    job: Job | None = None
-    problem: dict[str, Any] | None = None
-
-    def value(self) -> Job | WheelschedError:
-        return self.job if self.job is not None else item_error(self.status, self.problem)
-
-
 async def job_page(calls: Calls, path: str, query: Sequence[tuple[str, str]]) -> Page[Job]:
     page = await calls.ask("GET", path, _JobPage, query=query)
     return Page(items=page.jobs, next_cursor=page.next_cursor)
@@ -284,8 +301,9 @@ def _path(job_id: str) -> str:
 class Jobs:
     """Create, inspect and change jobs. Available as `client.jobs`."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: Calls, batcher: AutoBatcher | None = None) -> None:
         self._calls = calls
+        self._batcher = batcher
 
     async def create(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> Job:
         """Enqueue a job. When this returns, the job is on disk on a majority of its replicas.
@@ -299,11 +317,22 @@ class Jobs:
                 `blobs.url` setting. Otherwise the server's payload limit applies.
         """
         new = NewJob(queue, payload, **options)
-        body = await by_reference(self._calls, encode_object(new.body()))
+        if len(body := new._encode()) > PAYLOAD_BYTES_DEFAULT:
+            body = await by_reference(self._calls, body)
+        if not tracing.is_on():
+            return as_sent(await self._send(new, body, is_traced=False), payload)
         with tracing.creating((queue,)):
-            job = await self._calls.ask("POST", "/v1/jobs", Job, body=body, **self._calls.once(new.idempotency_key))
+            job = await self._send(new, body, is_traced=tracing.traceparent() is not None)
             tracing.created(job.job_id)
         return as_sent(job, payload)
+
+    def _send(self, new: NewJob, body: bytes, *, is_traced: bool) -> Awaitable[Job]:
+        key = None if new.idempotency_key is None else self._calls.key(new.idempotency_key)
+        # A batch has one trace context, returns flows without their tasks, and keeps the quotes around a key. Job keys would put all of
+        # its jobs on the server's slower path.
+        if self._batcher is None or is_traced or new.tasks is not None or new.job_key is not None or (key and key.startswith('"')):
+            return create_alone(self._calls, body, key or self._calls.job_keys([None])[0])
+        return self._batcher.create(body, key)
 
     async def create_many(
         self, jobs: Iterable[NewJob | Mapping[str, Any]], *, spread_s: Seconds | None = None, return_errors: bool = False
@@ -319,15 +348,16 @@ class Jobs:
             return_errors: Put each error in its job's place in the result, instead of raising.
         """
         wanted = [job if isinstance(job, NewJob) else NewJob(**job) for job in jobs]
-        keys = [self._calls.key(job.idempotency_key) for job in wanted]
-        items = [encode_object({**job.body(), **given(idempotency_key=key)}) for job, key in zip(wanted, keys, strict=True)]
-        items = [await by_reference(self._calls, item) for item in items]
+        keys = self._calls.job_keys([job.idempotency_key for job in wanted])
+        items = [*map(NewJob._encode, wanted, keys)]
+        if max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
+            items = [await by_reference(self._calls, item) for item in items]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
         repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
-            results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, _Created, tail=tail, repeat=repeat)
+            results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, CreateResult, tail=tail, repeat=repeat)
         results = tuple(as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True))
-        if not return_errors and any(isinstance(result, WheelschedError) for result in results):
+        if not return_errors and not {Job}.issuperset(map(type, results)):
             raise BatchFailed(results)
         return results
 

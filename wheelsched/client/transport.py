@@ -220,6 +220,7 @@ class Transport(ABC):
         timeout_s: float | None = None,
         is_claim: bool = False,
         echo: type[WheelschedError] | None = None,
+        failed: WheelschedError | None = None,
     ) -> Answer:
         """The 2xx answer to a call, repeated as `repeat` allows and `retries` bounds.
 
@@ -228,6 +229,8 @@ class Transport(ABC):
         `path` is escaped already. `echo` is how the server refuses what it has done already (a lease given back twice): after a
         try with unknown outcome that refusal is an answer, with an empty body. Raises the error of the last try, except that
         `Unavailable` always means that no try was accepted.
+
+        `failed` is the error of a first try that was already made, as part of a batch. The call goes on from there.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         # Bodies are small and the node is near: compressing them costs more than sending them.
@@ -244,6 +247,8 @@ class Transport(ABC):
             request = Request(method, target, body, self._access.headers() | sent, timeout_s or self.timeout_s, is_claim)
             address = self._addresses[self._base_index]
             try:
+                if tries == 1 and failed is not None:
+                    raise failed
                 status, content = await self._try(address, request)
                 return Answer(status, content, unknown is not None, address.url)
             except WheelschedError as error:
