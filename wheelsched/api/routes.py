@@ -327,6 +327,9 @@ _BY_CONTENT: Final = Param(
     {"type": "boolean", "default": False},
     "Treat blobs with the same bytes as the same payload when an Idempotency-Key is compared.",
 )
+_ADMIT: Final = Param(
+    "Wheelsched-Admit", {"type": "string", "enum": ["each"]}, "Check the tenant's limits for each job, instead of for the batch as a whole."
+)
 _KEY: Final = Param(
     "Idempotency-Key",
     {"type": "string", "pattern": KEY_PATTERN},
@@ -353,7 +356,7 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/jobs:batch", scope=_PRODUCE, check_queue_scope=queue_scope.by_handler,
           handler=create_jobs.create_batch, tag="jobs", operation_id="jobs_create_batch",
           summary="Create up to 1,000 jobs; each has its own result.", body=JobBatch, responses={200: JobResults},
-          errors=(413, 415, 429), body_bytes_max=limits.BATCH_BYTES_MAX, creates=True, item=b'"queue"'),
+          errors=(413, 415, 429), body_bytes_max=limits.BATCH_BYTES_MAX, headers=(_ADMIT,), creates=True, item=b'"queue"'),
     Route(method="GET", path="/v1/jobs/{job_id}", scope=_READ, check_queue_scope=queue_scope.check_job,
           handler=jobs.get, tag="jobs", operation_id="jobs_get", summary="Get a job, or wait for it to finish.",
           responses={200: Job}, errors=(404,), query=(_WAIT_FOR_END,), long_poll=jobs.wait_for_result, group=_of_job),

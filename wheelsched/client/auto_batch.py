@@ -11,12 +11,11 @@ import contextvars
 import copy
 import math
 from collections.abc import Sequence
+from itertools import compress
 from typing import Final
 
-import msgspec
-
 from wheelsched.client.calls import Calls, batch_values
-from wheelsched.client.creating import CreateResult, create_alone
+from wheelsched.client.creating import CreateResult, batch_items, create_alone
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Job
 from wheelsched.core.errors import QuotaExceeded, Unavailable, WheelschedError
@@ -29,8 +28,6 @@ BYTES_MAX: Final = 512 * 1024
 PAUSE_S: Final = 60.0
 # Asks the node to check the tenant's limits for each job, as it does for separate requests. Older nodes ignore it.
 _HEADERS: Final = {"Wheelsched-Admit": "each"}
-
-_encode: Final = msgspec.json.encode
 
 
 class _Batch:
@@ -90,7 +87,7 @@ class AutoBatcher:
     def _dispatch(self, batch: _Batch) -> None:
         if self._open is batch:
             self._open = None
-        batch.keys = self._calls.job_keys(batch.keys)
+        batch.keys = [*self._calls.job_keys(batch.keys)]
         if len(batch.futures) == 1 or batch.loop.time() < self._paused_until_s:
             _finish(batch.futures, [None] * len(batch.futures))
         else:
@@ -98,11 +95,8 @@ class AutoBatcher:
             batch.task = batch.loop.create_task(self._send(batch), name="wheelsched create batch", context=contextvars.Context())
 
     async def _send(self, batch: _Batch) -> None:
-        futures, items = [], []
-        for future, body, key in zip(batch.futures, batch.bodies, batch.keys, strict=True):
-            if not future.cancelled():
-                futures.append(future)
-                items.append(body if key is None else b'%b,"idempotency_key":%b}' % (body[:-1], _encode(key)))
+        are_wanted = [not future.cancelled() for future in batch.futures]
+        futures, items = [*compress(batch.futures, are_wanted)], [*compress(batch_items(batch.bodies, batch.keys), are_wanted)]
         try:
             if items:
                 _finish(futures, await self._request(items, batch.loop))

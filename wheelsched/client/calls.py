@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, Final, Protocol, TypeVar
@@ -11,9 +10,11 @@ import msgspec
 
 from wheelsched.client.durations import in_seconds
 from wheelsched.client.encoding import decode, header_value
-from wheelsched.client.transport import Repeat, Transport, is_repeatable
-from wheelsched.core.errors import WheelschedError
-from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX, RETRY_KEY_PREFIX
+from wheelsched.client.places import rejects_placed_key
+from wheelsched.client.transport import Repeat, Transport, after_unknown, is_repeatable
+from wheelsched.core.errors import OutcomeUnknown, WheelschedError
+from wheelsched.core.limits import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.placed_keys import new_key
 from wheelsched.core.schemas.problem import from_problem
 
 T = TypeVar("T")
@@ -65,32 +66,30 @@ class Calls:
         """The idempotency key of a create: the one given, or a short-lived one that covers this client's retries."""
         if given is not None:
             return header_value("idempotency_key", given, length_max=IDEMPOTENCY_KEY_LENGTH_MAX)
-        return RETRY_KEY_PREFIX + os.urandom(16).hex() if self._auto_idempotency else None
+        return new_key("") if self._auto_idempotency else None
 
-    def job_keys(self, given: Sequence[str | None]) -> list[str | None]:
-        """Return the idempotency keys for jobs that are created together: those that were given, and automatic ones for the rest."""
-        if not self._auto_idempotency:
-            return [self.key(key) for key in given]
-        randoms = os.urandom(16 * len(given)).hex(" ", 16).split()
-        return [RETRY_KEY_PREFIX + random if key is None else self.key(key) for key, random in zip(given, randoms, strict=True)]
+    def job_keys(self, given: Sequence[str | None]) -> Sequence[str | None]:
+        """Return the idempotency keys of jobs that are about to be sent: those that were `given`, and automatic ones for the rest."""
+        if not self._auto_idempotency or None not in given:
+            return given
+        made = self.transport.new_job_keys(len(given))
+        return [key or automatic for key, automatic in zip(given, made, strict=True)] if any(given) else made
 
     def once(self, given: str | None = None) -> dict[str, Any]:
         """Options of a call that must take effect once, however often it is sent."""
         key = self.key(given)
         return {"repeat": Repeat.REFUSED} if key is None else {"headers": {"Idempotency-Key": key}}
 
-    async def send_many(
-        self, path: str, member: str, items: Sequence[bytes], kind: type[Valued[R]], *, tail: bytes = b"", repeat: Repeat = Repeat.ALWAYS
-    ) -> tuple[R | WheelschedError, ...]:
+    async def send_many(self, path: str, member: str, items: Sequence[bytes], kind: type[Valued[R]]) -> tuple[R | WheelschedError, ...]:
         """What became of each item, in order, sent in requests of 1,000 items or 32 MiB.
 
         A request that failed as a whole ends the call: its items and the ones after it have that error, for they would fare like it, and
         the earlier ones are done.
         """
         results: list[R | WheelschedError] = []
-        for chunk in chunks(items, overhead=len(member) + len(tail) + 8):
+        for chunk in chunks(items, overhead=len(member) + 8):
             try:
-                results += await self.send_batch(path, member, chunk, kind, tail=tail, repeat=repeat)
+                results += await self.send_batch(path, member, chunk, kind)
             except WheelschedError as error:
                 results += [error] * (len(items) - len(results))
                 break
@@ -106,11 +105,13 @@ class Calls:
             answer = await self.transport.call("POST", path, body=body, repeat=repeat, timeout_s=self.long_s)
             values = batch_values(answer.body, kind, len(some))
             self.transport.leave_if_unavailable(answer, values)
+            if answer.after_unknown:
+                return [after_unknown(f"an earlier POST {path} may have taken effect", value) or value for value in values]
             return values
 
         results = await send(items)
         for tries in range(1, self.transport.retries + 1):
-            again = [index for index, result in enumerate(results) if is_repeatable(result, repeat)]
+            again = [index for index, result in enumerate(results) if isinstance(result, WheelschedError) and is_repeatable(result, repeat)]
             if not again:
                 break
             await self.transport.pause(self.transport.wait_s(tries))
@@ -119,6 +120,10 @@ class Calls:
             except WheelschedError as error:
                 answered = [error] * len(again)  # the others are done
             for index, result in zip(again, answered, strict=True):
+                # The rejection of a placed key makes the caller use a new key. That is safe only if it answers the very first try.
+                before = results[index]
+                if isinstance(before, WheelschedError) and (isinstance(before, OutcomeUnknown) or rejects_placed_key(result)):
+                    result = after_unknown(before.detail, result) or result
                 results[index] = result
         return results
 

@@ -14,7 +14,7 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.blobs import as_sent, by_reference, holding
 from wheelsched.client.calls import BatchFailed, Calls, at_version, given, paging
-from wheelsched.client.creating import CreateResult, create_alone
+from wheelsched.client.creating import create_alone, create_in_batches
 from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
@@ -224,11 +224,9 @@ class NewJob(_TimedWork, frozen=True):
             members |= work_of({name: value for name, value in zip(WORK, work, strict=True) if value is not None})
         return members
 
-    def _encode(self, key: str | None = None) -> bytes:
-        """Return `body()` as JSON, with the idempotency key of a batch item if there is one."""
+    def _encode(self) -> bytes:
+        """Return `body()` as JSON."""
         members = self._options()
-        if key is not None:
-            members["idempotency_key"] = key
         if self.payload is not None:
             members["payload"] = self.payload
         return encode_plain_object(members) or encode_object(members | payload_of(self.payload))
@@ -348,18 +346,18 @@ class Jobs:
             return_errors: Put each error in its job's place in the result, instead of raising.
         """
         wanted = [job if isinstance(job, NewJob) else NewJob(**job) for job in jobs]
-        keys = self._calls.job_keys([job.idempotency_key for job in wanted])
-        items = [*map(NewJob._encode, wanted, keys)]
-        if max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
+        keys = [None if job.idempotency_key is None else self._calls.key(job.idempotency_key) for job in wanted]
+        items = [*map(NewJob._encode, wanted)]
+        if has_blobs := max(map(len, items), default=0) > PAYLOAD_BYTES_DEFAULT:
             items = [await by_reference(self._calls, item) for item in items]
         tail = b"" if spread_s is None else b',"spread_s":' + encode_json(seconds(spread_s))
-        repeat = Repeat.REFUSED if None in keys else Repeat.ALWAYS
         with tracing.creating((job.queue for job in wanted), count=len(wanted)):
-            results = await self._calls.send_many("/v1/jobs:batch", "jobs", items, CreateResult, tail=tail, repeat=repeat)
-        results = tuple(as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True))
+            results = await create_in_batches(self._calls, items, keys, tail)
+        if has_blobs:
+            results = [as_sent(job, new.payload) if isinstance(job, Job) else job for job, new in zip(results, wanted, strict=True)]
         if not return_errors and not {Job}.issuperset(map(type, results)):
             raise BatchFailed(results)
-        return results
+        return tuple(results)
 
     async def get(self, job_id: str, *, fetch_blob: bool = True) -> Job:
         """Return a job's current state, including every write acknowledged so far. Raises `NotFound` if there is no such job.

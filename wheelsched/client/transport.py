@@ -29,6 +29,8 @@ import msgspec
 from wheelsched import tracing
 from wheelsched.client.access import Access
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.places import Places, rejects_placed_key
+from wheelsched.core import placed_keys
 from wheelsched.core.errors import (
     BY_CODE,
     Forbidden,
@@ -174,6 +176,7 @@ class Transport(ABC):
         self._rng: _Random = rng or Random()
         self._has_fallback = len(self._addresses) > 1
         self._base_index = first_index(len(self._addresses))
+        self._places = Places()
 
     @property
     def url(self) -> str:
@@ -184,6 +187,12 @@ class Transport(ABC):
         """Turn from this node to the next. Many calls fail together when a node goes, and only the first of them turns."""
         if self.url == url:
             self._base_index = (self._base_index + 1) % len(self._addresses)
+
+    def new_job_keys(self, count: int) -> list[str]:
+        """Return automatic idempotency keys for `count` jobs that are about to be sent, placed if the node has named a place."""
+        if self._has_fallback and self._places.is_time_to_move(count):
+            self.leave(self.url)
+        return placed_keys.new_keys(self._places.of(self.url), count)
 
     def leave_if_unavailable(self, answer: Answer, results: Iterable[object]) -> None:
         """Turn to the next node if this one could not reach the leader for some item of a batch."""
@@ -260,8 +269,8 @@ class Transport(ABC):
                 if isinstance(error, OutcomeUnknown):
                     unknown = error
                 if tries > self.retries or not is_repeatable(error, repeat):
-                    if unknown is not None and isinstance(error, Unavailable) and method not in READ_METHODS:
-                        raise OutcomeUnknown(f"{unknown.detail}; then: {error.detail}", retry_after_s=error.retry_after_s) from error
+                    if unknown is not None and method not in READ_METHODS and (still_unknown := after_unknown(unknown.detail, error)):
+                        raise still_unknown from error
                     raise
                 if isinstance(error, Unreachable) and tries < len(self._addresses):
                     continue  # the next one is not known to be away
@@ -278,6 +287,7 @@ class Transport(ABC):
         try:
             status, headers, content = await self.exchange(address, request)
             if 200 <= status < 300:
+                self._places.note(address.url, request.method, request.target, headers.get(placed_keys.PLACE_HEADER))
                 return status, content
             raise _error_of(request, status, headers, content)
         except (Unavailable, OutcomeUnknown):
@@ -306,6 +316,16 @@ def is_silence(error: BaseException | None) -> bool:
 def unanswered(address: Address, request: Request, error: Exception) -> OutcomeUnknown:
     """What is raised where an answer did not come."""
     return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {error or type(error).__name__}")
+
+
+def after_unknown(detail: str, error: object) -> OutcomeUnknown | None:
+    """Return the error to raise if a try had an unknown outcome, described by `detail`, and a later one ended with `error`.
+
+    Return None if `error` can stand. It cannot if it would suggest that nothing was accepted without the node having looked.
+    """
+    if isinstance(error, WheelschedError) and (isinstance(error, Unavailable) or rejects_placed_key(error)):
+        return OutcomeUnknown(f"{detail}; then: {error.detail}", retry_after_s=error.retry_after_s)
+    return None
 
 
 def is_repeatable(result: object, repeat: Repeat) -> bool:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final, cast
 
@@ -45,6 +45,7 @@ async def create(node: Node, request: Request) -> Response:
     if node.queues.settings(request.tenant, draft.command.queue).retry is not None:
         _apply_default_retries(node, request.tenant, drafts, [draft.command])
     command = draft.command
+    await _admit_creates(node, request, [command])
     replies = await _propose(node, request, [command])
     if type(command) is Create and (body := fast_path.created_job_json(draft, replies)) is not None:
         place = node.place_headers(request.tenant, 1)
@@ -59,10 +60,15 @@ async def create_batch(node: Node, request: Request) -> Response:
     if "Idempotency-Key" in request.headers:
         raise InvalidRequest("the Idempotency-Key header does not apply to a batch; give each job its own idempotency_key")
     strict_json.check_utf8(request.body)
+    admits_each = _admits_each(node, request)
     drafts = await parse_batch(node, request)
+    if admits_each:
+        drafts = [await _admitted(node, request, draft) for draft in drafts]
     good = [draft.command for draft in drafts if type(draft) is PendingCreate]
     if _apply_default_retries(node, request.tenant, drafts, good):
         good = [draft.command for draft in drafts if type(draft) is PendingCreate]
+    if good and not admits_each:
+        await _admit_creates(node, request, good)
     if not _ARE_PLAIN.issuperset(map(type, good)):
         return await _create_in_chunks(node, request, drafts, good)
     replied = await _propose(node, request, good) if good else []
@@ -100,9 +106,30 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
     return True
 
 
+def _admits_each(node: Node, request: Request) -> bool:
+    """Return whether the jobs of a batch must pass the tenant's limits one by one, instead of together."""
+    wanted = request.headers.get("Wheelsched-Admit")
+    if wanted not in (None, "each"):
+        raise InvalidRequest(f"Wheelsched-Admit {strict_json.shown(wanted)} is not supported; send each, or omit the header")
+    return wanted is not None and node.quotas.has_limits(request.tenant)
+
+
+async def _admitted(node: Node, request: Request, draft: PendingCreate | WheelschedError) -> PendingCreate | WheelschedError:
+    """Return the batch item, or the error with which the tenant's limits reject it."""
+    if isinstance(draft, PendingCreate):
+        try:
+            await _admit_creates(node, request, [draft.command])
+        except QuotaExceeded as error:
+            return error
+    return draft
+
+
+def _admit_creates(node: Node, request: Request, creates: list[Create]) -> Awaitable[None]:
+    return admit(node, request, [create.job_id if create.fingerprint else None for create in creates], _task_count(creates))
+
+
 async def _propose(node: Node, request: Request, creates: list[Create], *, in_chunks: bool = False) -> list[Reply]:
-    """Check the tenant's quotas, propose the creates, and return a reply for each."""
-    await admit(node, request, [create.job_id if create.fingerprint else None for create in creates], _task_count(creates))
+    """Propose creates that the tenant's quotas have admitted, and return a reply for each."""
     creates = node.quotas.with_minute_max(request.tenant, creates)
     replies = await (_propose_in_chunks(node, creates) if in_chunks else node.propose_many(creates))
     return (

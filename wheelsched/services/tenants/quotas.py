@@ -142,6 +142,11 @@ class Quotas:
 
     # New jobs.
 
+    def has_limits(self, tenant: str) -> bool:
+        """Return whether `admit` can reject the tenant's creates."""
+        row = self._limits_of(tenant)
+        return row is not None and max(row.creates_per_s, row.max_pending, row.max_stored_bytes) >= 0
+
     async def admit(self, tenant: str, count: int) -> None:
         """Admit `count` new jobs of a tenant, or raise `QuotaExceeded` and admit none."""
         bucket = self._recently_admitted.get(tenant)
