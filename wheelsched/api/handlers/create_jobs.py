@@ -63,7 +63,8 @@ async def create_batch(node: Node, request: Request) -> Response:
     admits_each = _admits_each(node, request)
     drafts = await parse_batch(node, request)
     if admits_each:
-        drafts = [await _admitted(node, request, draft) for draft in drafts]
+        # Concurrent checks share their calls to the node that counts the tenant's rate.
+        drafts = await asyncio.gather(*[_admitted(node, request, draft) for draft in drafts])
     good = [draft.command for draft in drafts if type(draft) is PendingCreate]
     if _apply_default_retries(node, request.tenant, drafts, good):
         good = [draft.command for draft in drafts if type(draft) is PendingCreate]
