@@ -79,6 +79,8 @@ scheduler:
   audit_interval_s: 60.0
   # Seconds between checks for finished jobs whose retention has ended. (above 0)
   purge_interval_s: 10.0
+  # Seconds ahead that schedule runs are prepared if many are due at once. 0 disables it. (0 to 3,600)
+  occurrence_lead_s: 60
   # Directory of TZif files with tzdata.zi, the same on all nodes. Empty uses the installed tzdata package.
   time_zone_dir: ""
   # Seconds between checks for newer time zone data. (above 0)

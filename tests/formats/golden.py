@@ -102,6 +102,7 @@ class Writer:
             self._delete_finished()
             self._limit_flows()
             self._succeed_without_result()
+            self._decide_ahead()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -117,6 +118,30 @@ class Writer:
         self.enter(DATA, c.StoreBulkResponse(job_id, "a", "unused", bytes(16), b"{}"))
         self.enter(DATA, c.WipeQueue("a", "unused"))
         self.enter(META, c.DropQueue("a", "unused", self._author()), c.DropQueue("a", "unused", self._author()))
+
+    def _decide_ahead(self) -> None:
+        """Decide a schedule's occurrences ahead of their time, and follow each with a command that undoes or keeps the decision."""
+        definition = Definition(b"h" * 16, "a", "ahead", "q", every_ms=MINUTE_MS, spec=encode_spec(JobSpec()))
+        for kind in range(9):
+            at_ms = self._now_ms = self._now_ms + 5 * MINUTE_MS
+            first, second, third = (NextOccurrence(at_ms + number * MINUTE_MS, before_ms=at_ms) for number in (1, 2, 3))
+            self.enter(DATA, c.PutSchedule(encode_row(definition), first), c.DecideAhead("a", "ahead", 1, first.at_ms, second))
+            course = self._course("ahead")
+            assert course is not None and course.ahead is not None
+            commands = (
+                c.PauseSchedule("a", "ahead", True),
+                c.PutSchedule(encode_row(msgspec.structs.replace(definition, payload=b"1")), first),
+                c.ApplyZoneUpdate("a", "ahead", 1, second.at_ms, third),
+                c.Backfill("a", "ahead", 1, [(at_ms, at_ms - MINUTE_MS, "")]),
+                c.Cancel(course.ahead.job_id, "a"),
+                c.RunNow(course.ahead.job_id, "a"),
+                c.Update(course.ahead.job_id, "a", delay_ms=9),
+                c.Cancel(course.next_job, "a", successor=Successor(1, second.at_ms, third)),
+                c.Fire(self._now_ms),
+            )
+            self.enter(DATA, commands[kind])
+            self._now_ms += MINUTE_MS * (kind >= 4)
+            self.enter(DATA, c.DropSchedule("a", "ahead"))
 
     def _succeed_without_result(self) -> None:
         """Store a queue's default retry policy, and report successes with an error that is kept and with one that is not."""

@@ -182,6 +182,7 @@ def _check_course(definition: Definition, course: Course, runs: list[JobState]) 
             going[state.run.phase].add(state.job_id)
     assert (course.schedule_id, course.version) == (definition.schedule_id, definition.version), name
     assert going[RunPhase.NEXT] == ({course.next_job} if course.next_at_ms != -1 else set()), f"one_next_occurrence: {name} {course}"
+    assert course.ahead is None or course.next_at_ms > course.ahead.at_ms, f"{name}: a run was decided ahead without a successor: {course}"
     assert not definition.paused or course.next_at_ms == -1, f"{name} is paused, and an occurrence waits"
     assert going[RunPhase.BUFFERED] == ({course.buffered} if course.buffered else set()), f"{name} {course}"
     assert not course.buffered or course.runs, f"{name}: what waits in the buffer waits for nothing"

@@ -255,6 +255,11 @@ def counts_at_once(context: ApplyContext, state: JobState) -> JobState:
     return msgspec.structs.replace(state, run=msgspec.structs.replace(state.run, phase=overlap_module.count_again(context, state)))
 
 
+def keeps_run_decided_ahead(context: ApplyContext, definition: Definition, course: Course) -> bool:
+    course.ahead = None
+    return False
+
+
 def passes_what_waits(context: ApplyContext, course: Course, waiting_ms: int) -> None:
     course.decided_ms = max(course.decided_ms, context.stamp_ms)
 
@@ -343,6 +348,7 @@ BUGS: Final = (
     ),
     Bug("redriven run counts before it begins", ((schedules_module, "redriven", counts_at_once),), (("schedules", 60),)),
     Bug("pause loses what waits for its start", ((definitions_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
+    Bug("change keeps a run decided ahead", ((definitions_module, "undo_ahead", keeps_run_decided_ahead),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((OccurrenceLoop, "_retry_later", ends_its_node),), (("schedules", 30),)),
     Bug("change sent again without its number", ((Forwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),

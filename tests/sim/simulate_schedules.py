@@ -6,13 +6,15 @@
 Schedules of every policy run each second, each minute and by cron while time goes on, stands still and goes back, the node stalls,
 restarts and loses its power (with a torn end of its log, or in the middle of calls), workers work or do not, and clients pause, resume,
 replace, delete and make anew, backfill, start runs by hand, and run, move or cancel the very occurrence that waits. Some runs have a
-jitter, a window or a cap, some a time zone whose data is replaced; workers and operators may be quicker than a node that starts.
+jitter, a window or a cap, some a time zone whose data is replaced; workers and operators may be quicker than a node that starts. On every
+third day, occurrences are decided ahead of their time, however few they are.
 
 After each step: rows agree with each other (`checks.py`); every schedule that is not paused has its next occurrence; each instant that
 was decided has a job or lies in a record, and only one of the two (`never_lost`, `one_job_per_occurrence`), and was left out as late or
 missed only if it was (`left_out_for_cause`); nothing was claimed before its time (`never_early`) or beyond a schedule's cap
 (`cap_holds`); whoever has a lease is told so (`one_live_lease`); no run waits for one that has not begun, or for ever; what a client
-was told still holds; the audit finds nothing to repair. In the end all is worked off, deleted and purged, and not a row is left.
+was told still holds; a run that was decided ahead does not outlive a change of its schedule (`ahead_is_undone`); the audit finds nothing
+to repair. In the end all is worked off, deleted and purged, and not a row is left.
 """
 
 from __future__ import annotations
@@ -25,9 +27,11 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
+from unittest import mock
 
 import msgspec
 
+import wheelsched.scheduler.decide_ahead as ahead_module
 import wheelsched.scheduler.timer_loader as loader_module
 from tests.harness.checks import all_rows, check_audit, check_rows, check_schedules
 from tests.harness.node import DirectNode, make_settings
@@ -38,7 +42,7 @@ from wheelsched.core.ids import occurrence_id
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
-from wheelsched.model.schedules import REASONS, Course, Definition, RunCause, SkipReason, SkipRow
+from wheelsched.model.schedules import REASONS, Course, Definition, RunCause, RunPhase, SkipReason, SkipRow
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.occurrences import RETRY_DELAY_MS
 from wheelsched.services.views import JobRecord
@@ -101,6 +105,8 @@ class Simulation:
         self.held: list[ClaimedJob] = []
         self.wall_max_ms = self.node.now_ms
         self.occurrence_count = 0
+        self.decides_ahead = seed % 3 == 2
+        self.ahead: dict[bytes, int] = {}  # the runs that are decided ahead, with their schedule's version at the time
         self.moves = self._choose_moves()
 
     def _new_known(self, name: str) -> Known:
@@ -133,7 +139,9 @@ class Simulation:
             ("new_zones", self.new_zones, 2),
             ("lose_zones", self.lose_zones, 2),
         ]
-        kept = {"put", "claim", "advance"}
+        if self.decides_ahead:
+            every.append(("approach", self.approach, 25))
+        kept = {"put", "claim", "advance", "approach"}
         return [move for move in every if move[0] in kept or self.rng.random() < 0.75]
 
     async def run(self) -> list[str]:
@@ -167,6 +175,7 @@ class Simulation:
         for known in self.known.values():
             await self._look_at(known, runs)
         self._check_caps(runs)
+        self._check_ahead(runs)
         for job_id, name in self.by_hand.items():
             assert job_id in runs, f"never_lost: a run of {name} by hand is gone"
         await self._check_asked_for(runs)
@@ -175,6 +184,20 @@ class Simulation:
     def _runs(self) -> dict[bytes, JobState]:
         states = (decode_state(row) for _, row in self.node.store.scan(keys.STATE, b"", b"", 1 << 30))
         return {state.job_id: state for state in states if state.run is not None}
+
+    def _check_ahead(self, runs: dict[bytes, JobState]) -> None:
+        """A run that only the watermark holds back belongs to a schedule that has not changed since, and its interval is not empty."""
+        versions = {known.schedule_id: known.version for known in self.known.values()}
+        before, self.ahead = self.ahead, {}
+        for job_id, state in runs.items():
+            run = state.run
+            if run is None or run.phase != RunPhase.FREE or is_final(state) or state.fire_at_ms <= self.wall_max_ms:
+                continue
+            assert run.schedule_id in versions, f"ahead_is_undone: {state} waits, and its schedule is gone"
+            key = job_id + state.serial.to_bytes(8, "big")
+            self.ahead[key] = before.get(key, versions[run.schedule_id])
+            assert self.ahead[key] == versions[run.schedule_id], f"ahead_is_undone: {state} waits, and its schedule has changed"
+            assert run.from_ms < run.scheduled_for_ms, f"ahead_is_undone: {state} covers nothing"
 
     def _check_caps(self, runs: dict[bytes, JobState]) -> None:
         """No more than its cap are leased of a schedule, unless they were when the cap came."""
@@ -277,7 +300,7 @@ class Simulation:
             timing = {"every_s": 1, "anchor_ms": 0}
         elif known.every_ms == IN_ZONE:
             timing = {"cron": "*/20 * * * *", "zone": "Europe/Berlin"}
-        return {
+        options = {
             **timing,
             "jitter_s": known.jitter_s,
             "window_s": choose((0.0, 0.0, 0.9)) * (known.every_ms or MINUTE_MS) / 1_000,
@@ -292,6 +315,10 @@ class Simulation:
             "payload": choose((None, "x" * 300)),
             "start_deadline_s": choose((None, None, None, 3.0)),
         }
+        if self.decides_ahead and self.rng.random() < 0.8:
+            options |= {"overlap": "allow", "missed": choose(("run_latest", "run_all")), "window_s": 0.0}
+            options |= {"starting_deadline_s": None, "start_deadline_s": None}
+        return options
 
     async def _try(self, call: Coroutine[Any, Any, Any]) -> Any:
         """Its answer; None where it is refused as it may be."""
@@ -406,6 +433,19 @@ class Simulation:
     async def advance(self) -> None:
         await self.node.advance(s=self.rng.choice(ADVANCES_S))
 
+    async def approach(self) -> None:
+        """Go to shortly before a schedule's next occurrence, and decide ahead what can be."""
+        known = self._pick()
+        record = await self.node.node.schedules.read(self.node.tenant, known.name)
+        if record is not None and record.course.next_at_ms != -1:
+            left_ms = record.course.next_fire_at_ms - self.node.now_ms - self.rng.choice((1_001, 5_000, 25_000))
+            await self.node.advance(ms=min(max(left_ms, 0), 150_000))
+        await self._decide_ahead()
+
+    async def _decide_ahead(self) -> None:
+        with mock.patch.object(ahead_module, "CROWD_MIN", 1):
+            await self.node.node.dispatcher.ahead.run_once()
+
     async def stall(self) -> None:
         """Time passes, and nobody looks."""
         self.node.clock.advance(ms=round(self.rng.choice(STALLS_S) * 1000))
@@ -500,7 +540,10 @@ class Simulation:
 
     def _calls(self) -> list[Coroutine[Any, Any, Any]]:
         calls = (self._call(self._pick()) for _ in range(self.rng.randrange(1, 8)))
-        return [call for call in calls if call is not None]
+        found = [call for call in calls if call is not None]
+        if self.decides_ahead:
+            found.insert(self.rng.randrange(len(found) + 1), self._decide_ahead())
+        return found
 
     def _call(self, known: Known) -> Coroutine[Any, Any, Any] | None:
         node, dispatcher = self.node, self.node.node.dispatcher

@@ -166,6 +166,9 @@ class SchedulerSettings(_Section, frozen=True):
     ] = 262_144
     audit_interval_s: Annotated[Positive, _doc("Seconds between consistency checks of memory against disk.")] = 60.0
     purge_interval_s: Annotated[Positive, _doc("Seconds between checks for finished jobs whose retention has ended.")] = 10.0
+    occurrence_lead_s: Annotated[
+        int, Meta(ge=0, le=3_600, description="Seconds ahead that schedule runs are prepared if many are due at once. 0 disables it.")
+    ] = 60
     time_zone_dir: Annotated[
         str, _doc("Directory of TZif files with tzdata.zi, the same on all nodes. Empty uses the installed tzdata package.")
     ] = ""

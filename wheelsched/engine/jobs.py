@@ -44,7 +44,7 @@ from wheelsched.model.rows import (
 from wheelsched.model.schedules import RunCause, RunPhase
 from wheelsched.model.states import Status
 
-_SET, _BUFFERED = int(RunPhase.SET), int(RunPhase.BUFFERED)
+_NEXT, _SET, _BUFFERED = int(RunPhase.NEXT), int(RunPhase.SET), int(RunPhase.BUFFERED)
 _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "timeout_ms", "labels")
 _WAITING: Final = (SCHEDULED, RETRYING)
 
@@ -132,6 +132,8 @@ def update(context: ApplyContext, command: Update) -> Reply:
     new_payload = payload if command.payload is None else command.payload
     if after == before and new_spec == spec and new_payload == payload:
         return Reply(state=before, replayed=True)
+    if _has_moved(before, after) and schedules.is_ahead(context, before):
+        before, waits_for_schedule = schedules.detach_ahead(context, before, _SET), True
     # `max_due_per_minute` never rejects an occurrence of a schedule.
     is_manual = before.run is not None and before.run.cause == RunCause.MANUAL and context.group_state.format >= 2
     is_counted = (
@@ -214,7 +216,9 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
         return finished(before, "cancelled")
     if command.if_version and command.if_version != before.version:
         return _other_version(before, command.if_version)
-    if not schedules.take_away(context, before, command.successor):
+    if schedules.is_ahead(context, before):
+        before = schedules.detach_ahead(context, before, _NEXT)
+    elif not schedules.take_away(context, before, command.successor):
         return Reply(schedules.OUTDATED, state=before)
     return Reply(state=schedules.cancel_job(context, before, actor=command.actor))
 
@@ -266,6 +270,8 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
         return finished(before, "run now")
     if context.visible_status(before) not in (Status.SCHEDULED, Status.RETRYING) or awaits_slot(before):
         return Reply(state=before, replayed=True)
+    if schedules.is_ahead(context, before):
+        before = schedules.detach_ahead(context, before, _SET)
     if before.run is not None and before.run.phase <= _BUFFERED:
         return schedules.run_held(context, command, before)
     changes = {"version": before.version + 1, "updated_at_ms": context.time_ms, "held": is_flow(before), "change": command.dedup_id}

@@ -59,6 +59,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.DropSchedule: schedules.drop_schedule,
     c.PauseSchedule: schedules.pause_schedule,
     c.ProcessOccurrence: schedules.occur,
+    c.DecideAhead: schedules.decide_ahead,
     c.ApplyZoneUpdate: schedules.rezone,
     c.StartRun: schedules.start_run,
     c.Backfill: schedules.backfill,

@@ -80,6 +80,7 @@ TRAITS: Final[dict[type[c.Command], Traits]] = {
     c.DropSchedule: Traits(RepeatSafety.SAFE, constant_work=True),
     c.PauseSchedule: Traits(RepeatSafety.SAFE, constant_work=True),
     c.ProcessOccurrence: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, needs_lease=True),
+    c.DecideAhead: Traits(RepeatSafety.SAFE, constant_work=True),
     c.ApplyZoneUpdate: Traits(RepeatSafety.SAFE, constant_work=True),
     c.StartRun: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER),
     c.Backfill: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS),

@@ -325,6 +325,16 @@ class ProcessOccurrence(Command, frozen=True, tag="O"):
     decided_ms: int = 0  # all occurrences up to this time are decided by this command
 
 
+class DecideAhead(Command, frozen=True, tag="ahead"):
+    """Decide ahead of its time that a schedule's occurrence at `at_ms` will run, and create the job for the one after it (format 2)."""
+
+    tenant: str
+    name: str
+    version: int
+    at_ms: int
+    next: NextOccurrence
+
+
 class ApplyZoneUpdate(Command, frozen=True, tag="Z"):
     """Update a schedule for new time zone data: record the data's version, and move the next occurrence from `at_ms` to `next`."""
 
@@ -557,6 +567,7 @@ AnyCommand = (
     | DropSchedule
     | PauseSchedule
     | ProcessOccurrence
+    | DecideAhead
     | ApplyZoneUpdate
     | StartRun
     | Backfill

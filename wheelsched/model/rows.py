@@ -247,7 +247,7 @@ AnyRow = JobState | AttemptRow | DoneRow | QueueCounts | GroupState | QueueSetti
 
 
 # The rows that may have appended fields, and the last field that each had in format 1.
-_LAST_RELEASED: Final = {QueueSettings: "private", Definition: "pause"}
+_LAST_RELEASED: Final = {QueueSettings: "private", Definition: "pause", Course: "first_from_ms"}
 
 
 def encode_row(row: AnyRow) -> bytes:

@@ -41,7 +41,7 @@ class RunPhase(IntEnum):
     NEXT = 1  # the schedule's one next occurrence; a command that removes it must carry its successor
     SET = 2  # moved or manually scheduled to a specific time, at which overlap is checked
     BUFFERED = 3  # due, but waiting for an earlier run to end
-    FREE = 4  # fired under `allow`, so the schedule does not track it
+    FREE = 4  # fired, or decided ahead of its time, under `allow`, so the schedule does not track it
     COUNTED = 5  # fired under another policy, and listed in `Course.runs` until it ends
 
 
@@ -140,6 +140,16 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     skip_days: tuple[int, ...] = ()  # sorted days since 1970 without runs, in its zone
 
 
+class RunAhead(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A schedule's run that was decided before its time. `decided_ms` and `covered_ms` are what `Course` had before that decision."""
+
+    job_id: bytes
+    at_ms: int
+    fire_at_ms: int
+    decided_ms: int
+    covered_ms: int
+
+
 class Course(msgspec.Struct, array_like=True, gc=False):
     """A schedule's progress: its next occurrence, its unfinished runs and what it has skipped. The code calls this its "course".
 
@@ -167,6 +177,27 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     skip_count: int = 0
     skip_reason: int = 0
     first_from_ms: int = -1  # where the interval of the first run begins
+    ahead: RunAhead | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
+
+    def note_time(self, now_ms: int) -> bool:
+        """Record the run that was decided ahead as the last run, if it is due by `now_ms`. Return whether that changed anything."""
+        if self.ahead is None or self.ahead.fire_at_ms > now_ms:
+            return False
+        self.last_at_ms, self.last_job, self.ahead = self.ahead.at_ms, self.ahead.job_id, None
+        return True
+
+    def as_shown(self, now_ms: int) -> Course:
+        """Return the progress as clients see it at `now_ms`: a run that was decided ahead is the next occurrence until it is due."""
+        shown = msgspec.structs.replace(self)
+        shown.note_time(now_ms)
+        shown.rewind()
+        return shown
+
+    def rewind(self) -> None:
+        """Set the progress back to what it was before a run was decided ahead. Do nothing if none was."""
+        if (ahead := self.ahead) is not None:
+            self.next_at_ms, self.next_fire_at_ms, self.next_job = ahead.at_ms, ahead.fire_at_ms, ahead.job_id
+            self.decided_ms, self.covered_ms, self.ahead = ahead.decided_ms, ahead.covered_ms, None
 
 
 class SkipRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

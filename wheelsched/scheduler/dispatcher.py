@@ -58,6 +58,7 @@ from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
+from wheelsched.scheduler.decide_ahead import DecideAheadLoop
 from wheelsched.scheduler.entry_budget import EntryBudget
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
@@ -134,7 +135,7 @@ class Dispatcher:
         self.led: list[int] = []  # the led groups, ascending; the components share this list, so change it in place
         self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
         self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
-        self.timers = Timers(group_count, clock.wall_ms())
+        self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = EntryBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
         self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
@@ -186,6 +187,14 @@ class Dispatcher:
             on_step_back=self._reload,
             on_named=self._hold_again,
             occurrences=self.occurrences,
+        )
+        self.ahead = DecideAheadLoop(
+            replicas,
+            clock,
+            self.timers.upcoming,
+            self.timetable,
+            yield_to_due_jobs=self.firing.yield_to_due_jobs,
+            is_automatic=not isinstance(clock, VirtualClock),
         )
         self.audit = ConsistencyCheck(
             store,
@@ -299,7 +308,7 @@ class Dispatcher:
         if was_on_hold == self.on_hold:
             return
         self._replicas.fires_along = not self.on_hold
-        for part in (self.firing, self.occurrences, self.leases, self.purger):
+        for part in (self.firing, self.occurrences, self.ahead, self.leases, self.purger):
             part.on_hold = self.on_hold
         if self.on_hold:
             self.claims.close()
@@ -317,6 +326,7 @@ class Dispatcher:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.firing.run(), name="firing")
             tasks.create_task(self.occurrences.run(), name="occurrences")
+            tasks.create_task(self.ahead.run(), name="decide_ahead")
             tasks.create_task(self.leases.run(), name="leases")
             tasks.create_task(self.loader.run(), name="loader")
             tasks.create_task(self._refiller.run(), name="refill")

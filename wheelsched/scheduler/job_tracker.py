@@ -106,6 +106,8 @@ class JobTracker:
                 queue.stored_bytes += after.stored_bytes
             if after.status <= _CANCEL_REQUESTED:
                 self.enter(group, before, after, queue, watermark_ms, ready)
+        if cause == "hold_again":
+            self._timers.upcoming.remove(state.serial)  # deciding it ahead again would race with the change that undid the decision
         if queue.tenant != SYSTEM:
             self._recorder.on_change(before, after, queue)
 

@@ -1,7 +1,8 @@
 """Decides whether to run or skip each due occurrence of a schedule. The command with that decision also creates the next occurrence.
 
 A hundred thousand plain jobs can fire by moving one watermark, but each occurrence writes about ten rows. So occurrences are handled in
-small slices between other work, and no job has to wait behind all of them.
+small slices between other work, and no job has to wait behind all of them. If many are due in the same second, `decide_ahead.py` handles
+most of them beforehand.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final
 
 import msgspec
@@ -22,8 +24,8 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel
-from wheelsched.model.rows import TIMER, JobState, decode_course, decode_definition, decode_state
-from wheelsched.model.schedules import Course, Definition, Overlap, RunPhase
+from wheelsched.model.rows import TIMER, JobState
+from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.timers import TimerDetails, Timers
 from wheelsched.scheduler.timetable import Timetable
@@ -42,8 +44,6 @@ RETRY_DELAY_MS: Final = 10_000
 IDLE_MS: Final = 1_000
 # A pause in firing longer than this is an outage: occurrences that fell due during it count as missed, not late.
 OUTAGE_MS: Final = 30_000
-
-_NEXT = int(RunPhase.NEXT)
 
 log = structlog.get_logger()
 
@@ -286,21 +286,13 @@ class OccurrenceLoop:
         Drop those that are no longer their schedule's next occurrence.
         """
         batch = [item for item in batch if item.group in self._began_ms]
-        states = self._store.multiget(keys.STATE, [keys.state_key(item.group, item.details.job_id) for item in batch])
-        found: list[tuple[_Waiting, JobState, str]] = []
-        for item, row in zip(batch, states, strict=True):
-            state = None if row is None else decode_state(row)
-            if state is not None and state.run is not None and state.held and state.run.phase == _NEXT:
-                found.append((item, state, state.run.schedule))
-            else:
-                self._named.discard(item.details.job_id)
-        of_definitions = [keys.definition_key(item.group, state.tenant, name) for item, state, name in found]
-        of_courses = [keys.course_key(item.group, state.tenant, name) for item, state, name in found]
-        rows = self._store.multiget(keys.SCHEDULES, of_definitions + of_courses)
+        found: dict[bytes, tuple[JobState, Definition, Course]] = {}
+        for group, items in groupby(batch, key=lambda item: item.group):
+            found |= self._timetable.read_next(group, [item.details.job_id for item in items])
         schedules = []
-        for (item, state, _), definition, course in zip(found, rows, rows[len(found) :], strict=False):
-            if definition is not None and course is not None and (read := decode_course(course)).next_job == state.job_id:
-                schedules.append((item, decode_definition(definition), read))
+        for item in batch:
+            if (read := found.get(item.details.job_id)) is not None:
+                schedules.append((item, *read[1:]))
             else:
                 self._named.discard(item.details.job_id)
         return schedules

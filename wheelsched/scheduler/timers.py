@@ -18,6 +18,7 @@ from wheelsched.model.states import Status
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.running_flows import RunningFlows
 from wheelsched.scheduler.structures import TimingWheel, WheelSet
+from wheelsched.scheduler.upcoming_occurrences import UpcomingOccurrences
 
 # The most records that one sweep returns. About 64 wheels share this budget, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
@@ -76,7 +77,7 @@ class Timers:
     the loader.
     """
 
-    def __init__(self, group_count: int, now_ms: int) -> None:
+    def __init__(self, group_count: int, now_ms: int, occurrence_lead_s: int = 0) -> None:
         self._group_count = group_count
         self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
         self._precise = [self._wheels.wheel(group) for group in range(group_count)]
@@ -85,6 +86,7 @@ class Timers:
         self._next: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
         self.flows = RunningFlows()
+        self.upcoming = UpcomingOccurrences(occurrence_lead_s)
 
     def __len__(self) -> int:
         return len(self._wheels)
@@ -105,6 +107,7 @@ class Timers:
             waiting.clear()
         for group in range(self._group_count):
             self.flows.clear_group(group)
+            self.upcoming.clear_group(group)
 
     def clear_group(self, group: int) -> None:
         """Drop the timers of a group that this node no longer leads."""
@@ -113,6 +116,7 @@ class Timers:
                 details.queue.retrying[details.priority] -= 1
         self._details[group].clear()
         self._next[group].clear()
+        self.upcoming.clear_group(group)
         self.flows.clear_group(group)
         for rank, lane in enumerate(LANE_OF_RANK):
             self.loaded_ms[lane][group] = 0
@@ -143,6 +147,7 @@ class Timers:
             details = TimerDetails(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
             if run is not None and run.phase == _NEXT:
                 self._next[group][state.serial] = details
+                self.upcoming.add(group, state)
                 kind = KIND_NEXT
             else:
                 self._details[group][state.serial] = details
@@ -180,7 +185,8 @@ class Timers:
         self._forget_details(group, state.serial)
 
     def _forget_details(self, group: int, serial: int) -> None:
-        self._next[group].pop(serial, None)
+        if self._next[group].pop(serial, None) is not None:
+            self.upcoming.remove(serial)
         details = self._details[group].pop(serial, None)
         if details is not None and details.retry:
             details.queue.retrying[details.priority] -= 1
@@ -201,6 +207,7 @@ class Timers:
             details = table.get(serial)
             if details is not None and details.version == version:
                 taken.append(table.pop(serial))
+                self.upcoming.remove(serial)
         return taken
 
     def next_deadline_ms(self) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from wheelsched.core.errors import InvalidSchedule, Unavailable
@@ -10,8 +11,17 @@ from wheelsched.cron import CronExpression, Timing, Zone, ZoneData, parse, warni
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
-from wheelsched.model.rows import decode_course, decode_definition
-from wheelsched.model.schedules import CATCH_UP_MAX, LATE_ALLOWED_MS, Course, Definition, MissedRunPolicy, NextOccurrence, SkipReason
+from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_state
+from wheelsched.model.schedules import (
+    CATCH_UP_MAX,
+    LATE_ALLOWED_MS,
+    Course,
+    Definition,
+    MissedRunPolicy,
+    NextOccurrence,
+    RunPhase,
+    SkipReason,
+)
 from wheelsched.store import Store
 
 # The size of the cache of parsed schedules. Each takes a few hundred bytes, and saves about 20 us of parsing.
@@ -25,6 +35,7 @@ EXISTING_MAX: Final = 100_000
 OVERLAPPING_MAX: Final = 2_000
 
 _HOUR_MS: Final = 3_600_000
+_NEXT: Final = int(RunPhase.NEXT)
 
 _Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 
@@ -109,11 +120,11 @@ class Timetable:
                 raise
             raise Unavailable(f"the time zone data cannot be read: {error}", retry_after_s=10) from error
 
-    def next_run(self, definition: Definition, after_ms: int, *, besides: bytes = b"", check: bool = True) -> NextOccurrence:
+    def next_run(self, definition: Definition, after_ms: int, *, besides: Collection[bytes] = (), check: bool = True) -> NextOccurrence:
         """Return the first occurrence after `after_ms` that has no job yet.
 
         Args:
-            besides: The id of a job to treat as if it did not exist.
+            besides: The ids of jobs to treat as if they did not exist.
             check: If False, do not look for existing jobs. The state machine then rejects the command as `outdated` if there is one.
         """
         timing, zone = self.timing(definition), self.zone(definition)
@@ -127,11 +138,11 @@ class Timetable:
             after_ms = at_ms
         return NextOccurrence(-1, "", version, digest)
 
-    def has_job(self, definition: Definition, at_ms: int, besides: bytes = b"") -> bool:
-        """Return whether the occurrence at `at_ms` already has a job, other than the one with the id `besides`."""
+    def has_job(self, definition: Definition, at_ms: int, besides: Collection[bytes] = ()) -> bool:
+        """Return whether the occurrence at `at_ms` already has a job, other than one whose id is in `besides`."""
         job_id = occurrence_id(definition.schedule_id, at_ms)
         key = keys.state_key(group_of(job_id, self._group_count), job_id)
-        return job_id != besides and self._store.get(keys.STATE, key) is not None
+        return job_id not in besides and self._store.get(keys.STATE, key) is not None
 
     def read(self, group: int, tenant: str, name: str) -> tuple[Definition, Course] | None:
         """Return a schedule's stored definition and progress (`Course`), or None if the schedule does not exist."""
@@ -140,6 +151,23 @@ class Timetable:
         if definition is None or course is None:
             return None
         return decode_definition(definition), decode_course(course)
+
+    def read_next(self, group: int, job_ids: Sequence[bytes]) -> dict[bytes, tuple[JobState, Definition, Course]]:
+        """Return, by job id, the state of each job with its schedule's definition and progress (`Course`).
+
+        Leave out the jobs that are no longer their schedule's next occurrence.
+        """
+        state_rows = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
+        states = [decode_state(row) for row in state_rows if row is not None]
+        found = [(state, state.run.schedule) for state in states if state.run is not None and state.held and state.run.phase == _NEXT]
+        of_definitions = [keys.definition_key(group, state.tenant, name) for state, name in found]
+        of_courses = [keys.course_key(group, state.tenant, name) for state, name in found]
+        rows = self._store.multiget(keys.SCHEDULES, of_definitions + of_courses)
+        return {
+            state.job_id: (state, decode_definition(definition), read)
+            for (state, _), definition, course in zip(found, rows, rows[len(found) :], strict=False)
+            if definition is not None and course is not None and (read := decode_course(course)).next_job == state.job_id
+        }
 
     def last_started(self, definition: Definition, before_ms: int) -> int:
         """Return the last occurrence that was due to start before `before_ms`, or -1 if there is none.

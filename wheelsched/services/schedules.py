@@ -191,7 +191,8 @@ class ScheduleService:
         now_ms = self._clock.wall_ms()
         if found is None:
             return self._with_interval_start(definition, self._timetable.next_run(definition, now_ms, check=False))
-        existing, course = found
+        existing, stored = found
+        course = self._as_shown(existing, stored)
         definition = replace(definition, schedule_id=existing.schedule_id)
         after_ms = now_ms
         if same_timing(existing, definition):
@@ -200,7 +201,8 @@ class ScheduleService:
                 after_ms = min(after_ms, course.next_at_ms - 1)  # the pending occurrence may be due but not started yet
             # Never recreate an occurrence that was already run or cancelled ahead of its time.
             after_ms = max(after_ms, course.decided_ms)
-        return self._with_interval_start(definition, self._timetable.next_run(definition, after_ms, besides=course.next_job))
+        first = self._timetable.next_run(definition, after_ms, besides=(course.next_job, stored.next_job))
+        return self._with_interval_start(definition, first)
 
     def _with_interval_start(self, definition: Definition, first: NextOccurrence) -> NextOccurrence:
         return first if first.at_ms == -1 else replace(first, before_ms=self._timetable.timing(definition).stretch_from(first.at_ms))
@@ -232,7 +234,14 @@ class ScheduleService:
             raise _no_schedule(name)
         return record
 
+    def _as_shown(self, definition: Definition, course: Course) -> Course:
+        """Return a schedule's progress as it would be if no run had been decided ahead of its time."""
+        if course.ahead is None:
+            return course
+        return course.as_shown(max(self._clock.wall_ms(), self._replicas.watermark_ms(self._group(definition.tenant, definition.name))))
+
     def _record(self, definition: Definition, course: Course, recent: int = 0) -> ScheduleRecord:
+        course = self._as_shown(definition, course)
         last_run = None
         if course.last_job:
             row = self._store.get(keys.STATE, keys.state_key(group_of(course.last_job, self._group_count), course.last_job))

@@ -8,12 +8,14 @@ Every command here maintains two invariants:
 
 The leader computes all times and puts them in the command. If it computed them from state that has since changed, the command changes
 nothing and is rejected with `OUTDATED`, and the leader computes again. `OCCURRENCE_DUE` means that the next occurrence is due and must be
-processed first. Clients see neither code.
+processed first. Clients see neither code. One rejection does change something: a command that was computed while a run was decided ahead
+of its time undoes that decision, so that the leader computes again from the schedule as clients see it.
 
-Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual_runs.py` handle users' commands. `next_occurrence.py`,
-`runs.py`, `skips.py` and `common.py` hold the operations that these four share.
+Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual_runs.py` handle users' commands. `ahead.py` decides
+occurrences before their time. `next_occurrence.py`, `runs.py`, `skips.py` and `common.py` hold the operations that these five share.
 """
 
+from wheelsched.engine.schedules.ahead import decide_ahead, detach_ahead, is_ahead, may_decide_ahead
 from wheelsched.engine.schedules.common import OCCURRENCE_DUE, OUTDATED
 from wheelsched.engine.schedules.definitions import drop_schedule, forget_schedule, pause_schedule, put_schedule, rezone
 from wheelsched.engine.schedules.manual_runs import move, run_held, start_run, take_away
@@ -27,9 +29,13 @@ __all__ = [
     "backfill",
     "backfill_room",
     "cancel_job",
+    "decide_ahead",
+    "detach_ahead",
     "drop_schedule",
     "forget_pending_cancel",
     "forget_schedule",
+    "is_ahead",
+    "may_decide_ahead",
     "move",
     "occur",
     "offer_set",

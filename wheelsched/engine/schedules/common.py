@@ -25,10 +25,13 @@ def load_definition(context: ApplyContext, tenant: str, name: str) -> Definition
 
 
 def load_course(context: ApplyContext, definition: Definition) -> Course:
+    """Return a schedule's progress. Its `ahead` is set only if that run is not due yet; no command marks the moment when it fires."""
     course = context.txn.course(definition.tenant, definition.name)
     if course is None:
         invariant(False, "course_of_schedule", schedule=definition.name)
     assert course is not None
+    if course.note_time(max(context.stamp_ms, context.group_state.watermark_ms)):
+        context.txn.put_course(definition.tenant, definition.name, course)
     return course
 
 

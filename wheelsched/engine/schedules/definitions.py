@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.flow_concurrency import FlowSlots
+from wheelsched.engine.schedules.ahead import undo_ahead
 from wheelsched.engine.schedules.common import (
     ALLOW,
     OCCURRENCE_DUE,
@@ -47,6 +48,8 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     if same_definition(existing, wanted) and paused == existing.paused:
         return Reply(replayed=True)
     course = load_course(context, existing)
+    if undo_ahead(context, existing, course):
+        return Reply(OUTDATED)
     if is_next_due(context, existing, course):
         return Reply(OCCURRENCE_DUE)
     is_new_timing = not same_timing(existing, wanted)
@@ -147,7 +150,9 @@ def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
 def forget_schedule(context: ApplyContext, definition: Definition) -> None:
     """Delete a schedule's rows and the job for its next occurrence, even if that is already due. Its other runs continue."""
     txn, group, tenant, name = context.txn, context.group, definition.tenant, definition.name
-    withdraw_next(context, load_course(context, definition))
+    course = load_course(context, definition)
+    undo_ahead(context, definition, course)
+    withdraw_next(context, course)
     txn.delete(keys.SCHEDULES, keys.definition_key(group, tenant, name))
     txn.put_course(tenant, name, None)
     free_blobs(txn, definition.schedule_id, definition.spec)
@@ -165,6 +170,7 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
         return Reply(replayed=True)
     course = load_course(context, definition)
     if command.paused:
+        undo_ahead(context, definition, course)
         if is_next_due(context, definition, course):
             return Reply(OCCURRENCE_DUE)
         waiting_ms = course.next_at_ms
@@ -200,6 +206,8 @@ def rezone(context: ApplyContext, command: ApplyZoneUpdate) -> Reply:
     """
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None or course.next_at_ms != command.at_ms or definition.paused:
+        return Reply(OUTDATED)
+    if undo_ahead(context, definition, course):
         return Reply(OUTDATED)
     following = command.next
     if following.at_ms == course.next_at_ms:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.invariants import invariant
 from wheelsched.engine.context import ApplyContext, placed
-from wheelsched.engine.schedules.common import NEXT, ON_TIME, is_already_created, load_run
-from wheelsched.engine.schedules.runs import create_run, uncovered_from_ms, withdraw
+from wheelsched.engine.schedules.common import NEXT, ON_TIME, SET, is_already_created, load_run
+from wheelsched.engine.schedules.runs import create_run, hold_again, uncovered_from_ms, withdraw
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Course, Definition, NextOccurrence, Run, Successor
 
@@ -62,7 +62,13 @@ def is_valid_successor(
 
 
 def take_next(context: ApplyContext, course: Course) -> JobState:
-    """Clear the next occurrence in the schedule's progress (`course`), and return the state of its job. The job itself is unchanged."""
+    """Clear the next occurrence in the schedule's progress (`course`), and return the state of its job. The job itself is unchanged.
+
+    If the run before it was decided ahead, that can no longer be undone. It is then treated as a run that a user set to its time.
+    """
+    if course.ahead is not None:
+        hold_again(context, load_run(context, course.ahead.job_id), SET)
+        course.ahead = None
     before = load_run(context, course.next_job)
     invariant(before.run is not None and before.run.phase == NEXT, "one_next_occurrence", at_ms=course.next_at_ms)
     course.next_at_ms, course.next_fire_at_ms, course.next_job = -1, -1, b""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.schedules.ahead import undo_ahead
 from wheelsched.engine.schedules.common import (
     BACKFILL,
     BUFFER_ONE,
@@ -61,6 +62,7 @@ def backfill(context: ApplyContext, command: Backfill) -> Reply:
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
     if definition is None or course is None:
         return schedule_not_found(command.name) if load_definition(context, command.tenant, command.name) is None else Reply(OUTDATED)
+    undo_ahead(context, definition, course)  # the backfill may cover a part of that run's interval
     made = left_out = had = 0
     for at_ms, from_ms, nominal in command.instants:
         if has_job(context, definition.schedule_id, at_ms):

@@ -107,6 +107,16 @@ def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) ->
     return after
 
 
+def hold_again(context: ApplyContext, before: JobState, phase: int) -> JobState:
+    """Stop the watermark from firing a run that was decided ahead of its time, and put it in the waiting `phase`. Return its new state."""
+    assert before.run is not None
+    after = replace(before, held=True, run=replace(before.run, phase=phase))
+    context.mark_held(before, after)
+    context.txn.put_state(after.job_id, after)
+    context.effects.append(JobsChanged("hold_again", [before], [after]))
+    return after
+
+
 def rewrite_rows(context: ApplyContext, before: JobState, after: JobState) -> JobState:
     """Move a job's rows to the keys for its new `fire_at`, and return `after`."""
     spec, payload = split_job(context.job_row(before))

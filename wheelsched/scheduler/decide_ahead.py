@@ -1,0 +1,123 @@
+"""Decides occurrences of schedules shortly before their time if many are due in the same second, so that the watermark fires them at once.
+
+This only saves time. `OccurrenceLoop` decides whatever this loop leaves out or fails to decide, so nothing is retried here. The rules are
+in `engine/schedules/ahead.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.core.clock import Clock
+from wheelsched.engine.schedules import may_decide_ahead
+from wheelsched.model.commands import DecideAhead
+from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
+from wheelsched.scheduler.occurrences import SLICE
+from wheelsched.scheduler.timetable import Timetable
+from wheelsched.scheduler.upcoming_occurrences import DueSecond, UpcomingOccurrences
+
+# Fewer occurrences than this in one second are decided at their time, which then takes under 30 ms.
+CROWD_MIN = 200
+IDLE_S: Final = 0.5
+# The pauses between slices stretch the work over this share of the remaining time, and leave the rest as a reserve.
+_TIME_SHARE: Final = 0.6
+_PAUSE_S_MAX: Final = 0.02
+
+
+class DecideAheadLoop:
+    """The loop that finds crowded seconds among the upcoming occurrences, and decides their occurrences a slice at a time.
+
+    Args:
+        yield_to_due_jobs: Waits until a slice of background work will not delay a precise job.
+        is_automatic: If False, as under a virtual clock, only `run_once` decides anything.
+    """
+
+    def __init__(
+        self,
+        replicas: MultiRaft,
+        clock: Clock,
+        upcoming: UpcomingOccurrences,
+        timetable: Timetable,
+        *,
+        yield_to_due_jobs: Callable[[], Awaitable[None]],
+        is_automatic: bool,
+    ) -> None:
+        self._replicas = replicas
+        self._clock = clock
+        self._upcoming = upcoming
+        self._timetable = timetable
+        self._yield_to_due_jobs = yield_to_due_jobs
+        self._is_automatic = is_automatic
+        self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
+        self._crowded_s: set[int] = set()  # a second stays crowded while its occurrences are being decided
+        self._slices: deque[DueSecond] = deque()  # one item for each planned slice, earliest first
+        self._planned_mono_ms = 0
+        self.on_hold = False
+
+    async def run(self) -> None:
+        while self._is_automatic:
+            if not self._slices or self._clock.mono_ms() - self._planned_mono_ms >= IDLE_S * 1_000:
+                self._plan()
+            if not self._slices:
+                await asyncio.sleep(IDLE_S)
+                continue
+            began_ms = self._clock.mono_ms()
+            await self._yield_to_due_jobs()
+            await self._decide_slice(PATIENCE_S)
+            await asyncio.sleep(self._pause_s(self._clock.mono_ms() - began_ms))
+
+    async def run_once(self) -> None:
+        """Decide all occurrences that may be decided ahead now, without pausing, and wait until the commands are applied."""
+        self._plan()
+        while self._slices:
+            await self._decide_slice(None)
+
+    def _plan(self) -> None:
+        """List the slices that are left to decide. Groups that still have a slice in flight are left out until the next plan."""
+        self._planned_mono_ms = self._clock.mono_ms()
+        self._inflight.take_completed()
+        counts = self._upcoming.within_lead(self._clock.wall_ms())
+        totals: Counter[int] = Counter()
+        for second, count in counts.items():
+            totals[second.due_s] += count
+        self._crowded_s = {due_s for due_s, total in totals.items() if total >= CROWD_MIN or due_s in self._crowded_s}
+        # Groups take turns, so that a slow commit in one does not hold up the next slice.
+        turns = [
+            (second.due_s, start, second)
+            for second, count in counts.items()
+            if second.due_s in self._crowded_s and second.group not in self._inflight and self._is_upgraded(second.group)
+            for start in range(0, count, SLICE)
+        ]
+        self._slices = deque(() if self.on_hold else (second for _, _, second in sorted(turns)))
+
+    def _is_upgraded(self, group: int) -> bool:
+        return self._replicas.group_state(group).format >= 2
+
+    def _pause_s(self, spent_ms: int) -> float:
+        """Return how long to pause after a slice that took `spent_ms`, so that the work is spread out but still done in time."""
+        if not self._slices:
+            return 0
+        left_ms = self._slices[0].due_s * 1_000 - self._clock.wall_ms()
+        return min(max((_TIME_SHARE * left_ms / len(self._slices) - spent_ms) / 1_000, 0), _PAUSE_S_MAX)
+
+    async def _decide_slice(self, patience_s: float | None) -> None:
+        """Propose the next planned slice, and wait up to `patience_s` for its commands to be applied."""
+        second = self._slices.popleft()
+        self._inflight.take_completed()
+        if second.group in self._inflight or second.due_s * 1_000 <= self._clock.wall_ms():
+            return
+        commands = []
+        for state, definition, course in self._timetable.read_next(second.group, self._upcoming.take(second, SLICE)).values():
+            if may_decide_ahead(definition, state):
+                # If the successor cannot be computed, `OccurrenceLoop` reports that and retries it when the occurrence is due.
+                with suppress(Exception):
+                    following = self._timetable.next_run(definition, course.next_at_ms, check=False)
+                    commands.append(DecideAhead(definition.tenant, definition.name, definition.version, course.next_at_ms, following))
+        if commands:
+            self._inflight.propose(second.group, commands, None)
+            await self._inflight.wait(patience_s)
