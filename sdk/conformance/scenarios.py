@@ -1,0 +1,281 @@
+"""The scenarios. Each waits for conditions, and the only elapsed time that one checks is a minimum, which a slow machine cannot break."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from sdk.conformance.proxy import RETRY_AFTER_S, Effect
+from sdk.conformance.rules import Rule, require
+from sdk.conformance.trial import Timing, Trial
+from wheelsched.worker.outcomes import RESULT_REFUSED
+
+Play = Callable[[Trial], Awaitable[None]]
+
+# A stalled machine can cost a correct worker a short lease. So a scenario that needs one has a second, slower timing, which is used if the
+# first fails. All other scenarios have a lease that outlasts them.
+LONG_LEASE: Final = (Timing(lease_s=600, patience_s=25),)
+SHORT_LEASE: Final = (Timing(lease_s=2, patience_s=5), Timing(lease_s=10, patience_s=30))
+SHORT_TIMEOUT: Final = (Timing(lease_s=600, patience_s=5, job_timeout_s=1), Timing(lease_s=600, patience_s=30, job_timeout_s=10))
+# An election can lose a claim, whose job then waits for its lease to expire.
+ELECTION: Final = (Timing(lease_s=12, patience_s=20), Timing(lease_s=30, patience_s=45))
+
+
+@dataclass(frozen=True)
+class Scenario:
+    play: Play
+    timings: tuple[Timing, ...]
+
+
+SCENARIOS: Final[dict[str, Scenario]] = {}
+
+
+def scenario(timings: tuple[Timing, ...] = LONG_LEASE) -> Callable[[Play], Play]:
+    """Register the decorated function under its name, with hyphens for underscores."""
+
+    def register(play: Play) -> Play:
+        SCENARIOS[play.__name__.replace("_", "-")] = Scenario(play, timings)
+        return play
+
+    return register
+
+
+@scenario()
+async def success(trial: Trial) -> None:
+    await trial.connect()
+    values = [{"to": "ada", "tags": [1, 2.5, True, None]}, 'é \N{ROCKET} "quoted" \\ \n', 0, False, "", [], None]
+    # More jobs than slots are waiting at the start, so that one claim returns several and the worker has to claim again.
+    job_ids = [await trial.enqueue({"action": "echo", "value": value}) for value in values]
+    await trial.start_worker()
+    for job_id, value in zip(job_ids, values, strict=True):
+        await trial.wait_result(Rule.REPORT_SUCCESS, job_id, value)
+    await trial.echo(Rule.KEEP_CLAIMING)
+
+
+@scenario()
+async def failure(trial: Trial) -> None:
+    rule, message = Rule.REPORT_FAILURE, "out of paper"
+    await trial.connect()
+    await trial.start_worker()
+    for action, expected, status in (("fail", "retryable_failure", "SUCCEEDED"), ("fatal", "fatal_failure", "DEAD")):
+        job_id = await trial.enqueue({"action": action, "message": message, "times": 1}, max_attempts=2)
+        await trial.wait_final(rule, job_id, status)
+        first = (await trial.client.jobs.attempts(job_id))[0]
+        require(first.outcome == expected, rule, f"the action {action} was reported as {first.outcome}, instead of {expected}")
+        require(message in json.dumps(first.error), rule, f"the error {first.error!r:.200} lacks the handler's message {message!r}")
+
+
+@scenario(SHORT_LEASE)
+async def heartbeats(trial: Trial) -> None:
+    await trial.connect()
+    await trial.start_worker()
+    job = await trial.start_held_job(Rule.SEND_HEARTBEATS)
+    first = await trial.wait_heartbeat(Rule.SEND_HEARTBEATS, job, "a heartbeat")
+    lease_end_s = first.received_at_s + trial.timing.lease_s
+    await trial.wait_heartbeat(Rule.SEND_HEARTBEATS, job, "the job to outlast its lease", lambda call: call.received_at_s > lease_end_s)
+    fault = trial.proxy.inject("heartbeat", Effect.REJECT_ITEMS)
+    await trial.wait_heartbeat(
+        Rule.RETRY_HEARTBEATS, job, "a heartbeat after a 503", lambda call: fault.call and call.received_at_s > fault.call.received_at_s
+    )
+    await trial.finish(Rule.RETRY_HEARTBEATS, job)
+
+
+@scenario(SHORT_LEASE)
+async def lost_lease(trial: Trial) -> None:
+    rule = Rule.STOP_ON_STALE_LEASE
+    await trial.connect()
+    await trial.start_worker(slots=1)
+    job = await trial.start_held_job(rule)
+    await trial.wait_heartbeat(rule, job, "a heartbeat")
+    await trial.client.release(job.token, delay_s=3600)
+    await trial.wait_stopped(rule, job, "its lease became stale")
+    # Without this check, a worker that ignores the 409 would pass as soon as its own count of the lease runs out.
+    rejected = [call for call in trial.proxy.find("heartbeat", job.token) if call.status == 409]
+    require(len(rejected) <= 1, rule, f"the worker kept the handler running through {len(rejected)} heartbeats that got 409")
+    await trial.echo(Rule.KEEP_CLAIMING)
+
+
+@scenario(SHORT_LEASE)
+async def partition(trial: Trial) -> None:
+    rule = Rule.STOP_ON_EXPIRY
+    await trial.connect()
+    await trial.start_worker(slots=1)
+    job = await trial.start_held_job(rule)
+    await trial.wait_heartbeat(rule, job, "a heartbeat")
+    trial.proxy.inject("heartbeat", Effect.STALL)
+    await trial.wait_stopped(rule, job, f"its lease of {trial.timing.lease_s} s ran out with no response to its heartbeats")
+    await trial.echo(Rule.KEEP_CLAIMING)
+
+
+@scenario(SHORT_LEASE)
+async def cancel(trial: Trial) -> None:
+    rule = Rule.STOP_ON_CANCEL
+    await trial.connect()
+    await trial.start_worker()
+    job, bystander = await trial.start_held_job(rule), await trial.start_held_job(rule)
+    await trial.wait_heartbeat(rule, job, "a heartbeat")
+    await trial.client.jobs.cancel(job.job_id)
+    await trial.wait_stopped(rule, job, "its job was cancelled")
+    await trial.wait_final(rule, job.job_id, "CANCELLED")
+    outcome = await trial.first_outcome(job.job_id)
+    require(outcome == "cancelled", rule, f"the attempt ended as {outcome}, instead of being reported as cancelled")
+    await trial.finish(rule, bystander)
+
+
+@scenario(SHORT_TIMEOUT)
+async def timeout(trial: Trial) -> None:
+    rule = Rule.STOP_ON_TIMEOUT
+    await trial.connect()
+    await trial.start_worker(slots=1)
+    job = await trial.start_held_job(rule, timeout_s=trial.timing.job_timeout_s)
+    await trial.wait_stopped(rule, job, f"its timeout_s of {trial.timing.job_timeout_s}")
+    await trial.wait_final(rule, job.job_id, "DEAD")
+    outcome = await trial.first_outcome(job.job_id)
+    require(outcome in ("timed_out", "retryable_failure"), rule, f"the attempt ended as {outcome}, which rules out a retry")
+    await trial.echo(Rule.KEEP_CLAIMING)
+
+
+@scenario()
+async def drain(trial: Trial) -> None:
+    rule = Rule.DRAIN_ON_SHUTDOWN
+    await trial.connect()
+    await trial.start_worker(grace_s=300)
+    job = await trial.start_held_job(rule)
+
+    def is_claiming() -> bool:
+        return any(call.is_open for call in trial.proxy.find("claim"))
+
+    # The end of the open claim shows that the worker has seen the signal.
+    await trial.wait(Rule.KEEP_CLAIMING, "a long poll for the free slots", is_claiming)
+    trial.send_sigterm()
+    await trial.wait(rule, "the worker to close its claims after SIGTERM", lambda: not is_claiming())
+    await trial.finish(rule, job)
+    await trial.wait_exit(rule)
+
+
+@scenario()
+async def release(trial: Trial) -> None:
+    rule = Rule.RELEASE_ON_SHUTDOWN
+    await trial.connect()
+    await trial.start_worker(slots=1, grace_s=1)
+    job = await trial.start_held_job(rule)
+    trial.send_sigterm()
+    await trial.wait_exit(rule)
+    outcome = await trial.first_outcome(job.job_id)
+    require(outcome == "released", rule, f"the worker has exited, and its unfinished attempt is {outcome} instead of released")
+
+
+@scenario(ELECTION)
+async def dead_node(trial: Trial) -> None:
+    rule = Rule.FAIL_OVER
+    cluster = await trial.connect_to_cluster()
+    await trial.start_worker()
+    job = await trial.start_held_job(rule)
+    url = trial.proxy.find("claim")[-1].url
+    await trial.proxy.take_down(url)
+    cluster.nodes[cluster.names[trial.proxy.urls.index(url)]].kill()
+    await trial.finish(rule, job)
+    await trial.echo(rule, max_attempts=3)
+
+
+@scenario(SHORT_LEASE)
+async def heartbeat_failover(trial: Trial) -> None:
+    rule = Rule.FAIL_OVER
+    await trial.connect(url_count=2)
+    await trial.start_worker()
+    job = await trial.start_held_job(rule)
+    url = (await trial.wait_heartbeat(rule, job, "a heartbeat")).url
+    await trial.proxy.take_down(url)
+    await trial.wait_heartbeat(rule, job, "a heartbeat at the other URL", lambda call: call.url != url)
+    await trial.finish(rule, job)
+
+
+@scenario()
+async def lost_response(trial: Trial) -> None:
+    rule = Rule.RETRY_COMPLETIONS
+    await trial.connect()
+    await trial.enqueue({"action": "echo", "value": "claimed by the request whose response is lost"})
+    trial.proxy.inject("claim", Effect.LOSE_RESPONSE)
+    await trial.start_worker()
+    await trial.wait(Rule.KEEP_CLAIMING, "another claim after a lost response", lambda: len(trial.proxy.find("claim")) > 1)
+    job = await trial.start_held_job(Rule.KEEP_CLAIMING)
+    trial.proxy.inject("complete", Effect.LOSE_REQUEST)
+    trial.proxy.inject("complete", Effect.LOSE_RESPONSE)
+    job.hold.finish.set()
+    what = "the completion to be sent again after its connection was closed"
+    await trial.wait(rule, what, lambda: any(call.status for call in trial.proxy.find("complete", job.token)))
+    outcomes = [call.fields.get("outcome") for call in trial.proxy.find("complete", job.token)]
+    require(all(outcome == "succeeded" for outcome in outcomes), rule, f"one success was reported as {outcomes!r}")
+    await trial.finish(rule, job)
+
+
+@scenario()
+async def overload(trial: Trial) -> None:
+    await trial.connect()
+    for effect in (Effect.REJECT_429, Effect.REJECT_503):
+        trial.proxy.inject("claim", effect)
+    await trial.start_worker(slots=1)
+    for index, status in enumerate((429, 503)):
+        await trial.wait(Rule.KEEP_CLAIMING, f"another claim after a {status}", lambda index=index: trial.proxy.find("claim")[index + 1 :])
+        rejected, retried = trial.proxy.find("claim")[index : index + 2]
+        waited_s = retried.received_at_s - rejected.received_at_s
+        observed = f"a claim got {status} with Retry-After: {RETRY_AFTER_S}, and the next one came after {waited_s:.2f} s"
+        require(waited_s >= 0.9 * RETRY_AFTER_S, Rule.RESPECT_RETRY_AFTER, observed)  # some timers fire a little early
+    for effect in (Effect.REJECT_ITEMS, Effect.REJECT_429, Effect.REJECT_503):
+        trial.proxy.inject("complete", effect)
+    await trial.echo(Rule.RETRY_COMPLETIONS)
+
+
+@scenario()
+async def blob(trial: Trial) -> None:
+    await trial.connect()
+    await trial.start_worker()
+    payload_ref = await trial.client.put_blob(json.dumps({"padding": "x" * 300_000, "action": "echo", "value": "from the blob"}).encode())
+    trial.proxy.inject("blob", Effect.REJECT_503)
+    job_id = await trial.enqueue(None, payload_ref=payload_ref, max_attempts=2)
+
+    async def has_downloaded() -> bool:
+        job = await trial.client.jobs.get(job_id, fetch_blob=False)
+        statuses = [call.status for call in trial.proxy.find("blob")]
+        how = "gave up on the blob after a 503" if statuses else "never requested the blob"
+        require(200 in statuses or not job.is_final, Rule.FETCH_BLOBS, f"the job has a payload_ref and is {job.status}; the worker {how}")
+        return 200 in statuses
+
+    await trial.wait(Rule.FETCH_BLOBS, "the worker to download the job's payload_ref", has_downloaded)
+    await trial.wait_result(Rule.FETCH_BLOBS, job_id, "from the blob")
+
+
+@scenario()
+async def large_integers(trial: Trial) -> None:
+    await trial.connect()
+    await trial.start_worker()
+    await trial.echo(Rule.EXACT_INTEGERS, {"id": 2**53 + 1, "range": [-(2**63) + 1, 2**63 - 1], "text": str(2**53 + 1)})
+
+
+@scenario()
+async def oversized_result(trial: Trial) -> None:
+    rule = Rule.DROP_OVERSIZED_RESULTS
+    await trial.connect()
+    await trial.start_worker()
+    job = await trial.wait_final(rule, await trial.enqueue({"action": "large", "length": 300_000}))
+    require(job.result is None, rule, f"the job has the result {job.result!r:.60}, which is not what the handler returned")
+    is_explained = isinstance(job.last_error, dict) and job.last_error.get("type") == RESULT_REFUSED
+    require(is_explained, rule, f"the job has no result, and its error is {job.last_error!r:.200} instead of a {RESULT_REFUSED}")
+    await trial.echo(Rule.KEEP_CLAIMING)
+
+
+@scenario(SHORT_LEASE)
+async def unknown_fields(trial: Trial) -> None:
+    rule = Rule.IGNORE_UNKNOWN_FIELDS
+    await trial.connect()
+    trial.proxy.adds_unknown_fields = True
+    await trial.start_worker(slots=1)
+    job = await trial.start_held_job(rule)
+    first = await trial.wait_heartbeat(rule, job, "a heartbeat")
+    # A worker that cannot read the responses gives up when the claim's lease is over, although the node extended it.
+    lease_end_s = first.received_at_s + trial.timing.lease_s
+    await trial.wait_heartbeat(rule, job, "the job to outlast its lease", lambda call: call.received_at_s > lease_end_s)
+    await trial.finish(rule, job)
+    await trial.echo(rule)

@@ -1,0 +1,191 @@
+"""A small worker that follows the whole protocol with only the standard library. Read it as an example for a new SDK.
+
+It uses the single endpoints, and one claim loop for each slot. `faulty.py` overrides its methods to plant faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import time
+from contextlib import suppress
+from typing import Any
+from urllib.parse import urlsplit
+
+Json = dict[str, Any]
+WAIT_S = 20
+RETRY_S = 0.2
+
+
+class Fatal(Exception):
+    """Raised by a handler to rule out a retry."""
+
+
+class Rejected(Exception):
+    """The node rejected a request, and sending it again would not help."""
+
+    def __init__(self, status: int, body: bytes) -> None:
+        super().__init__(f"{status}: {body.decode(errors='replace')}")
+        self.status = status
+
+
+async def http(method: str, url: str, body: bytes = b"") -> tuple[int, dict[str, str], bytes]:
+    """Send one request on a new connection, which is closed if the task is cancelled. Return the status, headers and body."""
+    parts = urlsplit(url)
+    reader, writer = await asyncio.open_connection(parts.hostname, parts.port)
+    try:
+        head = f"{method} {parts.path} HTTP/1.1\r\nHost: {parts.netloc}\r\nContent-Type: application/json\r\n"
+        writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+        status_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().lower().split("\r\n")
+        headers = dict(line.split(": ", 1) for line in lines)
+        return int(status_line.split()[1]), headers, await reader.readexactly(int(headers["content-length"]))
+    finally:
+        writer.close()
+
+
+async def handle(payload: Any, attempt: int) -> Any:
+    """The handler that the conformance suite expects."""
+    match payload:
+        case {"action": "echo", "value": value}:
+            return value
+        case {"action": "fail", "message": message, "times": times}:
+            if attempt <= times:
+                raise RuntimeError(message)
+            return attempt
+        case {"action": "fatal", "message": message}:
+            raise Fatal(message)
+        case {"action": "large", "length": length}:
+            return "x" * length
+        case {"action": "hold", "url": url}:
+            await http("GET", url)
+            return None
+    raise Fatal(f"unknown payload: {payload!r}")
+
+
+class Worker:
+    def __init__(self) -> None:
+        self.urls = os.environ["WHEELSCHED_URL"].split(",")
+        self.queue = os.environ["CONFORMANCE_QUEUE"]
+        self.slots = int(os.environ["CONFORMANCE_SLOTS"])
+        self.lease_s = int(os.environ["CONFORMANCE_LEASE_S"])
+        self.grace_s = int(os.environ["CONFORMANCE_GRACE_S"])
+        self.stopping = asyncio.Event()
+
+    async def run(self) -> None:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self.stopping.set)
+        await asyncio.gather(*(self.run_slot() for _ in range(self.slots)))
+
+    async def run_slot(self) -> None:
+        body = {"wait_s": WAIT_S, "lease_s": self.lease_s}
+        while not self.stopping.is_set():
+            claim = self.call(f"/v1/queues/{self.queue}:claim", body, timeout_s=WAIT_S + 10)
+            response = await first_of(claim, self.stopping.wait())
+            for job in response["jobs"] if isinstance(response, dict) else ():
+                await self.run_job(job)
+
+    async def run_job(self, job: Json) -> None:
+        """Run the handler until it ends or something stops it, and tell the node what happened."""
+        path = f"/v1/attempts/{job['lease_token']}"
+        end = await first_of(self.run_handler(job), self.keep_lease(path), self.wait_timeout(job), self.wait_grace_period())
+        with suppress(Rejected):  # the lease is stale, so the job is no longer this worker's
+            if end == "release":
+                await self.release(path)
+            elif end != "lost":
+                await self.complete(path, end)
+
+    async def run_handler(self, job: Json) -> Json:
+        try:
+            return {"outcome": "succeeded", "result": await handle(await self.payload_of(job), job["attempt"])}
+        except Exception as error:
+            return {"outcome": "fatal_failure" if isinstance(error, Fatal) else "retryable_failure", "error": str(error)}
+
+    async def payload_of(self, job: Json) -> Any:
+        return await self.call(f"/v1/blobs/{job['payload_ref']}") if "payload_ref" in job else job["payload"]
+
+    async def keep_lease(self, path: str) -> Json | str:
+        """Send heartbeats until the job is cancelled or the lease is lost."""
+        extended_at_s = time.monotonic()
+        while True:
+            await asyncio.sleep(self.lease_s / 3)
+            sent_at_s = time.monotonic()
+            try:
+                async with asyncio.timeout(self.lease_left_s(extended_at_s)):
+                    if await self.heartbeat(path):
+                        return {"outcome": "cancelled"}
+            except (Rejected, TimeoutError):
+                return "lost"
+            extended_at_s = sent_at_s
+
+    def lease_left_s(self, extended_at_s: float) -> float:
+        return extended_at_s + self.lease_s - time.monotonic()
+
+    async def heartbeat(self, path: str) -> bool:
+        """Extend the lease, and return whether the job has been cancelled."""
+        return (await self.call(f"{path}:heartbeat", {}, timeout_s=self.lease_s / 3, is_urgent=True))["cancel_requested"]
+
+    async def wait_timeout(self, job: Json) -> Json:
+        await asyncio.sleep(job["timeout_s"])
+        return {"outcome": "retryable_failure", "error": "timed out"}
+
+    async def wait_grace_period(self) -> str:
+        await self.stopping.wait()
+        await asyncio.sleep(self.grace_s)
+        return "release"
+
+    async def release(self, path: str) -> None:
+        await self.call(f"{path}:release", {})
+
+    async def complete(self, path: str, completion: Json) -> None:
+        try:
+            await self.call(f"{path}:complete", completion)
+        except Rejected as error:
+            if error.status != 413:
+                raise
+            await self.call(f"{path}:complete", self.without_result(completion, str(error)))
+
+    def without_result(self, completion: Json, why: str) -> Json:
+        return {"outcome": completion["outcome"], "error": {"type": "ResultRefused", "message": why}}
+
+    async def call(self, path: str, body: Json | None = None, *, timeout_s: float = 30, is_urgent: bool = False) -> Any:
+        """POST `body`, or GET if there is none, until a node accepts or rejects it. An urgent call does not wait for `Retry-After`."""
+        method, content = ("GET", b"") if body is None else ("POST", json.dumps(body).encode())
+        while True:
+            url, wait_s = self.urls[0], RETRY_S
+            with suppress(OSError, EOFError):  # including a timeout
+                async with asyncio.timeout(timeout_s):
+                    status, headers, response = await http(method, url + path, content)
+                if status < 300:
+                    return self.decode(response)
+                if status < 500 and status != 429:
+                    raise Rejected(status, response)
+                if not is_urgent:
+                    wait_s = self.retry_after_s(headers)
+            self.leave(url)
+            await asyncio.sleep(wait_s)
+
+    def decode(self, response: bytes) -> Any:
+        return json.loads(response)
+
+    def retry_after_s(self, headers: dict[str, str]) -> float:
+        return float(headers.get("retry-after", RETRY_S))
+
+    def leave(self, url: str) -> None:
+        """Move on to the next node, unless another call that failed has already done so."""
+        if self.urls[0] == url:
+            self.urls.append(self.urls.pop(0))
+
+
+async def first_of(*coroutines: Any) -> Any:
+    """Return the result of the coroutine that ends first, once the others have been cancelled. In a tie, the earlier argument wins."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    return next(task for task in tasks if task in done).result()
+
+
+if __name__ == "__main__":
+    asyncio.run(Worker().run())
