@@ -1,4 +1,4 @@
-# make setup | test | soak | demo | chaos | bench | lint | docs | release-record | dist | image | image-test | chart | clean.
+# make setup | test | soak | demo | chaos | bench | conformance | lint | docs | release-record | dist | image | image-test | chart | clean.
 # Everything lives in .venv; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -26,7 +26,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test soak demo chaos bench cron-year lint docs release-record dist image image-test chart clean
+.PHONY: setup test soak demo chaos bench conformance cron-year lint docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
@@ -73,6 +73,10 @@ chaos: $(VENV)/.extra-test
 
 bench: $(VENV)/.extra-test
 	@$(PYTHON) -m benchmarks.run --size $(or $(SIZE),small) $(if $(ONLY),--only $(ONLY))
+
+# make conformance WORKER="node my-worker.js" SCENARIO="cancel timeout"
+conformance: $(STAMP)
+	@$(PYTHON) -m sdk.conformance "$${WORKER:-}" $(SCENARIO)
 
 # A virtual year of schedules in a dozen zones, compared with the rules minute by minute.
 cron-year: $(VENV)/.extra-test

@@ -66,16 +66,17 @@ class Suite:
         """Play the scenario with each of its timings, until the worker passes or the slowest has failed."""
         result = Result(name)
         for timing in SCENARIOS[name].timings:
-            async with AsyncExitStack() as cleanup:
-                trial = Trial(command, self.node_url, self.folder, timing, cleanup)
-                try:
-                    await SCENARIOS[name].play(trial)
-                except RuleBroken as broken:
-                    result = Result(name, broken, trial.evidence())
-                else:
-                    return Result(
-                        name, None, [f"  passed only with longer times; the first try broke {result.broken}"] if result.broken else ()
-                    )
+            cleanup = AsyncExitStack()
+            trial = Trial(command, self.node_url, self.folder, timing, cleanup)
+            try:
+                await SCENARIOS[name].play(trial)
+            except RuleBroken as broken:
+                result = Result(name, broken, trial.evidence())
+            else:
+                notes = [f"  passed only with longer times; the first try broke {result.broken}"] if result.broken else []
+                return Result(name, None, notes)
+            finally:
+                await _close_completely(cleanup)
         return result
 
     async def run(self, command: Sequence[str], names: Sequence[str], on_result: Callable[[Result], object] | None = None) -> Report:
@@ -94,6 +95,15 @@ class Suite:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None  # scenarios that run together fail for the same reason
         return Report([task.result() for task in tasks])
+
+
+async def _close_completely(cleanup: AsyncExitStack) -> None:
+    """Run all of a trial's cleanup, even if an error in another scenario cancels this one meanwhile."""
+    closing = asyncio.ensure_future(cleanup.aclose())
+    try:
+        await asyncio.shield(closing)
+    finally:
+        await closing
 
 
 @contextmanager

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from sdk.conformance.proxy import RETRY_AFTER_S, Effect
-from sdk.conformance.rules import Rule, require
+from sdk.conformance.rules import Rule, RuleBroken, require
 from sdk.conformance.trial import Timing, Trial
+from wheelsched.core.errors import JobFinished, StaleLease
 from wheelsched.worker.outcomes import RESULT_REFUSED
 
 Play = Callable[[Trial], Awaitable[None]]
@@ -40,6 +43,15 @@ def scenario(timings: tuple[Timing, ...] = LONG_LEASE) -> Callable[[Play], Play]
         return play
 
     return register
+
+
+@contextmanager
+def lease_required() -> Iterator[None]:
+    """Blame the worker if the suite cannot act on a running job because its lease has just expired."""
+    try:
+        yield
+    except (JobFinished, StaleLease) as error:
+        raise RuleBroken(Rule.SEND_HEARTBEATS, f"the attempt ended while its handler was running: {error}") from None
 
 
 @scenario()
@@ -89,7 +101,8 @@ async def lost_lease(trial: Trial) -> None:
     await trial.start_worker(slots=1)
     job = await trial.start_held_job(rule)
     await trial.wait_heartbeat(rule, job, "a heartbeat")
-    await trial.client.release(job.token, delay_s=3600)
+    with lease_required():
+        await trial.client.release(job.token, delay_s=3600)
     await trial.wait_stopped(rule, job, "its lease became stale")
     # Without this check, a worker that ignores the 409 would pass as soon as its own count of the lease runs out.
     rejected = [call for call in trial.proxy.find("heartbeat", job.token) if call.status == 409]
@@ -116,7 +129,8 @@ async def cancel(trial: Trial) -> None:
     await trial.start_worker()
     job, bystander = await trial.start_held_job(rule), await trial.start_held_job(rule)
     await trial.wait_heartbeat(rule, job, "a heartbeat")
-    await trial.client.jobs.cancel(job.job_id)
+    with lease_required():
+        await trial.client.jobs.cancel(job.job_id)
     await trial.wait_stopped(rule, job, "its job was cancelled")
     await trial.wait_final(rule, job.job_id, "CANCELLED")
     outcome = await trial.first_outcome(job.job_id)
@@ -198,8 +212,10 @@ async def lost_response(trial: Trial) -> None:
     await trial.connect()
     await trial.enqueue({"action": "echo", "value": "claimed by the request whose response is lost"})
     trial.proxy.inject("claim", Effect.LOSE_RESPONSE)
-    await trial.start_worker()
-    await trial.wait(Rule.KEEP_CLAIMING, "another claim after a lost response", lambda: len(trial.proxy.find("claim")) > 1)
+    await trial.start_worker(slots=1)
+    claims = partial(trial.proxy.find, "claim")
+    # While the first claim is open, it could take the next job too.
+    await trial.wait(Rule.KEEP_CLAIMING, "another claim after a lost response", lambda: not claims()[0].is_open and claims()[1:])
     job = await trial.start_held_job(Rule.KEEP_CLAIMING)
     trial.proxy.inject("complete", Effect.LOSE_REQUEST)
     trial.proxy.inject("complete", Effect.LOSE_RESPONSE)
@@ -214,10 +230,11 @@ async def lost_response(trial: Trial) -> None:
 @scenario()
 async def overload(trial: Trial) -> None:
     await trial.connect()
-    for effect in (Effect.REJECT_429, Effect.REJECT_503):
+    # Twice each, so that a stalled machine is unlikely to make every gap look like a deliberate wait.
+    for effect in (Effect.REJECT_429, Effect.REJECT_503) * 2:
         trial.proxy.inject("claim", effect)
     await trial.start_worker(slots=1)
-    for index, status in enumerate((429, 503)):
+    for index, status in enumerate((429, 503) * 2):
         await trial.wait(Rule.KEEP_CLAIMING, f"another claim after a {status}", lambda index=index: trial.proxy.find("claim")[index + 1 :])
         rejected, retried = trial.proxy.find("claim")[index : index + 2]
         waited_s = retried.received_at_s - rejected.received_at_s
