@@ -30,11 +30,13 @@ class Call:
     token: str | None = None
     item_index: int | None = None
     received_at_s: float = field(default_factory=time.monotonic)
+    answered_at_s: float = 0.0
     status: int | None = None
     reply: dict[str, Any] = field(default_factory=dict)
     is_open: bool = True
 
     def record_response(self, status: int, document: dict[str, Any]) -> None:
+        self.answered_at_s = time.monotonic()
         if self.item_index is not None and status == 200:
             result = document["results"][self.item_index]
             self.status, self.reply = result["status"], result.get("problem", result)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
@@ -126,6 +127,8 @@ def check_worker(command: Sequence[str], scenarios: Sequence[str] = (), *, on_re
         raise TypeError(f"command must be a list of words, not the string {command!r}")
     if not command:
         raise WorkerDidNotStart("the command is empty")
+    if shutil.which(command[0]) is None:
+        raise WorkerDidNotStart(f"there is no executable program {command[0]!r}")
     for name in scenarios:
         if name not in SCENARIOS:
             raise ValueError(f"unknown scenario {name!r}; expected one of {', '.join(SCENARIOS)}")

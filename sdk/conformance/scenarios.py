@@ -1,8 +1,9 @@
-"""The scenarios. Each waits for conditions, and the only elapsed time that one checks is a minimum, which a slow machine cannot break."""
+"""The scenarios. Each waits for conditions. The only deadline that a worker must meet, apart from the suite's patience, is its lease."""
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -100,13 +101,19 @@ async def lost_lease(trial: Trial) -> None:
     await trial.connect()
     await trial.start_worker(slots=1)
     job = await trial.start_held_job(rule)
-    await trial.wait_heartbeat(rule, job, "a heartbeat")
     with lease_required():
         await trial.client.release(job.token, delay_s=3600)
-    await trial.wait_stopped(rule, job, "its lease became stale")
-    # Without this check, a worker that ignores the 409 would pass as soon as its own count of the lease runs out.
-    rejected = [call for call in trial.proxy.find("heartbeat", job.token) if call.status == 409]
-    require(len(rejected) <= 1, rule, f"the worker kept the handler running through {len(rejected)} heartbeats that got 409")
+    # A worker that ignores the 409 still stops when its own count of the lease runs out, so only an earlier stop proves anything.
+    lease_end_s = job.claimed_at_s + trial.timing.lease_s
+    await trial.wait(rule, "the handler to be stopped", lambda: job.hold.stopped or time.monotonic() > lease_end_s)
+    was_stopped_in_time = time.monotonic() <= lease_end_s
+    statuses = [call.status for call in trial.proxy.find("heartbeat", job.token)]
+    require(
+        409 in statuses,
+        Rule.SEND_HEARTBEATS,
+        f"the worker stopped sending heartbeats, or sent none, on a lease of {trial.timing.lease_s} s",
+    )
+    require(was_stopped_in_time, rule, "a heartbeat got 409, but the handler ran on for the rest of the lease")
     await trial.echo(Rule.KEEP_CLAIMING)
 
 
@@ -119,6 +126,8 @@ async def partition(trial: Trial) -> None:
     await trial.wait_heartbeat(rule, job, "a heartbeat")
     trial.proxy.inject("heartbeat", Effect.STALL)
     await trial.wait_stopped(rule, job, f"its lease of {trial.timing.lease_s} s ran out with no response to its heartbeats")
+    was_told = any(call.status == 409 for call in trial.proxy.find("heartbeat", job.token))
+    require(not was_told, Rule.SEND_HEARTBEATS, "the lease expired while the node was still reachable")
     await trial.echo(Rule.KEEP_CLAIMING)
 
 

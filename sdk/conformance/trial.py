@@ -51,6 +51,7 @@ class HeldJob:
 
     job_id: str
     token: str
+    claimed_at_s: float
     hold: Hold
 
 
@@ -139,8 +140,9 @@ class Trial:
             return hold.started > 0
 
         await self.wait(rule, "the handler of a hold job to start", has_started)
-        claimed = [job for claim in self.proxy.find("claim") for job in claim.reply.get("jobs", ()) if job["job_id"] == job_id]
-        return HeldJob(job_id, claimed[-1]["lease_token"], hold)
+        claimed = [(claim, job) for claim in self.proxy.find("claim") for job in claim.reply.get("jobs", ()) if job["job_id"] == job_id]
+        claim, job = claimed[-1]
+        return HeldJob(job_id, job["lease_token"], claim.answered_at_s, hold)
 
     def send_sigterm(self) -> None:
         assert self._worker is not None

@@ -32,7 +32,7 @@ PLANTED = {
     "DropsResults": ("success", "report-success", "the node has None"),
     "NeverRetriesJobs": ("failure", "report-failure", "DEAD after attempt 1"),
     "GivesUpAfterOneHeartbeat": ("heartbeats", "retry-heartbeats", "a heartbeat after a 503"),
-    "IgnoresStaleLeases": ("lost-lease", "stop-on-stale-lease", "the handler to be stopped"),
+    "IgnoresStaleLeases": ("lost-lease", "stop-on-stale-lease", "got 409, but the handler ran on"),
     "NeverExpiresLeases": ("partition", "stop-on-expiry", "the handler to be stopped"),
     "IgnoresCancellation": ("cancel", "stop-on-cancel", "the handler to be stopped"),
     "IgnoresTimeouts": ("timeout", "stop-on-timeout", "the handler to be stopped"),
@@ -99,9 +99,17 @@ def test_the_command_line_runs_the_named_scenarios_and_exits_with_1_if_one_fails
 
 
 def test_the_command_line_exits_with_2_if_the_program_does_not_exist(tmp_path: Path) -> None:
-    missing = shlex.quote(str(tmp_path / "missing"))
-    done = run_command_line(missing)
-    assert (done.returncode, done.stderr) == (2, f"The worker did not start: cannot run {missing}: No such file or directory\n")
+    missing = str(tmp_path / "missing")
+    done = run_command_line(shlex.quote(missing))
+    assert (done.returncode, done.stderr) == (2, f"The worker did not start: there is no executable program {missing!r}\n")
+
+
+def test_a_file_that_cannot_be_executed_is_reported(tmp_path: Path) -> None:
+    script = tmp_path / "worker.js"
+    script.write_text("// has no interpreter line")
+    script.chmod(0o755)
+    with pytest.raises(WorkerDidNotStart, match=r"cannot run .*: Exec format error"):
+        check_worker([str(script)])
 
 
 def test_a_worker_that_exits_at_once_is_reported_with_its_escaped_output() -> None:
