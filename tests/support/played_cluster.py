@@ -22,7 +22,7 @@ from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings,
 from wheelsched.model.cluster import MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
 from wheelsched.model.keys import META, META_GROUP
-from wheelsched.raft import Change, ChangeKind, ConfChangeMode, Configuration
+from wheelsched.raft import ConfChangeMode, Configuration
 from wheelsched.raft.configuration import leave_joint, plan
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.store.memory import MemoryStore
@@ -96,13 +96,7 @@ class PlayedGroup:
             assert self.configuration.is_voter(order.node)
             self.transferee = order.node
             return
-        changes = {
-            GroupStepKind.LEARN: [Change(ChangeKind.ADD_LEARNER, order.node)],
-            GroupStepKind.PROMOTE: [Change(ChangeKind.ADD_VOTER, order.node)],
-            GroupStepKind.REMOVE: [Change(ChangeKind.REMOVE, order.node)],
-        }[order.kind]
-        if order.instead:
-            changes.append(Change(ChangeKind.REMOVE, order.instead))
+        changes = order.changes()
         matches = {node: self.matches.get(node, 0) for node in self.configuration.members()}
         check_change(self.configuration, changes, matches=matches, last_index=self.last_index, voters_min=3, force=order.force)
         self.configuration = self.configuration.apply(plan(self.configuration, changes, ConfChangeMode.AUTO))

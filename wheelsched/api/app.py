@@ -28,7 +28,15 @@ from wheelsched.api.handlers import admin, blobs
 from wheelsched.api.handlers.audit import author_of
 from wheelsched.api.origin_policy import OriginPolicy
 from wheelsched.api.routes import ROUTES, Route, find
-from wheelsched.core.errors import InvalidRequest, MethodNotAllowed, NotAcceptable, NotFound, UnsupportedMediaType, WheelschedError
+from wheelsched.core.errors import (
+    InvalidRequest,
+    MethodNotAllowed,
+    NotAcceptable,
+    NotFound,
+    Unavailable,
+    UnsupportedMediaType,
+    WheelschedError,
+)
 from wheelsched.core.schemas import problem
 from wheelsched.core.schemas.base import Nothing
 from wheelsched.core.schemas.problem import invalid
@@ -50,6 +58,9 @@ _FORWARDED_PREFIX: Final = istr("X-Forwarded-Prefix")
 # Only a plain path is accepted as a prefix, because anything else could redirect a client to another host.
 _PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9._~-]{1,64}){1,8}/?")
 _ID: Final = re.compile(r"[!-~]{1,128}\Z")
+# The paths, by prefix, that a standby node serves. Its `/readyz` responds with 503 and the reason "standby".
+_SERVED_BY_STANDBY: Final = ("/livez", "/readyz", "/status", "/metrics", "/v1/cluster")
+_STANDBY: Final = "standby: this node serves no requests until it is promoted; use an active node"
 
 
 class Body(Protocol):
@@ -97,6 +108,8 @@ class Api:
             route_index, route, name = _route(method, path)
             body.on_route(route)
             self._origins.check(method, target, headers)
+            if self.node.roster.is_standby and not route.path.startswith(_SERVED_BY_STANDBY):
+                raise Unavailable(_STANDBY, retry_after_s=1)
             if route.tag == "clock":
                 admin.require_virtual_clock(self.node)
             caller, tenant = await self.node.access.admit(route, headers)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -12,7 +13,7 @@ from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import Session, remote_options
 from wheelsched.cli.queues import seconds
 from wheelsched.client.encoding import path_segment
-from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
 _POLL_S: Final = 1.0
 # How many failed polls to tolerate. The polled node may have just left, or briefly have no leader.
@@ -55,18 +56,35 @@ def _show(session: Session, found: Cluster) -> None:
     if session.output.as_json:
         session.output.document(found)
         return
+    places = [place for place in ("zone", "machine") if any(node.get(place) for node in found["nodes"])]
+    era = f", era {found['era']}" if found.get("era") else ""
     session.output.table(
-        ("NODE", "STATE", "UP", ">LEADS", ">HOLDS", ">CLOCK", ">UPTIME", "RELEASE", "HTTP", "PEER"),
-        map(_node_cells, found["nodes"]),
-        title=f"cluster {found['name']}, {found['replication_factor']} replicas per group",
+        ("NODE", *map(str.upper, places), "STATE", "UP", ">LEADS", ">HOLDS", ">CLOCK", ">UPTIME", "RELEASE", "HTTP", "PEER"),
+        ((node["id"], *(node[place] for place in places), *_node_cells(node)) for node in found["nodes"]),
+        title=f"cluster {found['name']}, {found['replication_factor']} replicas per group{era}",
     )
     session.output.table(("GROUP", "LEADER", ">TERM", ">COMMIT", "VOTERS", "LEARNERS", "IN PROGRESS"), map(_group_cells, found["groups"]))
     _show_upgrade(session, found)
+    _show_standby(session, found)
+    _show_warnings(session, found)
     for node in found["nodes"]:
-        if node["up"] and node["reasons"]:
-            session.output.say(f"{node['id']} is not ready: {'; '.join(node['reasons'])}")
+        if node["up"] and (reasons := [reason for reason in node["reasons"] if reason != "standby"]):
+            session.output.say(f"{node['id']} is not ready: {'; '.join(reasons)}")
         if node["lost"]:
             session.output.say(f"{node['id']} is lost: each group that still lists it lacks a copy")
+
+
+def _show_standby(session: Session, found: Cluster) -> None:
+    lags = [group["standby_lag_s"] for group in found["groups"] if group.get("standby_lag_s") is not None]
+    if found.get("promoting"):
+        session.output.say("A planned promotion is moving the voters to the other side.")
+    elif lags:
+        session.output.say(f"The standby copies are at most {max(lags):,.1f} s behind.")
+
+
+def _show_warnings(session: Session, found: Cluster) -> None:
+    for warning in found.get("warnings", ()):
+        session.output.say(f"warning: {warning}")
 
 
 def _show_upgrade(session: Session, found: Cluster) -> None:
@@ -78,11 +96,13 @@ def _show_upgrade(session: Session, found: Cluster) -> None:
 
 
 def _node_cells(node: dict[str, Any]) -> tuple[object, ...]:
-    state = node["state"] + (" (lost)" if node["lost"] else " (leaving)" if node["leaves"] else "")
+    state = node["state"]
+    if node.get("standby"):
+        state = "standby" if state == "active" else f"standby, {state}"
+    state += " (lost)" if node["lost"] else " (leaving)" if node["leaves"] else ""
     offset = node["clock_offset_s"]
     clock = None if offset is None else f"{offset * 1_000:+.0f} ms" + (" OFF" if node["clock_off"] else "")
     return (
-        node["id"],
         state,
         "up" if node["up"] else "down",
         node["leads"],
@@ -124,9 +144,10 @@ def _under_way(group: dict[str, Any]) -> str | None:
 @click.argument("node")
 @click.option("--http", required=True, metavar="HOST:PORT", help="The node's address for clients.")
 @click.option("--peer", required=True, metavar="HOST:PORT", help="The node's address for other nodes.")
+@click.option("--standby", is_flag=True, help="Add a standby node, which keeps copies in another region until it is promoted.")
 @_watch
 @remote_options
-def add(session: Session, node: str, http: str, peer: str, watch: bool) -> int:
+def add(session: Session, node: str, http: str, peer: str, standby: bool, watch: bool) -> int:
     """Add a node, or undrain one.
 
     Start a new node after you have added it.
@@ -135,7 +156,7 @@ def add(session: Session, node: str, http: str, peer: str, watch: bool) -> int:
     Example:
       wheelsched cluster add n4 --http 10.0.0.4:8080 --peer 10.0.0.4:7080
     """
-    session.remote.post("/v1/cluster/nodes", {"id": node, "http": http, "peer": peer})
+    session.remote.post("/v1/cluster/nodes", {"id": node, "http": http, "peer": peer} | ({"standby": True} if standby else {}))
     session.output.say(f"added {node}; list it and the others in cluster.nodes, then start it: wheelsched serve -c FILE --node {node}")
     return _follow(session, node, watch, _has_joined)
 
@@ -242,6 +263,9 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
     if not watch:
         if session.output.as_json:
             session.output.document(session.remote.get("/v1/cluster"))
+        else:
+            with suppress(CommandFailed, WheelschedError):  # the change has been made, even if this node cannot say more
+                _show_warnings(session, session.remote.get("/v1/cluster"))
         return OK
     message, missed = "", 0
     while True:
@@ -260,6 +284,7 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
             if is_done(found, node):
                 if session.output.as_json:
                     session.output.document(found)
+                _show_warnings(session, found)
                 session.output.say("done")
                 return OK
         time.sleep(_POLL_S)
@@ -291,6 +316,8 @@ def _has_joined(found: Cluster, node: str) -> bool:
     rows = _named(found, node)
     if [row["state"] for row in rows] != ["active"] or not _is_quiet(found["groups"]):
         return False
+    if any(row.get("zone") or row.get("machine") or row.get("standby") for row in found["nodes"]):
+        return bool(found["settled"])  # the nodes' shares need not be equal
     others = [row for row in found["nodes"] if row["state"] == "active"]
     return not all(row["up"] for row in others) or max(row["holds"] for row in others) - rows[0]["holds"] < 2
 
@@ -300,8 +327,9 @@ def _is_drained(found: Cluster, node: str) -> bool:
 
     It is not enough that no change is in progress, because that is also true between two changes.
     """
-    takers = sum(row["state"] == "active" and row["up"] for row in found["nodes"])
     rows = _named(found, node)
+    sides = {row.get("standby") for row in rows}
+    takers = sum(row["state"] == "active" and row["up"] and row.get("standby") in sides for row in found["nodes"])
     is_free = takers < found["replication_factor"] or all(row["holds"] == 0 for row in rows)
     return is_free and all(row["leads"] == 0 for row in rows) and _is_quiet(found["groups"])
 

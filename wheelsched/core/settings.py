@@ -19,6 +19,7 @@ from wheelsched.core import limits
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 
 Name = Annotated[str, Meta(pattern=f"^{limits.NAME_PATTERN}$")]
+PlaceName = Annotated[str, Meta(pattern=f"^$|^{limits.NAME_PATTERN}$")]
 Positive = Annotated[float, Meta(gt=0)]
 # host:port, with an IPv6 address in brackets.
 _ADDRESS = r"^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.%]+\]):[0-9]{1,5}$"
@@ -101,7 +102,7 @@ class ClusterSettings(_Section, frozen=True):
 
 
 class NodeSettings(_Section, frozen=True):
-    """This node's name, data directory and peer listener."""
+    """This node's name, data directory, peer listener and location."""
 
     id: Annotated[Name, _doc("This node's name.")] = "n1"
     data_dir: Annotated[str, _doc("The node's data directory. {id} is replaced by the node's name.")] = "./wheelsched-data"
@@ -112,6 +113,8 @@ class NodeSettings(_Section, frozen=True):
             description="Address to listen on for other nodes, if it differs from this node's peer address in cluster.nodes.",
         ),
     ] = ""
+    zone: Annotated[PlaceName, _doc("This node's availability zone. Each group's replicas are spread over the zones.")] = ""
+    machine: Annotated[PlaceName, _doc("The machine that this node shares with others. Replicas are spread over machines too.")] = ""
 
 
 class HttpTlsSettings(_Section, frozen=True):

@@ -18,6 +18,7 @@ from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.service import MembershipService, use_members
+from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.table import MemberTable
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NoPeers
@@ -152,9 +153,10 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             raft_id=identity.raft_id,
             formats=(directory_format(store), offered_format(settings)),
         )
+        roster = StandbyRoster()
         if identity.cluster_id:
             # Load the member table before comparing clocks: a replaced node has a different id than the settings imply.
-            use_members(transport, MemberTable(store), identity, settings.cluster.nodes)
+            use_members(transport, MemberTable(store), identity, settings.cluster.nodes, roster)
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
         await _unless_ended(running, bootstrap(identity, settings, transport, clock, without=without))
@@ -164,7 +166,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         await _unless_ended(running, guard.settle())
         # Every new job and every completion needs random bits. They are not secret, so avoid a system call for each.
         fast_rng = random.Random(rng.getrandbits(256))
-        node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, archive_line)
+        node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, roster, archive_line)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
         await node.start()
@@ -182,6 +184,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
                 nodes=settings.cluster.nodes,
                 health=node.health,
                 format_max=offered_format(settings),
+                node=settings.node,
+                roster=roster,
             )
         )
         peer_handler.node = node
@@ -204,6 +208,7 @@ def _build_member(
     transport: Transport,
     running: asyncio.Task[None],
     guard: ClockGuard,
+    roster: StandbyRoster,
     archive_line: ArchiveLine | None,
 ) -> Node:
     groups = _groups(settings)
@@ -228,9 +233,9 @@ def _build_member(
         )
 
     def peers() -> list[int]:
-        return [peer.node for peer in transport.statistics().peers]
+        return roster.serving(peer.node for peer in transport.statistics().peers)
 
-    network = PeerNetwork(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format)
+    network = PeerNetwork(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format, roster)
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)
     _add_monitoring(node)
     return node

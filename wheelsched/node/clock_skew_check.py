@@ -56,7 +56,7 @@ class ClockGuard:
         started_ms = clock.mono_ms()
         while (waited_ms := clock.mono_ms() - started_ms) < SETTLE_MS:
             offsets = self.offsets.offsets_ms(wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms())
-            if len(offsets) == self.offsets.node_count - 1 or (offsets and waited_ms >= HEARD_MS):
+            if len(offsets) == self.offsets.clock_count - 1 or (offsets and waited_ms >= HEARD_MS):
                 self._adopt_majority_time(list(offsets.values()))
                 return
             await clock.sleep_until(clock.mono_ms() + POLL_MS)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from wheelsched.cluster.membership.service import MembershipService
+from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
 from wheelsched.cluster.transport.stats import PeerStatistics
@@ -71,11 +72,12 @@ class PeerNetwork:
 
     Args:
         request: Sends an RPC, as `Transport.request(node, method, body, timeout_ms)` does.
-        peers: Returns the ids of the other nodes.
+        peers: Returns the ids of the other nodes that serve callers, which leaves out standby nodes.
         transport: The task that runs the transport. If either it or the node ends, so does the other.
         clock_guard: Compares this node's clock with those of its peers.
         statistics: Returns the per-peer figures for `/status`.
         on_format: Called when the cluster's data format rises, so that peers that do not support it are rejected.
+        roster: Says which nodes are standby nodes.
     """
 
     request: Request
@@ -84,6 +86,7 @@ class PeerNetwork:
     clock_guard: ClockGuard | None = None
     statistics: Callable[[], Sequence[PeerStatistics]] = tuple
     on_format: Callable[[int], None] = lambda _format: None
+    roster: StandbyRoster = field(default_factory=StandbyRoster)
 
 
 @dataclass(eq=False, repr=False)
@@ -118,6 +121,7 @@ class Components:
         self.files = FileWatcher()
         self.lag = LoopLag()
         self.membership: MembershipService | None = None  # set by `Node.join` before a cluster member runs
+        self.roster = StandbyRoster() if network is None else network.roster
         self._started = False
 
         # Replication, the scheduler, and routing to other nodes.
@@ -139,7 +143,9 @@ class Components:
             make_purger=partial(ArchivingPurger, settings, store, replicas, clock, rng, line_of) if settings.archive.url else None,
         )
         request, peers = (network.request, network.peers) if network is not None else (nobody, tuple)
-        leaders = self.leaders = LeaderRouter(replicas, clock, self.group_count, lambda: dispatcher.led, request, peers)
+        leaders = self.leaders = LeaderRouter(
+            replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby
+        )
         on_format = network.on_format if network is not None else lambda _format: None
         self.upgrade = FormatUpgrade(offered_format(settings), store, replicas, leaders, on_format)
 
@@ -181,7 +187,16 @@ class Components:
         self.job_search = JobSearch(store, dispatcher.queues, jobs, leaders)
         self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
-        self.overviews = OverviewService(store, dispatcher, queues, leaders, clock, name_of=self._name_of, is_clock_off=self._is_clock_off)
+        self.overviews = OverviewService(
+            store,
+            dispatcher,
+            queues,
+            leaders,
+            clock,
+            name_of=self._name_of,
+            is_clock_off=self._is_clock_off,
+            membership=lambda: self.membership,
+        )
 
         # Events.
         self.feed = FeedReader(store, replicas, leaders, clock)

@@ -117,7 +117,7 @@ class FormatUpgrade:
         table = MemberTable(self._store)
         # Before a new cluster has recorded its members, they are the nodes of the configuration file.
         members = [row.raft_id for row in table.live()] or [self._leaders.own_id, *self._leaders.peers()]
-        responses = await self._leaders.ask_everyone(OFFERED)
+        responses = await self._leaders.ask_everyone(OFFERED, nodes=members)
         offers = {node: responses.get(node, OLDEST_SERVED) for node in members}
         if (agreed := min(offers.values())) > self.format:
             await self._leaders.propose_led(META_GROUP, RaiseFormat(agreed, table.version))

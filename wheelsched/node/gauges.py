@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
+from wheelsched.cluster.membership.spread import FailureDomain
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_definition
@@ -80,11 +81,22 @@ class Gauges:
         yield "groups_led", (), len(self._dispatcher.led)
         # The last known leader of a group counts only while it is reachable.
         leaders = map(self._node.leaders.leader_of, (*range(self._node.settings.cluster.group_count), keys.META_GROUP))
-        yield "groups_without_leader", (), sum(leader != replicas.node_id and leader not in up for leader in leaders)
+        unled = sum(leader != replicas.node_id and leader not in up for leader in leaders)
+        yield "groups_without_leader", (), 0 if self._node.roster.is_standby else unled
+        yield from self._placement_samples()
         for peer in peers:
             yield "peer_up", (peer.name,), peer.connected
             if peer.clock_offset_ms is not None:
                 yield "clock_offset_seconds", (peer.name,), peer.clock_offset_ms / 1000
+
+    def _placement_samples(self) -> Samples:
+        membership = self._node.membership
+        at_risk = {} if membership is None else {risk.domain: risk.group_count for risk in membership.risks()}
+        yield "groups_at_zone_risk", (), at_risk.get(FailureDomain.ZONE, 0)
+        yield "groups_at_machine_risk", (), at_risk.get(FailureDomain.MACHINE, 0)
+        yield "standby", (), self._node.roster.is_standby
+        yield "standby_lag_seconds", (), 0 if membership is None else max(membership.standby_lag.lags_ms().values(), default=0) / 1000
+        yield "era", (), 0 if membership is None else membership.table.era
 
     def _schedule_samples(self) -> Samples:
         for is_complete in islice(self._counting, SLICES_A_SCRAPE):

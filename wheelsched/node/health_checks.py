@@ -60,9 +60,9 @@ async def watch_leader_health(node: Components) -> None:
 
 
 async def release_workers(node: Components) -> None:
-    """End all long polls whenever this node has lost contact with group leaders, so that workers move to another node."""
+    """End all long polls whenever this node has lost contact with group leaders or has become a standby node, so that workers move on."""
     while True:
-        if node.leaders.reach.is_cut_off:
+        if node.leaders.reach.is_cut_off or node.roster.is_standby:
             node.access.end_polls(node.access.polls)
         await asyncio.sleep(UPKEEP_INTERVAL_S)
 

@@ -16,6 +16,7 @@ from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemoved
 from wheelsched.cluster.membership.rpcs import Health
 from wheelsched.cluster.membership.service import MembershipService
+from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.places import PlacePicker
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
@@ -69,6 +70,7 @@ class Node(Components):
     def join(self, membership: MembershipService) -> None:
         """Attach the cluster's membership service and serve its RPCs. Call this before `run`."""
         self.membership = membership
+        self.background_tasks["standby lag"] = membership.standby_lag.run
         self.leaders.serve_raw(membership.METHODS, lambda _sender, method, body: membership.answer(method, body))
 
     @property
@@ -241,7 +243,7 @@ class Node(Components):
 
         A group that has no leader anywhere does not make the node unready, because no other node could serve that group either.
         """
-        reasons = []
+        reasons = [STANDBY] if self.roster.is_standby else []
         if self._draining:
             reasons.append("the node is shutting down")
         if not self.store.writable:
@@ -254,7 +256,7 @@ class Node(Components):
             reasons.append(HELD)
         if self.network is not None and self.network.clock_guard is not None:
             reasons += self.network.clock_guard.reasons()
-        if self.network is not None and (reason := self.leaders.reach.reason()):
+        if self.network is not None and not self.roster.is_standby and (reason := self.leaders.reach.reason()):
             reasons.append(reason)
         return Readiness(not reasons, tuple(reasons))
 

@@ -21,6 +21,7 @@ def node_status(node: Node) -> dict[str, Any]:
         "groups": node.group_count,
         "ready": readiness.ready,
         "reasons": list(readiness.reasons),
+        "standby": node.roster.is_standby,
         "uptime_s": round(time.time() - node.started_at_s, 3),
         "clock": "virtual" if node.clock_is_virtual else "real",
         "loaded": node.dispatcher.is_loaded,

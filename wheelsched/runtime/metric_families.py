@@ -115,6 +115,15 @@ SECTIONS: Final = {
         MetricFamily("gauge", "replica_lag_entries", "Largest lag of a connected follower in the groups that this node leads."),
         MetricFamily("gauge", "peer_up", "1 while this node is connected to the peer.", "peer"),
         MetricFamily("gauge", "clock_offset_seconds", "How far the peer's clock is ahead of this node's; absent if unknown.", "peer"),
+        MetricFamily("gauge", "groups_at_zone_risk", "Groups that would lose their majority with one zone; 0 if no node names a zone."),
+        MetricFamily("gauge", "groups_at_machine_risk", "Groups that would lose their majority with one machine; 0 if no node names one."),
+        MetricFamily("gauge", "standby", "1 while this node is a standby node, which serves no callers."),
+        MetricFamily(
+            "gauge",
+            "standby_lag_seconds",
+            "Age of the oldest entry that a majority of a group's standby copies lacks, in the groups that this node leads.",
+        ),
+        MetricFamily("gauge", "era", "A number that grows with each promotion of the standby nodes; 0 until the first."),
     ),
 }
 

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from wheelsched.cluster.membership.planner import PlanInput, next_step, plan_changes, plan_handovers, plan_transfer
+from wheelsched.cluster.membership.placement import plan_changes
+from wheelsched.cluster.membership.planner import PlanInput, next_step, plan_handovers, plan_transfer
 from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health, NodeReport, ReplicaReport
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.core.errors import Unavailable

@@ -29,6 +29,10 @@ async def get(node: Node, request: Request) -> Response:
         version=view.version,
         replication_factor=view.replication_factor,
         format=node.upgrade.format,
+        era=view.era,
+        promoting=view.is_switching,
+        settled=view.is_settled,
+        warnings=list(view.warnings),
         nodes=[_member(member) for member in view.members],
         groups=[_group(group) for group in view.groups],
     )
@@ -39,12 +43,17 @@ async def add_node(node: Node, request: Request) -> Response:
     model = strict_json.decode(NodeAdd, request.body)
     check_name(model.id, "/id", "node")
     http, peer = given(model.http, ""), given(model.peer, "")
+    standby = given(model.standby, None)
     if model.replace is True:
+        if standby is not None:
+            raise invalid("/standby", "standby cannot be combined with replace; a replacement stays on the side of the node it replaces")
         return _accepted(await node.cluster.replace(model.id, http, peer, author=request.author))
     for name, value in (("http", http), ("peer", peer)):
         if not value:
             raise invalid(f"/{name}", f"{name} is required; send the {name} address of {model.id} as host:port")
-    return _accepted(await node.cluster.add(model.id, http, peer, author=request.author))
+    if standby:
+        node.upgrade.require(2, "a standby node")
+    return _accepted(await node.cluster.add(model.id, http, peer, standby=standby, author=request.author))
 
 
 async def remove_node(node: Node, request: Request) -> Response:
@@ -102,6 +111,9 @@ def _member(view: MemberView) -> ClusterMember:
         dispatch_lag_s=None,
         time_zone_data=None,
         format_max=view.format_max,
+        zone=view.zone or None,
+        machine=view.machine or None,
+        standby=view.is_standby,
     )
     if health is not None:
         member.ready, member.reasons = not health.reasons, list(health.reasons)
@@ -130,4 +142,5 @@ def _group(view: GroupView) -> ClusterGroup:
         change=None if change is None else GroupChange(enter=change.enter, leave=change.leave, fault=change.fault or None),
         transfer_to=view.transfer_to,
         format=view.format,
+        standby_lag_s=_seconds(view.standby_lag_ms),
     )

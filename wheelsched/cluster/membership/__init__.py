@@ -10,7 +10,10 @@ Read `table.py` first, which holds the member table and the changes that operato
 
 - `identity.py`: this node's durable identity, and the data directories that it has seen for its peers.
 - `bootstrap.py`, `initial_placement.py`: forming or joining a cluster, and the initial placement of replicas.
-- `reconciler.py`, `planner.py`, `rpcs.py`: the loop that moves replicas to match the table, its pure decisions, and its RPCs.
+- `reconciler.py`, `rpcs.py`: the loop that moves replicas to match the table, and its RPCs.
+- `placement.py`, `planner.py`: that loop's pure decisions, on where replicas belong and on the steps that take them there.
+- `spread.py`, `risks.py`: the rule for zones and machines, and the warnings if a cluster would not survive losing one.
+- `standby.py`, `standby_lag.py`, `planned_promotion.py`: which nodes are standby nodes, how far behind, and whether they can take over.
 - `admin.py`: the operations and the cluster view behind the HTTP API.
 - `service.py`: connects all of these on a node.
 """

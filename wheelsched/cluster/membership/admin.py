@@ -6,8 +6,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from wheelsched.cluster.membership.planner import PlanInput
+from wheelsched.cluster.membership.placement import plan_changes
+from wheelsched.cluster.membership.planned_promotion import find_obstacles
+from wheelsched.cluster.membership.planner import PlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
+from wheelsched.cluster.membership.risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -20,6 +23,8 @@ from wheelsched.model.formats import offered_format
 from wheelsched.model.keys import META_GROUP
 
 _REMEDY: Final = "this is a single node with no peer address; add it to cluster.nodes, restart it with its data, then add the other nodes"
+# A planned promotion is checked this often before it is refused. One slow response or one change of the table should not decide it.
+_PROMOTION_CHECKS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +54,9 @@ class MemberView:
     is_clock_off: bool
     health: Health | None
     format_max: int | None
+    zone: str
+    machine: str
+    is_standby: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +81,10 @@ class ChangeView:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """The status of one Raft group. If no node reports being its leader, `leader` is None and the leader's figures are 0 or empty."""
+    """The status of one Raft group. If no node reports being its leader, `leader` is None and the leader's figures are 0 or empty.
+
+    `standby_lag_ms`: how far a majority of the group's standby copies is behind, or None without a leader or without standby nodes.
+    """
 
     name: str
     leader: str | None
@@ -85,17 +96,27 @@ class GroupView:
     change: ChangeView | None
     transfer_to: str | None
     format: int | None
+    standby_lag_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The status of the whole cluster: all of its nodes and groups."""
+    """The status of the whole cluster: all of its nodes and groups.
+
+    `is_switching`: a planned promotion is under way.
+    `is_settled`: no replica is being moved, and none is going to be while the same nodes are up.
+    `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine.
+    """
 
     cluster_id: bytes
     version: int
     replication_factor: int
     members: tuple[MemberView, ...]
     groups: tuple[GroupView, ...]
+    era: int = 0
+    is_switching: bool = False
+    is_settled: bool = True
+    warnings: tuple[str, ...] = ()
 
 
 class ClusterAdmin:
@@ -122,8 +143,8 @@ class ClusterAdmin:
 
     # ---- changes. These raise `NotFound`, `NameTaken` or `InvalidRequest`, and like any write, `Unavailable` or `OutcomeUnknown`.
 
-    async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
-        return self._member(await self._changes.add(name, http, peer, author=author), None)
+    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberView:
+        return self._member(await self._changes.add(name, http, peer, standby=standby, author=author), None)
 
     async def replace(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
         return self._member(await self._changes.replace(name, http, peer, author=author), None)
@@ -150,6 +171,34 @@ class ClusterAdmin:
         if leader != member.raft_id:
             await self._membership.send(leader, GroupStep(found.group, GroupStepKind.TRANSFER, member.raft_id))
 
+    async def promote_planned(self, *, author: Author = NOBODY) -> int:
+        """Start a planned promotion of the standby nodes, of which this node must be one, and return the new era.
+
+        Raise `InvalidRequest` with the reason, and change nothing, if that would be unsafe. Repeating the call while the voters are moving
+        returns the same era. `view` shows the progress.
+        """
+        table, obstacle = self._table, ""
+        for _ in range(_PROMOTION_CHECKS):
+            state = await self._plan_input()
+            if state.is_switching and not state.is_standby(self._own_id):
+                return table.era
+            self._require_standby(state)
+            obstacle = next(find_obstacles(state, round_trip_ms=self._membership.round_trip_ms), "")
+            era = table.era + 1
+            if not obstacle and await self._changes.swap_sides(if_version=table.version, era=era, author=author):
+                return era
+        if obstacle:
+            raise InvalidRequest(f"the promotion was not started: {obstacle}")
+        raise Unavailable("the promotion was not started, because the cluster's members are changing; retry shortly", retry_after_s=1)
+
+    def _require_standby(self, state: PlanInput) -> None:
+        if state.is_switching:
+            raise InvalidRequest("a planned promotion is still moving groups away from this node's side; wait until it has finished")
+        if not state.is_standby(self._own_id):
+            standby = [f"{row.name} ({row.http})" for row in self._table.live() if row.standby]
+            remedy = f"send the request to {' or '.join(standby)}" if standby else "add some with `wheelsched cluster add --standby`"
+            raise InvalidRequest(f"only standby nodes can be promoted, and this node is active; {remedy}")
+
     # ---- the view
 
     async def view(self) -> ClusterView:
@@ -165,6 +214,10 @@ class ClusterAdmin:
             cluster.replication_factor,
             tuple(self._member(row, state) for row in state.members.values() if state_name(row) != "removed"),
             tuple(self._group(row, state, faults.get(row.group, "")) for row in rows),
+            cluster.era,
+            state.is_switching,
+            not (any(row.change for row in rows) or plan_members(state, {}) or plan_changes(state, slots=1)),
+            (*(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)), *unnamed_places(state.members)),
         )
 
     async def _plan_input(self) -> PlanInput:
@@ -173,6 +226,7 @@ class ClusterAdmin:
         if table.cluster is None:
             raise Unavailable("the cluster is still forming; retry in a second", retry_after_s=1)
         reports = await self._membership.reports()
+        table.refresh()
         return PlanInput(table.members, table.groups, table.replication_factor, reports)
 
     def _member(self, row: MemberRow, state: PlanInput | None) -> MemberView:
@@ -198,6 +252,9 @@ class ClusterAdmin:
             report is not None and report.is_clock_off,
             report.health if report is not None else None,
             report.format_max if report is not None else None,
+            row.zone if report is None else report.zone,
+            row.machine if report is None else report.machine,
+            row.standby,
         )
 
     def _group(self, row: GroupRow, state: PlanInput, fault: str) -> GroupView:
@@ -217,6 +274,7 @@ class ClusterAdmin:
             else ChangeView(name_of(change.enter) if change.enter else None, name_of(change.leave) if change.leave else None, fault),
             name_of(seen.transferee) if seen is not None and seen.transferee else None,
             seen.format if seen is not None else None,
+            seen.standby_lag_ms if seen is not None else None,
         )
 
     def _replicas(self, row: GroupRow, seen: GroupReport | None, state: PlanInput) -> tuple[ReplicaView, ...]:
@@ -271,6 +329,9 @@ class SingleNodeAdmin:
             is_clock_off=False,
             health=self._health(),
             format_max=offered_format(self._settings),
+            zone=self._settings.node.zone,
+            machine=self._settings.node.machine,
+            is_standby=False,
         )
         return ClusterView(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
 
@@ -290,7 +351,10 @@ class SingleNodeAdmin:
             self._replicas.group_state(group).format,
         )
 
-    async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
+    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberView:
+        self._reject()
+
+    async def promote_planned(self, *, author: Author = NOBODY) -> int:
         self._reject()
 
     async def replace(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:

@@ -1,19 +1,20 @@
-"""Decides which replicas to add or remove and which leaderships to transfer. These are pure functions of the table and the reports.
+"""Decides the steps of a change to a group's replicas, and which leaderships to transfer, as pure functions of the table and the reports.
 
-A group's change is recorded in the table before its first step and cleared after its last, and each step follows from the report of the
-group's leader. A new leader of the meta group can therefore continue a change without any handover.
+`placement.py` chooses the changes. A group's change is recorded in the table before its first step and cleared after its last, and each
+step follows from the report of the group's leader. A new leader of the meta group can therefore continue a change without any handover.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.membership.initial_placement import meta_voter_count
 from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, NodeReport
+from wheelsched.cluster.membership.spread import Spread
+from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
 from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
@@ -29,6 +30,7 @@ class PlanInput:
     """What the planner decides from: the member table, and the latest status report of each node that responded.
 
     `leaders` is derived from the reports. It maps each group to the node that leads it in the highest term, and that node's report.
+    `is_switching`: a planned promotion is under way, so some voters are still on nodes that have become standby nodes.
     """
 
     members: Mapping[int, MemberRow]
@@ -36,13 +38,29 @@ class PlanInput:
     replication_factor: int
     reports: Mapping[int, NodeReport]
     leaders: dict[int, tuple[int, GroupReport]] = field(default_factory=dict)
+    spread: Spread = field(init=False)
+    is_switching: bool = field(init=False)
 
     def __post_init__(self) -> None:
+        self.spread = Spread(self.members.values())
+        self.is_switching = is_switching(self.members, self.groups)
         for node, report in sorted(self.reports.items()):
             for group in report.led:
                 known = self.leaders.get(group.group)
                 if known is None or known[1].term < group.term:
                     self.leaders[group.group] = (node, group)
+
+    def leader(self, group: int) -> int:
+        """Return the node that leads the group, or 0 if none reports doing so."""
+        return self.leaders[group][0] if group in self.leaders else 0
+
+    def is_standby(self, node: int) -> bool:
+        row = self.members.get(node)
+        return row is not None and row.standby
+
+    def standby_copies(self, row: GroupRow) -> list[int]:
+        """Return the group's learners that are on standby nodes."""
+        return [node for node in row.learners if self.is_standby(node)]
 
     def is_active(self, node: int) -> bool:
         row = self.members.get(node)
@@ -54,9 +72,9 @@ class PlanInput:
         return row is None or row.state in (MemberState.DRAINING, MemberState.REMOVED)
 
     def may_lead(self, node: int) -> bool:
-        """Return whether the node may be made a leader: it is not leaving, and its clock is not wrong, which would make it step down."""
+        """Return whether the node may be made a leader: it is neither leaving nor a standby node, and its clock is not wrong."""
         report = self.reports.get(node)
-        return not self.must_leave(node) and (report is None or not report.is_clock_off)
+        return not self.must_leave(node) and not self.is_standby(node) and (report is None or not report.is_clock_off)
 
     def has_broken_link(self, node: int) -> bool:
         """Return whether the node cannot reach some other node that is up. If so it is a poor leader, as that node could not reach it."""
@@ -67,151 +85,23 @@ class PlanInput:
         row = self.members.get(node)
         return row is None or row.is_gone
 
-    def active(self) -> list[int]:
-        return [node for node in sorted(self.members) if self.is_active(node)]
+    def active(self, *, standby: bool = False) -> list[int]:
+        """Return the nodes that have joined and are not draining: the standby nodes if `standby` is set, or else the others."""
+        return [node for node in sorted(self.members) if self.is_active(node) and self.is_standby(node) == standby]
 
-    def candidates(self) -> list[int]:
-        """Return the nodes that may be given replicas or leaderships: those that are active and have just reported."""
-        return [node for node in self.active() if node in self.reports]
+    def candidates(self, *, standby: bool = False) -> list[int]:
+        """Return the nodes of one side that may be given replicas: those that are active and have just reported."""
+        return [node for node in self.active(standby=standby) if node in self.reports]
+
+    def expected(self) -> list[int]:
+        """Return the nodes that can be expected to vote in groups.
+
+        This includes added nodes that have not joined yet, and draining nodes that may be reactivated, but no standby nodes.
+        """
+        return [node for node, row in self.members.items() if row.state != MemberState.REMOVED and not row.leaves and not row.standby]
 
     def expected_count(self) -> int:
-        """Return how many nodes can be expected to hold groups.
-
-        This includes added nodes that have not joined yet, and draining nodes that may be reactivated.
-        """
-        return sum(row.state != MemberState.REMOVED and not row.leaves for row in self.members.values())
-
-
-def voters_after(row: GroupRow) -> set[int]:
-    """Return the voters that a group will have when its current change is complete."""
-    voters = set(row.voters)
-    if row.change is not None:
-        voters.discard(row.change.leave)
-        if row.change.enter and not row.change.as_learner:
-            voters.add(row.change.enter)
-    return voters
-
-
-def loads(state: PlanInput, rows: Iterable[GroupRow]) -> dict[int, int]:
-    """Return the number of data groups on each candidate node, counting changes in progress as complete."""
-    found = dict.fromkeys(state.candidates(), 0)
-    for row in rows:
-        if row.group != META_GROUP:
-            for node in voters_after(row):
-                if node in found:
-                    found[node] += 1
-    return found
-
-
-# ---- starting group changes
-
-
-def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
-    """Choose up to `slots` groups that should add, remove or move a replica now, and return their rows with that change set.
-
-    Groups that must move a replica off a node or that lack replicas come first. Rebalancing comes last.
-    """
-    rows = dict(state.groups)
-    planned: list[GroupRow] = []
-
-    def begin(change: GroupChange | None, row: GroupRow) -> None:
-        if change is not None:
-            rows[row.group] = replace(row, change=change)
-            planned.append(rows[row.group])
-
-    for row in sorted(state.groups.values(), key=lambda row: (row.group != META_GROUP, row.group)):
-        if len(planned) >= slots:
-            return planned
-        if row.change is None:
-            begin(_meta_change(state, row) if row.group == META_GROUP else _needed_change(state, row, rows.values()), row)
-    # Rebalancing is optional, so it waits until no other change is in progress.
-    while len(planned) < slots and all(row.change is None or row in planned for row in rows.values()):
-        better = _balancing_change(state, rows)
-        if better is None:
-            break
-        begin(*better)
-    return planned
-
-
-def _needed_change(state: PlanInput, row: GroupRow, rows: Iterable[GroupRow]) -> GroupChange | None:
-    """Return the change that moves a data group off a departing node or restores its replica count, if it needs one."""
-    wanted = min(state.replication_factor, max(1, len(state.active())))
-    free = _least_loaded(state, rows, but=row.voters)
-    # Replace lost nodes first, because each of them reduces the number of failures that the group can survive.
-    for node in sorted(row.voters, key=lambda node: (not state.is_gone(node), node)):
-        if not state.must_leave(node):
-            continue
-        if free:
-            return GroupChange(free, node)
-        # Shrinking below the replication factor needs `force`. That applies to a lost node, and to the second-to-last node leaving.
-        is_last_but_one = state.expected_count() == 1 and node in state.members and state.members[node].leaves
-        is_last_resort = (state.is_gone(node) or is_last_but_one) and state.expected_count() < state.replication_factor
-        if len(row.voters) > 1 and (len(row.voters) > state.replication_factor or is_last_resort):
-            return GroupChange(0, node, force=is_last_resort)
-    if len(row.voters) < wanted and free:
-        return GroupChange(free)
-    for node in row.learners:
-        return GroupChange(0, node)  # a learner left over from a cancelled change
-    return None
-
-
-def _least_loaded(state: PlanInput, rows: Iterable[GroupRow], *, but: Collection[int]) -> int:
-    candidates = [(load, node) for node, load in loads(state, rows).items() if node not in but]
-    return min(candidates)[1] if candidates else 0
-
-
-def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
-    """Return the next change to the meta group, if it needs one. Every node is a member of it, but only some are voters."""
-    candidates = state.candidates()
-    spare = [node for node in row.learners if node in candidates]
-    for node in sorted((*row.voters, *row.learners), key=lambda node: (not state.is_gone(node), node)):
-        member = state.members.get(node)
-        if member is not None and not member.leaves and not member.is_gone:
-            continue
-        if not state.is_gone(node) and any(node in other.voters for other in state.groups.values() if other.group != META_GROUP):
-            continue  # it needs the member table until it has left its data groups
-        if node in row.learners:
-            return GroupChange(0, node)
-        if spare:
-            return GroupChange(spare[0], node)
-        if len(row.voters) > 1 and state.expected_count() < len(row.voters):
-            return GroupChange(0, node, force=True)
-    for node, member in sorted(state.members.items()):
-        is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in state.reports
-        if is_here and not member.leaves and node not in row.voters and node not in row.learners:
-            return GroupChange(node, as_learner=True)
-    if len(row.voters) < meta_voter_count(len(state.active())) and spare:
-        return GroupChange(spare[0])
-    if len(row.voters) > meta_voter_count(state.expected_count()):
-        # Four voters need a larger majority than three but tolerate no more failures. The removed voter is added back as a learner.
-        leader = _leader(state, row.group)
-        return GroupChange(0, max(node for node in row.voters if node != leader), force=True)
-    return None
-
-
-def _balancing_change(state: PlanInput, rows: Mapping[int, GroupRow]) -> tuple[GroupChange, GroupRow] | None:
-    """Return a change that moves a replica from a fuller node to an emptier one, and the row of its group."""
-    held = loads(state, rows.values())
-    if len(held) < 2 or any(state.is_active(node) and node not in held for node in state.members):
-        return None  # do not rebalance while an active node is down, because it may return at any time
-    for fullest in sorted(held, key=lambda node: (-held[node], node)):
-        for emptiest in sorted(held, key=lambda node: (held[node], node)):
-            if held[fullest] - held[emptiest] < 2:
-                break
-            movable = [
-                row
-                for row in rows.values()
-                if row.group != META_GROUP and row.change is None and fullest in row.voters and emptiest not in row.voters
-            ]
-            if movable:
-                # Prefer a group that the node does not lead, because moving a follower does not interrupt the group.
-                row = min(movable, key=lambda row: (_leader(state, row.group) == fullest, row.preferred == fullest, row.group))
-                return GroupChange(emptiest, fullest), row
-    return None
-
-
-def _leader(state: PlanInput, group: int) -> int:
-    return state.leaders[group][0] if group in state.leaders else 0
+        return len(self.expected())
 
 
 # ---- advancing group changes
@@ -230,17 +120,22 @@ def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
     if seen.outgoing or seen.transferee:
         return None
     enter, leave = change.enter, change.leave
+    # In a planned promotion, a voter on the former active side stays in the group as a standby copy.
+    demote = leave in row.voters and state.is_standby(leave) and not state.members[leave].leaves
     if enter and enter not in seen.voters:
         if enter not in seen.learners:
             return GroupStep(row.group, GroupStepKind.LEARN, enter)
+        # A standby copy is awaited too. That limits the snapshots under way, and keeps the copy that it replaces until it is usable.
+        if (not change.as_learner or row.group != META_GROUP) and not seen.is_caught_up(enter, CAUGHT_UP_ENTRIES):
+            return None
         if not change.as_learner:
-            if not seen.is_caught_up(enter, CAUGHT_UP_ENTRIES):
-                return None
             instead = leave if leave in seen.voters else 0
-            return _hand_over(state, row, leader, seen, instead) or GroupStep(row.group, GroupStepKind.PROMOTE, enter, instead)
+            step = GroupStep(row.group, GroupStepKind.PROMOTE, enter, instead, demote=demote)
+            return _hand_over(state, row, leader, seen, instead) or step
     if leave and leave in seen.voters:
-        return _hand_over(state, row, leader, seen, leave) or GroupStep(row.group, GroupStepKind.REMOVE, leave, force=change.force)
-    if leave and leave in seen.learners:
+        step = GroupStep(row.group, GroupStepKind.REMOVE, leave, force=change.force, demote=demote)
+        return _hand_over(state, row, leader, seen, leave) or step
+    if leave and leave in seen.learners and not demote:
         return GroupStep(row.group, GroupStepKind.REMOVE, leave)
     return settled_row(state, row, seen)
 
@@ -303,13 +198,14 @@ def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupR
 
 
 def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
-    """Return the member rows that need updating, because a node has finished joining or leaving or reports a new address.
+    """Return the member rows that need updating, because a node has finished joining or leaving, or reports a new address or zone.
 
     `incarnations` has the data directory ids seen in handshakes, by raft id. They are filled into the rows of the cluster's initial nodes,
     which never send the join request that records the id for later nodes.
     """
     changed: list[MemberRow] = []
     meta = state.groups.get(META_GROUP)
+    stores_places = META_GROUP in state.leaders and state.leaders[META_GROUP][1].format >= 2
     for node, row in sorted(state.members.items()):
         now = row
         if not row.incarnation and row.state == MemberState.ACTIVE and incarnations.get(node):
@@ -321,6 +217,8 @@ def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[Me
         report = state.reports.get(node)
         if report is not None and report.peer and not row.is_gone:
             now = replace(now, http=report.http, peer=report.peer)
+        if report is not None and stores_places and not row.is_gone:
+            now = replace(now, zone=report.zone, machine=report.machine)
         if now != row:
             changed.append(now)
     return changed

@@ -16,18 +16,19 @@ import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.initial_placement import InitialCluster
+from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
     PlanInput,
     give_up,
     is_uneven,
     next_step,
-    plan_changes,
     plan_handovers,
     plan_members,
     plan_transfer,
 )
 from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupStep, MembershipRpcHandler, NodeReport
+from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.membership.table import MemberTable, Propose
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
@@ -155,8 +156,10 @@ class MembershipReconciler:
 
     def _is_busy(self) -> bool:
         table = self._table
-        return any(row.change is not None for row in table.groups.values()) or any(
-            row.state != MemberState.ACTIVE and not row.is_gone for row in table.live()
+        return (
+            any(row.change is not None for row in table.groups.values())
+            or any(row.state != MemberState.ACTIVE and not row.is_gone for row in table.live())
+            or is_switching(table.members, table.groups)
         )
 
     def _plan_input(self, reports: Mapping[int, NodeReport]) -> PlanInput:
@@ -176,6 +179,10 @@ class MembershipReconciler:
         found = {report.node: report for report in answers if report is not None}
         found[own_id] = self._local.report()
         return found
+
+    def round_trip_ms(self, node: int) -> int:
+        """Return how long the node's last report took to arrive, or 0 for this node and for one that has never responded."""
+        return self._round_trips_ms.get(node, 0)
 
     async def _fetch_report(self, node: int) -> NodeReport | None:
         asked_ms = self._clock.mono_ms()
@@ -273,7 +280,7 @@ class MembershipReconciler:
         now_ms = self._clock.mono_ms()
         if now_ms - self._transferred_mono_ms < TRANSFER_PAUSE_MS:
             return []
-        state = self._plan_input({node: report for node, report in state.reports.items() if self._round_trips_ms.get(node, 0) < FAR_MS})
+        state = self._plan_input({node: report for node, report in state.reports.items() if self.round_trip_ms(node) < FAR_MS})
         if not is_uneven(state):
             self._uneven_since = None
             return []

@@ -17,7 +17,8 @@ from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.core.settings import NodeAddress
+from wheelsched.core.settings import NodeAddress, NodeSettings
+from wheelsched.raft import Change, ChangeKind
 
 log = structlog.get_logger(__name__)
 
@@ -37,7 +38,10 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A group's status as its leader reports it. `outgoing` lists the old voters during a joint configuration, and is otherwise empty."""
+    """A group's status as its leader reports it. `outgoing` lists the old voters during a joint configuration, and is otherwise empty.
+
+    `standby_lag_ms`: how far the group's standby copies are behind (`standby_lag.py`), or None if the cluster has no standby nodes.
+    """
 
     group: int
     term: int
@@ -51,6 +55,7 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     transferee: int
     replicas: tuple[ReplicaReport, ...]
     format: int = 1
+    standby_lag_ms: int | None = None
 
     def members(self) -> set[int]:
         return {*self.voters, *self.outgoing, *self.learners}
@@ -92,6 +97,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `offsets`: pairs of a peer and how far its clock is ahead, or None if unknown.
     `faults`: pairs of a group and the error that blocks its membership change. Only the meta group's leader has any.
     `http`, `peer`: the node's addresses according to its own settings. Older releases leave them empty.
+    `zone`, `machine`: where the node runs according to its own settings, or empty.
     """
 
     node: int
@@ -107,6 +113,8 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     peer: str = ""
     health: Health | None = None
     format_max: int = 1  # the newest format that the node offers; a format 1 release does not report it
+    zone: str = ""
+    machine: str = ""
 
 
 class GroupStepKind(StrEnum):
@@ -119,13 +127,30 @@ class GroupStepKind(StrEnum):
 
 
 class GroupStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One configuration change or leadership transfer, for a group's leader to perform."""
+    """One configuration change or leadership transfer, for a group's leader to perform.
+
+    `demote`: the voter that leaves stays in the group as a learner.
+    """
 
     group: int
     kind: GroupStepKind
     node: int
     instead: int = 0
     force: bool = False
+    demote: bool = False
+
+    def changes(self) -> list[Change]:
+        """Return the changes that this step makes to the group's Raft configuration. A transfer makes none."""
+        leaving = ChangeKind.ADD_LEARNER if self.demote else ChangeKind.REMOVE
+        match self.kind:
+            case GroupStepKind.LEARN:
+                return [Change(ChangeKind.ADD_LEARNER, self.node)]
+            case GroupStepKind.PROMOTE:
+                return [Change(ChangeKind.ADD_VOTER, self.node), *([Change(leaving, self.instead)] if self.instead else [])]
+            case GroupStepKind.REMOVE:
+                return [Change(leaving, self.node)]
+            case GroupStepKind.TRANSFER:
+                return []
 
 
 REPORT: Final = "member-report"
@@ -148,7 +173,11 @@ class MembershipRpcHandler:
         address: NodeAddress,
         health: Callable[[], Health],
         format_max: int,
+        node: NodeSettings,
+        standby_lag_ms: Callable[[int], int | None],
     ) -> None:
+        self._node = node
+        self._standby_lag_ms = standby_lag_ms
         self._replicas = replicas
         self._groups = groups
         self._clock = clock
@@ -188,6 +217,8 @@ class MembershipRpcHandler:
             self._address.peer,
             self._health(),
             self._format_max,
+            self._node.zone,
+            self._node.machine,
         )
 
     def _report_of(self, group: int) -> GroupReport:
@@ -210,6 +241,7 @@ class MembershipRpcHandler:
             status.transferee,
             peers,
             self._replicas.group_state(group).format,
+            self._standby_lag_ms(group),
         )
 
     def start_step(self, step: GroupStep) -> None:
@@ -220,13 +252,8 @@ class MembershipRpcHandler:
         replicas = self._replicas
         if step.group not in self._groups:
             raise InvalidRequest(f"there is no group {step.group}")
-        match step.kind:
-            case GroupStepKind.LEARN:
-                replicas.add_learner(step.group, step.node)
-            case GroupStepKind.PROMOTE:
-                replicas.promote(step.group, step.node, in_place_of=step.instead or None)
-            case GroupStepKind.REMOVE:
-                replicas.remove(step.group, step.node, force=step.force)
-            case GroupStepKind.TRANSFER:
-                replicas.transfer(step.group, step.node)
+        if step.kind is GroupStepKind.TRANSFER:
+            replicas.transfer(step.group, step.node)
+        else:
+            replicas.change_members(step.group, step.changes(), force=step.force)
         log.info("group_ordered", group=step.group, order=step.kind.value, node=step.node, instead=step.instead)

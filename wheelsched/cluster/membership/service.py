@@ -9,12 +9,15 @@ from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
+from wheelsched.cluster.membership.risks import PlacementRisk, find_risks
 from wheelsched.cluster.membership.rpcs import Health, MembershipRpcHandler
+from wheelsched.cluster.membership.standby import StandbyRoster
+from wheelsched.cluster.membership.standby_lag import StandbyLag
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
-from wheelsched.core.settings import NodeAddress, Settings, shared_settings
+from wheelsched.core.settings import NodeAddress, NodeSettings, Settings, shared_settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.store import Store
 
@@ -42,20 +45,35 @@ class MembershipService:
         nodes: Sequence[NodeAddress],
         health: Callable[[], Health],
         format_max: int,
+        node: NodeSettings,
+        roster: StandbyRoster,
     ) -> None:
         """Build the components, give the transport the table's peers, and start letting added nodes join through this one.
 
         `groups`: all groups, including the meta group.
         `propose`: commits a command to the meta group, whichever node leads it, and returns the reply.
         `nodes`: the nodes in the settings, including this one.
+        `node`: this node's own settings.
+        `roster`: is kept up to date with the table.
         """
         self._identity = identity
         self._transport = transport
         self.table = MemberTable(store)
         self._nodes = nodes
-        own = next(node for node in nodes if node.id == identity.name)
+        self._roster = roster
+        self._risks: tuple[int, list[PlacementRisk]] = (0, [])  # with the version of the table that they were found in
+        self.standby_lag = StandbyLag(replicas, groups, roster, clock, transport.is_connected)
         self.local = MembershipRpcHandler(
-            replicas, groups, clock, release=release, statistics=transport.statistics, address=own, health=health, format_max=format_max
+            replicas,
+            groups,
+            clock,
+            release=release,
+            statistics=transport.statistics,
+            address=next(listed for listed in nodes if listed.id == identity.name),
+            health=health,
+            format_max=format_max,
+            node=node,
+            standby_lag_ms=self.standby_lag.lag_ms,
         )
         self.changes = MemberTableEditor(
             self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
@@ -87,7 +105,14 @@ class MembershipService:
         return self._identity.cluster_id
 
     def _on_members(self, table: MemberTable) -> None:
-        use_members(self._transport, table, self._identity, self._nodes)
+        use_members(self._transport, table, self._identity, self._nodes, self._roster)
+
+    def risks(self) -> list[PlacementRisk]:
+        """Return the ways in which the cluster would not survive the loss of a zone or a machine, according to this node's table."""
+        table = self.table
+        if self._risks[0] != table.version:
+            self._risks = table.version, find_risks(table.members, table.groups, table.replication_factor)
+        return self._risks[1]
 
     def set_shared_settings(self, settings: Settings) -> None:
         """Update the cluster-wide settings that peers compare with their own during the handshake."""
@@ -101,13 +126,17 @@ class MembershipService:
         await self.reconciler.run()
 
 
-def use_members(transport: Transport, table: MemberTable, identity: LocalIdentity, nodes: Sequence[NodeAddress]) -> None:
-    """Set the transport's peers from the member table. `nodes` are the nodes in the settings.
+def use_members(
+    transport: Transport, table: MemberTable, identity: LocalIdentity, nodes: Sequence[NodeAddress], roster: StandbyRoster
+) -> None:
+    """Set the transport's peers and the roster of standby nodes from the member table. `nodes` are the nodes in the settings.
 
     Until the table exists, the transport keeps the peers from the settings, which do not reflect replaced nodes.
     """
     if table.cluster is not None:
         transport.tombstones = table.removed()
         transport.set_peers(table.peers(identity.raft_id, {node.id: node.peer for node in nodes}))
+        roster.update(table.members, table.groups, identity.raft_id)
+        transport.offsets.left_out = roster.left_out.intersection(row.raft_id for row in table.live())
     elif identity.founding is not None and len(identity.founding.nodes) == 1:
         transport.set_peers({})  # the other nodes in the settings have not been added yet

@@ -66,6 +66,10 @@ class MemberTable:
     def replication_factor(self) -> int:
         return 0 if self.cluster is None else self.cluster.replication_factor
 
+    @property
+    def era(self) -> int:
+        return 0 if self.cluster is None else self.cluster.era
+
     def live(self) -> Iterator[MemberRow]:
         """Return the current and joining members, ordered by name. Removed nodes and nodes declared lost are left out."""
         return (row for row in self.members.values() if row.state != MemberState.REMOVED and not row.is_gone)
@@ -129,9 +133,11 @@ class MemberTableEditor:
 
     # ---- operator requests
 
-    async def add(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberRow:
+    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberRow:
         """Add a row for a node that is going to join, or reactivate a draining node. Raise `NameTaken` or `InvalidRequest` on a
         conflict.
+
+        `standby`: whether it is a standby node. None adds an active node, and leaves an existing one on its side.
         """
 
         def decide(table: MemberTable) -> list[MemberRow]:
@@ -142,8 +148,13 @@ class MemberTableEditor:
                             f"{name} is already a member at {row.peer} (http {row.http}), in state {state_name(row)}; remove it first, "
                             "or replace it if its data is lost"
                         )
+                    if standby is not None and standby != row.standby:
+                        raise NameTaken(
+                            f"{name} is already {'a standby' if row.standby else 'an active'} node; to change its side, remove it and add "
+                            "it again with an empty data directory"
+                        )
                     return [msgspec.structs.replace(row, state=MemberState.ACTIVE)] if row.state == MemberState.DRAINING else [row]
-            return [self._new_row(table, name, http, peer)]
+            return [self._new_row(table, name, http, peer, standby=bool(standby))]
 
         return (await self._change(decide, author))[-1]
 
@@ -166,13 +177,18 @@ class MemberTableEditor:
 
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.named(name)
-            left = [other for other in table.live() if other.raft_id != row.raft_id and not other.leaves]
+            if row.standby:
+                # No group needs a standby node's vote, except while a planned promotion is under way.
+                if force:
+                    _check_majorities(table, row)
+                return [msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=row.is_gone or force)]
+            others = [other for other in table.live() if other.raft_id != row.raft_id and not other.standby]
+            left = [other for other in others if not other.leaves]
             if not left:
-                raise InvalidRequest(f"{name} is the last node in the cluster; add another node first")
+                kind = "active node" if any(other.standby for other in table.live()) else "node"
+                raise InvalidRequest(f"{name} is the last {kind} in the cluster; add another node first")
             # A node without replicas is still needed if another node is leaving, because it must take over that node's replicas.
-            is_needed = any(row.raft_id in group.voters for group in table.groups.values()) or any(
-                other.leaves for other in table.live() if other.raft_id != row.raft_id
-            )
+            is_needed = any(row.raft_id in group.voters for group in table.groups.values()) or any(other.leaves for other in others)
             if len(left) < table.replication_factor and not force and is_needed:
                 raise InvalidRequest(
                     f"only {len(left)} nodes would remain, but cluster.replication_factor is {table.replication_factor}; add a node "
@@ -200,11 +216,22 @@ class MemberTableEditor:
                 raise InvalidRequest(f"{name} has not joined yet, so it does not need replacing; start it with an empty node.data_dir")
             _check_majorities(table, row)
             gone = msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=True)
-            return [gone, self._new_row(table, name, http or row.http, peer or row.peer, instead=row.raft_id)]
+            return [gone, self._new_row(table, name, http or row.http, peer or row.peer, standby=row.standby, instead=row.raft_id)]
 
         return (await self._change(decide, author))[-1]
 
-    def _new_row(self, table: MemberTable, name: str, http: str, peer: str, *, instead: int = 0) -> MemberRow:
+    async def swap_sides(self, *, if_version: int, era: int, author: Author = NOBODY) -> bool:
+        """Make the standby nodes active and the active nodes standby, and start `era`. Return False if the table has changed meanwhile.
+
+        `if_version` is the version of the table at which the caller found the swap safe (`planned_promotion.py`).
+        """
+        rows = [msgspec.structs.replace(row, standby=not row.standby) for row in self._table.live()]
+        reply = await self._propose(ChangeMembers(if_version, rows, author=author, era=era))
+        if reply.refusal and reply.refusal != "version-mismatch":
+            raise BY_CODE.get(reply.refusal, WheelschedError)(reply.detail)
+        return not reply.refusal
+
+    def _new_row(self, table: MemberTable, name: str, http: str, peer: str, *, standby: bool, instead: int = 0) -> MemberRow:
         for row in table.live():
             if row.raft_id != instead and (row.peer == peer or row.http == http):
                 raise InvalidRequest(f"{row.name} already uses {row.peer} (http {row.http}); give {name} a different address")
@@ -215,7 +242,7 @@ class MemberTableEditor:
         raft_id = raft_id_of_generation(name, generation)
         if raft_id in table.members:
             raise InvalidRequest(f"{name} and {table.name_of(raft_id)} have the same raft id {raft_id}; choose another name")
-        return MemberRow(raft_id, name, http, peer, generation=generation)
+        return MemberRow(raft_id, name, http, peer, generation=generation, standby=standby)
 
     # ---- requests from joining nodes (implements `bootstrap.JoinableMemberTable`)
 

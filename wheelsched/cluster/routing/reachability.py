@@ -70,7 +70,15 @@ class Reachability:
     The result is `connectivity`. Times are monotonic seconds.
     """
 
-    def __init__(self, replicas: MultiRaft, group_count: int, led: Callable[[], Sequence[int]], peers: Callable[[], Sequence[int]]) -> None:
+    def __init__(
+        self,
+        replicas: MultiRaft,
+        group_count: int,
+        led: Callable[[], Sequence[int]],
+        peers: Callable[[], Sequence[int]],
+        is_standby: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_standby = is_standby
         self._replicas = replicas
         self._groups = frozenset((*range(group_count), META_GROUP))
         self._led = led
@@ -128,6 +136,11 @@ class Reachability:
 
     def update(self, now_s: float) -> None:
         """Recompute from the latest gossip which peers are unreachable, how many groups have no reachable leader, and `connectivity`."""
+        if self._is_standby():
+            # A standby node takes no part in the gossip, and misses no leader. Once promoted, it is like a node that has just started.
+            self.unreached, self.missed_count, self.connectivity = (), 0, Connectivity.SERVING
+            self._is_starting, self._first_update_s, self._worse_since_s = True, None, None
+            return
         peers = self._peers()
         # Both directions count: a leader offers its jobs by calling the node at which the workers wait.
         reached = [node for node in peers if max(self.silent_s(node, now_s), now_s - self._responded_s.get(node, _NEVER)) < SILENT_AFTER_S]

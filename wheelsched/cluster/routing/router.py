@@ -92,6 +92,7 @@ class LeaderRouter:
         led: Callable[[], Sequence[int]],
         request: Request,
         peers: Callable[[], Sequence[int]],
+        is_standby: Callable[[], bool] = bool,
     ) -> None:
         self._replicas = replicas
         self.group_count = group_count
@@ -100,7 +101,7 @@ class LeaderRouter:
         self.peers = peers
         self.own_id = replicas.node_id
         self.is_removed = False  # set when this node was removed from the cluster, so that no peer will respond
-        self.reach = Reachability(replicas, group_count, led, peers)
+        self.reach = Reachability(replicas, group_count, led, peers, is_standby)
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
         self._local_handlers: dict[str, Callable[..., Awaitable[Any]]] = {}
@@ -317,11 +318,11 @@ class LeaderRouter:
             await _wait_for_leader()
 
     async def ask_everyone(
-        self, call: Rpc[Result], *arguments: Any, but: Collection[int | None] = (), timeout_ms: int = 1_000
+        self, call: Rpc[Result], *arguments: Any, but: Collection[int | None] = (), nodes: Sequence[int] = (), timeout_ms: int = 1_000
     ) -> dict[int, Result]:
         """Send an RPC to every node except those in `but`, and return the results by node id, with this node's first.
 
-        Nodes that fail or do not respond within `timeout_ms` are left out.
+        Nodes that fail or do not respond within `timeout_ms` are left out. So are standby nodes, unless `nodes` lists whom to ask.
         """
 
         async def ask(node: int) -> list[tuple[int, Result]]:
@@ -329,7 +330,7 @@ class LeaderRouter:
                 return [(node, await self.ask_node(node, call, *arguments, timeout_ms=timeout_ms))]
             return []
 
-        asked = [ask(node) for node in (self.own_id, *self.peers()) if node not in but]
+        asked = [ask(node) for node in nodes or (self.own_id, *self.peers()) if node not in but]
         return dict(answer for answers in await asyncio.gather(*asked) for answer in answers)
 
     async def ask_each(

@@ -37,14 +37,23 @@ class _Sample:
 
 
 class ClockOffsets:
-    """The clock offsets of this node's peers. `node_count` is the size of the cluster, including this node."""
+    """The clock offsets of this node's peers. `node_count` is the size of the cluster, including this node.
 
-    __slots__ = ("_samples", "node_count")
+    `left_out` has the peers whose clocks are measured but have no say in what the majority's time is, because they are standby nodes.
+    """
+
+    __slots__ = ("_samples", "left_out", "node_count")
 
     def __init__(self, node_count: int) -> None:
         assert node_count >= 1
         self.node_count = node_count
+        self.left_out: frozenset[int] = frozenset()
         self._samples: dict[int, deque[_Sample]] = {}
+
+    @property
+    def clock_count(self) -> int:
+        """The number of clocks that have a say in the majority's time, including this node's."""
+        return self.node_count - len(self.left_out)
 
     def add(self, peer: int, *, sent_mono_ms: int, received_at_ms: int, answered_at_ms: int, back_mono_ms: int) -> None:
         """Record one ping round trip.
@@ -82,8 +91,8 @@ class ClockOffsets:
         return best.ahead_ms + mono_ms - wall_ms
 
     def offsets_ms(self, *, wall_ms: int, mono_ms: int) -> dict[int, int]:
-        """Return the offset of every peer that has a recent sample, ordered by raft id."""
-        found = {peer: self.offset_ms(peer, wall_ms=wall_ms, mono_ms=mono_ms) for peer in sorted(self._samples)}
+        """Return the offset of every peer that has a recent sample and is not left out, ordered by raft id."""
+        found = {peer: self.offset_ms(peer, wall_ms=wall_ms, mono_ms=mono_ms) for peer in sorted(self._samples.keys() - self.left_out)}
         return {peer: offset for peer, offset in found.items() if offset is not None}
 
     def majority_offset_ms(self, *, wall_ms: int, mono_ms: int) -> int | None:
@@ -93,7 +102,7 @@ class ClockOffsets:
         the result. With an even count, the middle value nearer to this node's clock is used.
         """
         known = sorted([0, *self.offsets_ms(wall_ms=wall_ms, mono_ms=mono_ms).values()])
-        if 2 * len(known) <= self.node_count:
+        if 2 * len(known) <= self.clock_count:
             return None
         return min(known[(len(known) - 1) // 2], known[len(known) // 2], key=abs)
 
@@ -103,4 +112,4 @@ class ClockOffsets:
         Such a node should stop dispatching. In a two-node cluster this is never true, because either clock could be the wrong one.
         """
         offsets = self.offsets_ms(wall_ms=wall_ms, mono_ms=mono_ms).values()
-        return 2 * sum(abs(offset) > OFF_MS for offset in offsets) > self.node_count
+        return 2 * sum(abs(offset) > OFF_MS for offset in offsets) > self.clock_count

@@ -41,6 +41,9 @@ class NodeAdd(Model, kw_only=True):
     http: Address | UnsetType = UNSET
     peer: Address | UnsetType = UNSET
     replace: Annotated[bool, Meta(extra_json_schema={"default": False})] | UnsetType = UNSET
+    standby: (
+        Annotated[bool, Meta(description="Add a standby node, which keeps copies in another region until it is promoted.")] | UnsetType
+    ) = UNSET
 
 
 class GroupTransfer(Model, kw_only=True):
@@ -71,6 +74,9 @@ class ClusterMember(msgspec.Struct, kw_only=True):
     dispatch_lag_s: float | None
     time_zone_data: str | None
     format_max: Annotated[int | None, Meta(description="The newest data format that the node offers; null if it did not respond.")]
+    zone: Annotated[str | None, Meta(description="The node's `node.zone`; null if it has none.")]
+    machine: Annotated[str | None, Meta(description="The node's `node.machine`; null if it has none.")]
+    standby: Annotated[bool, Meta(description="Whether it is a standby node.")]
 
 
 class GroupReplica(msgspec.Struct, kw_only=True):
@@ -102,6 +108,10 @@ class ClusterGroup(msgspec.Struct, kw_only=True):
     change: GroupChange | None
     transfer_to: str | None
     format: Annotated[int | None, Meta(description="The group's data format; null while the group has no leader.")]
+    standby_lag_s: Annotated[
+        float | None,
+        Meta(description="The age of the oldest entry that most standby copies lack; null without standby nodes or without a leader."),
+    ]
 
 
 class ClusterInfo(msgspec.Struct, kw_only=True):
@@ -112,6 +122,10 @@ class ClusterInfo(msgspec.Struct, kw_only=True):
     version: int
     replication_factor: int
     format: Annotated[int, Meta(description="The cluster's data format. It rises once every node offers a newer one.")]
+    era: Annotated[int, Meta(description="Grows with each promotion of the standby nodes; 0 until the first.")]
+    promoting: Annotated[bool, Meta(description="Whether a planned promotion is still moving voters to the new active side.")]
+    settled: Annotated[bool, Meta(description="Whether no replica is being moved, or is about to be.")]
+    warnings: Annotated[list[str], Meta(description="Why the cluster would not survive the loss of a zone or a machine.")]
     nodes: list[ClusterMember]
     groups: list[ClusterGroup]
 

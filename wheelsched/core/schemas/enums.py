@@ -32,7 +32,20 @@ ScopeName = Literal["produce", "work", "read", "operate", "admin"]
 
 # Conditions that need an operator's attention: first those of a queue, then those of the cluster.
 TroubleCode = Literal[
-    "paused", "at-cap", "no-worker", "late", "dying", "node-down", "no-leader", "disk-low", "clock-off", "dispatch-late", "held"
+    "paused",
+    "at-cap",
+    "no-worker",
+    "late",
+    "dying",
+    "node-down",
+    "no-leader",
+    "disk-low",
+    "clock-off",
+    "dispatch-late",
+    "held",
+    "zone-risk",
+    "machine-risk",
+    "standby-behind",
 ]
 
 # The last part of an event's `type`.

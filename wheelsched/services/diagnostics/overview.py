@@ -12,6 +12,9 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.cluster.membership.service import MembershipService
+from wheelsched.cluster.membership.spread import FailureDomain
+from wheelsched.cluster.membership.standby_lag import BEHIND_MS
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
@@ -33,6 +36,7 @@ HELD: Final = (
 )
 # Check the cluster even without requests, so that the overview can say since when a node has been down.
 _WATCH_S: Final = 10.0
+_RISK_CODES: Final[dict[FailureDomain, TroubleCode]] = {FailureDomain.ZONE: "zone-risk", FailureDomain.MACHINE: "machine-risk"}
 
 
 class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
@@ -50,6 +54,7 @@ class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
     is_disk_low: bool
     is_clock_off: bool
     lag_ms: int
+    standby_lags_ms: list[int] = []  # of each group that the node leads
 
 
 OVERVIEW: Final[Rpc[_NodeOverview]] = Rpc("overview", tuple[str, int], _NodeOverview, is_safe=True)
@@ -91,6 +96,7 @@ class OverviewService:
         *,
         name_of: Callable[[int], str],
         is_clock_off: Callable[[], bool],
+        membership: Callable[[], MembershipService | None],
     ) -> None:
         self._store = store
         self._dispatcher = dispatcher
@@ -100,6 +106,7 @@ class OverviewService:
         self._group_count = leaders.group_count
         self._name_of = name_of
         self._is_clock_off = is_clock_off
+        self._membership = membership
         self._first_step = clock.wall_ms() // STEP_MS
         self._since_ms: dict[tuple[str, int], int] = {}  # by code and node
         leaders.serve(OVERVIEW, self._overview_here)
@@ -193,7 +200,9 @@ class OverviewService:
 
     async def _condition(self) -> _NodeHealth:
         lag_ms = 0 if isinstance(self._clock, VirtualClock) else self._dispatcher.firing.lag_ms()
-        return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms)
+        membership = self._membership()
+        standby_lags_ms = [] if membership is None else list(membership.standby_lag.lags_ms().values())
+        return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms, standby_lags_ms)
 
     async def _cluster_trouble(self) -> list[Trouble]:
         """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
@@ -226,6 +235,12 @@ class OverviewService:
                 yield "clock-off", node, 1, f"the clock of node {self._name_of(node)} differs from the majority's; check NTP"
             if condition.lag_ms >= DISPATCH_LATE_MS:
                 yield "dispatch-late", node, 1, f"node {self._name_of(node)} is firing timers {condition.lag_ms / 1000:.1f} s late"
+        if (membership := self._membership()) is not None:
+            for risk in membership.risks():
+                yield _RISK_CODES[risk.domain], 0, risk.group_count, risk.detail
+        if behind := [lag_ms for condition in conditions.values() for lag_ms in condition.standby_lags_ms if lag_ms >= BEHIND_MS]:
+            detail = f"the standby copies of {len(behind)} groups are up to {max(behind) // 1_000} s behind; a forced promotion loses that"
+            yield "standby-behind", 0, len(behind), detail
 
 
 def _sample(queue: QueueState, step: int) -> tuple[int, int, int, int, int]:

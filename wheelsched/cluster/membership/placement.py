@@ -1,0 +1,267 @@
+"""Chooses which groups should add, remove or move a replica next. These are pure functions of the table and the reports.
+
+A data group has `replication_factor` voters among the active nodes, and as many learners among the standby nodes if there are any. The
+same rule places both: spread the replicas over zones and machines (`spread.py`), and let the nodes' load break ties.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from wheelsched.cluster.membership.initial_placement import META_VOTERS, meta_voter_count
+from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
+from wheelsched.cluster.membership.spread import UNCROWDED, FailureDomain, Spread
+from wheelsched.model.cluster import GroupChange, GroupRow, MemberState
+from wheelsched.model.keys import META_GROUP
+
+# Copying a group to another region can take long, and must leave room for a change that repairs a group's voters.
+STANDBY_CHANGES_MAX: Final = CHANGES_MAX - 1
+
+
+def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
+    """Choose up to `slots` groups that should add, remove or move a replica now, and return their rows with that change set.
+
+    Groups that must move a replica off a node or that lack replicas come first, then those that are badly spread. Rebalancing comes last.
+    Voters come before standby copies.
+    """
+    rows = dict(state.groups)
+    planned: list[GroupRow] = []
+    for row, change in _wanted_changes(state, rows) if slots > 0 else ():
+        rows[row.group] = replace(row, change=change)
+        planned.append(rows[row.group])
+        if len(planned) == slots:
+            break
+    return planned
+
+
+def _wanted_changes(state: PlanInput, rows: Mapping[int, GroupRow]) -> Iterator[tuple[GroupRow, GroupChange]]:
+    """Yield changes, the most urgent first. The caller records each in `rows` before it takes the next."""
+    meta = rows.get(META_GROUP)
+    if meta is not None and meta.change is None and (change := _meta_change(state, meta)):
+        yield meta, change
+    voters, copies = _Side(state, rows, standby=False), _Side(state, rows, standby=True)
+    for side, choose in (
+        (voters, voters.needed_voter_change),
+        (voters, voters.spreading_change),
+        (copies, copies.needed_copy_change),
+        (copies, copies.spreading_change),
+    ):
+        for group in sorted(rows):
+            if group != META_GROUP and rows[group].change is None and (change := choose(rows[group])) and side.has_room():
+                yield rows[group], change
+    # Rebalancing is optional, so it waits until no other change is in progress.
+    if all(row.change is None for row in state.groups.values()):
+        for side in (voters, copies):
+            while side.has_room() and (found := side.balancing_change()):
+                yield found
+
+
+class _Side:
+    """Places the replicas of data groups on one side of the cluster: voters on the active nodes, or learners on the standby nodes."""
+
+    def __init__(self, state: PlanInput, rows: Mapping[int, GroupRow], *, standby: bool) -> None:
+        self._state = state
+        self._rows = rows
+        self._standby = standby
+        self._spread = state.spread
+        self._active = state.active(standby=standby)
+        self._candidates = state.candidates(standby=standby)
+        best = self._spread.best(self._candidates, state.replication_factor)
+        self._least_crowding = [self._spread.crowding(best[:count]) for count in range(len(best) + 1)]  # by the number of replicas
+
+    def has_room(self) -> bool:
+        """Return whether another change may start on this side."""
+        changes = (row.change for row in self._rows.values() if row.change is not None)
+        return not self._standby or sum(change.as_learner for change in changes) < STANDBY_CHANGES_MAX
+
+    def _holders(self, row: GroupRow) -> list[int]:
+        """Return the nodes that will have this side's replicas of a group when its current change is complete."""
+        nodes = self._state.standby_copies(row) if self._standby else list(row.voters)
+        if (change := row.change) is not None:
+            nodes = [node for node in nodes if node != change.leave]
+            if change.enter and change.as_learner == self._standby and change.enter not in nodes:
+                nodes.append(change.enter)
+        return nodes
+
+    def _loads(self) -> dict[int, int]:
+        """Return the number of data groups on each candidate node, counting changes in progress as complete."""
+        found = dict.fromkeys(self._candidates, 0)
+        for row in self._rows.values():
+            if row.group != META_GROUP:
+                for node in self._holders(row):
+                    if node in found:
+                        found[node] += 1
+        return found
+
+    def _free(self, row: GroupRow) -> list[int]:
+        """Return the candidates that do not have one of this side's replicas of the group."""
+        taken = {*row.voters, *self._holders(row)}
+        return [node for node in self._candidates if node not in taken]
+
+    def _newcomer(self, row: GroupRow, *, preferred: Collection[int] = ()) -> int:
+        """Return the best node for another replica of the group, or 0 if there is none. Nodes in `preferred` win regardless of load."""
+        state, free = self._state, self._free(row)
+        if not free:
+            return 0
+        staying = [node for node in self._holders(row) if not state.must_leave(node) and state.is_standby(node) == self._standby]
+        loads = self._loads()
+        return min(free, key=lambda node: (self._spread.sharing(node, staying), node not in preferred, loads[node], node))
+
+    def needed_voter_change(self, row: GroupRow) -> GroupChange | None:
+        """Return the change that moves a data group off a departing node or restores its number of voters, if it needs one."""
+        state = self._state
+        # Replace lost nodes first, because each of them reduces the number of failures that the group can survive.
+        for node in sorted(row.voters, key=lambda node: (not state.is_gone(node), node)):
+            if not state.must_leave(node) or state.is_standby(node):
+                continue
+            if free := self._newcomer(row):
+                return GroupChange(free, node)
+            # Shrinking below the replication factor needs `force`. That applies to a lost node, and to the second-to-last node leaving.
+            is_last_but_one = state.expected_count() == 1 and node in state.members and state.members[node].leaves
+            is_last_resort = (state.is_gone(node) or is_last_but_one) and state.expected_count() < state.replication_factor
+            if len(row.voters) > 1 and (len(row.voters) > state.replication_factor or is_last_resort):
+                return GroupChange(0, node, force=is_last_resort)
+        if node := _next_demoted(state, row):
+            # The learners are on the side that is taking over, and have the data already.
+            return _demotion(state, row, node, self._newcomer(row, preferred=row.learners))
+        if len(row.voters) < min(state.replication_factor, max(1, len(self._active))) and (free := self._newcomer(row)):
+            return GroupChange(free)
+        for node in row.learners:
+            if not state.is_standby(node):
+                return GroupChange(0, node)  # a learner left over from a cancelled change
+        return None
+
+    def needed_copy_change(self, row: GroupRow) -> GroupChange | None:
+        """Return the change that moves a data group off a departing standby node or corrects its number of standby copies, if any."""
+        state, copies = self._state, self._holders(row)
+        if not (copies or self._candidates) or _next_demoted(state, row):
+            return None
+        for node in sorted(copies, key=lambda node: (not state.is_gone(node), node)):
+            if not state.must_leave(node):
+                continue
+            if len(copies) <= state.replication_factor and (free := self._newcomer(row)):
+                return GroupChange(free, node, as_learner=True)
+            if state.members[node].leaves or len(copies) > state.replication_factor:
+                return GroupChange(0, node)
+        if len(copies) > state.replication_factor:
+            return GroupChange(0, max(copies, key=lambda node: (self._spread.sharing(node, copies), node)))
+        if len(copies) < state.replication_factor and (free := self._newcomer(row)):
+            return GroupChange(free, as_learner=True)
+        return None
+
+    def spreading_change(self, row: GroupRow) -> GroupChange | None:
+        """Return the move that most improves the spread of a data group's replicas, if any does."""
+        state, nodes = self._state, self._holders(row)
+        if len(nodes) >= len(self._least_crowding) or self._spread.crowding(nodes) <= self._least_crowding[len(nodes)]:
+            return None
+        if _next_demoted(state, row) or not (moves := _best_swaps(state, nodes, self._free(row))):
+            return None
+        loads, leader = self._loads(), state.leader(row.group)
+        enter, leave = min(moves, key=lambda move: (loads[move[0]] - loads.get(move[1], 0), move[1] == leader, move))
+        return GroupChange(enter, leave, as_learner=self._standby)
+
+    def balancing_change(self) -> tuple[GroupRow, GroupChange] | None:
+        """Return a group's row, and a change that moves its replica from a fuller node to an emptier one without spoiling its spread."""
+        state = self._state
+        if len(self._candidates) < 2 or self._candidates != self._active or state.is_switching:
+            return None  # do not rebalance while an active node is down, because it may return at any time
+        loads = self._loads()
+        idle = [(row, self._holders(row)) for row in self._rows.values() if row.group != META_GROUP and row.change is None]
+        emptiest_first = sorted(loads, key=lambda node: (loads[node], node))
+        for fullest in sorted(loads, key=lambda node: (-loads[node], node)):
+            held = [(row, nodes) for row, nodes in idle if fullest in nodes]
+            unable = set[object]()  # places to which none of these groups can move
+            for emptiest in emptiest_first:
+                if loads[fullest] - loads[emptiest] < 2:
+                    break
+                if (zone := state.members[emptiest].zone) in unable:
+                    continue
+                gains = [(row, self._spread.gain(nodes, enter=emptiest, leave=fullest)) for row, nodes in held if emptiest not in nodes]
+                if movable := [row for row, gain in gains if gain >= UNCROWDED]:
+                    # Prefer a group that the node does not lead, because moving a follower does not interrupt the group.
+                    row = min(movable, key=lambda row: (state.leader(row.group) == fullest, row.preferred == fullest, row.group))
+                    return row, GroupChange(emptiest, fullest, as_learner=self._standby)
+                if zone and len(gains) == len(held) and all(gain[FailureDomain.ZONE] < 0 for _, gain in gains):
+                    unable.add(zone)
+        return None
+
+
+def _best_swaps(state: PlanInput, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
+    """Return the (entering, leaving) pairs that improve the spread of `nodes` the most. Return none while one of `nodes` is down."""
+    if any(node not in state.reports for node in nodes):
+        return []
+    gains = {(enter, leave): state.spread.gain(nodes, enter=enter, leave=leave) for enter in free for leave in nodes}
+    best = max(gains.values(), default=UNCROWDED)
+    return [move for move, gain in gains.items() if gain == best] if best > UNCROWDED else []
+
+
+def _next_demoted(state: PlanInput, row: GroupRow) -> int:
+    """Return the voter that should next make way in a planned promotion, or 0 if the group has no voter on the standby side.
+
+    A node that is down goes first, so that the group keeps its majority. The leader goes last, so that the leadership moves only once.
+    """
+    if not state.is_switching:
+        return 0
+    voters = [node for node in row.voters if state.is_standby(node)]
+    return min(voters, key=lambda node: (node in state.reports, node == state.leader(row.group), node), default=0)
+
+
+def _demotion(state: PlanInput, row: GroupRow, node: int, successor: int) -> GroupChange | None:
+    """Return the change in which a voter on the standby side makes way for `successor`, or for nobody if the active side is too small."""
+    if successor:
+        return GroupChange(successor, node)
+    return GroupChange(0, node, force=True) if 0 < state.expected_count() < len(row.voters) else None
+
+
+# ---- the meta group
+
+
+def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
+    """Return the next change to the meta group, if it needs one. Every node is a member of it, but only some are voters."""
+    candidates, spread = state.candidates(), state.spread
+    spare = [node for node in row.learners if node in candidates]
+    staying = [node for node in row.voters if node in state.expected()]
+    newcomer = min(spare, key=lambda node: spread.sharing(node, staying), default=0)
+    for node in sorted((*row.voters, *row.learners), key=lambda node: (not state.is_gone(node), node)):
+        member = state.members.get(node)
+        if member is not None and not member.leaves and not member.is_gone:
+            continue
+        if not state.is_gone(node) and any(node in other.voters for other in state.groups.values() if other.group != META_GROUP):
+            continue  # it needs the member table until it has left its data groups
+        if node in row.learners:
+            return GroupChange(0, node)
+        if newcomer:
+            return GroupChange(newcomer, node)
+        if len(row.voters) > 1 and state.expected_count() < len(row.voters):
+            return GroupChange(0, node, force=True)
+    for node, member in sorted(state.members.items()):
+        is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in state.reports
+        if is_here and not member.leaves and node not in row.voters and node not in row.learners:
+            return GroupChange(node, as_learner=True)
+    if node := _next_demoted(state, row):
+        return _demotion(state, row, node, newcomer)
+    voters_max = meta_voters_wanted(spread, state.expected(), state.replication_factor)
+    if len(row.voters) < min(meta_voter_count(len(state.active())), voters_max) and newcomer:
+        return GroupChange(newcomer)
+    if len(row.voters) > voters_max:
+        # Four voters need a larger majority than three but tolerate no more failures. The removed voter is added back as a learner.
+        leader = state.leader(row.group)
+        return GroupChange(0, max(row.voters, key=lambda node: (spread.sharing(node, row.voters), node != leader, node)), force=True)
+    moves = _best_swaps(state, row.voters, spare)
+    return GroupChange(*min(moves, key=lambda move: (move[1] == state.leader(row.group), move))) if moves else None
+
+
+def meta_voters_wanted(spread: Spread, nodes: Collection[int], replication_factor: int) -> int:
+    """Return how many voters the meta group should have among these nodes.
+
+    A large cluster has five, unless most of them would be in one zone or on one machine, and three would not.
+    """
+    count = meta_voter_count(len(nodes))
+    if count > META_VOTERS >= replication_factor:
+        many, few = spread.best(nodes, count), spread.best(nodes, META_VOTERS)
+        if any(spread.survives(few, domain) and not spread.survives(many, domain) for domain in FailureDomain):
+            return META_VOTERS
+    return count

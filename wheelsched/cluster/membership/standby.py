@@ -1,0 +1,47 @@
+"""Tells a node which members are standby nodes, and whether it is one itself.
+
+A standby node keeps learner replicas in another region. It serves no callers, and no request on the active side ever waits for it. The
+exception is a planned promotion: the standby flags have been swapped, but voters remain on the former active side, so all nodes serve.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from wheelsched.model.cluster import GroupRow, MemberRow, MemberState
+
+# Why a standby node is not ready.
+STANDBY: Final = "standby"
+
+
+def is_switching(members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow]) -> bool:
+    """Return whether a planned promotion is under way, which is so while any group has a voter on a standby node."""
+    standby = {node for node, row in members.items() if row.standby}
+    return bool(standby) and any(not standby.isdisjoint(row.voters) for row in groups.values())
+
+
+@dataclass(slots=True)
+class StandbyRoster:
+    """What one node knows about the cluster's standby nodes. It is updated whenever the member table changes.
+
+    `nodes`: the raft ids of the standby nodes that have joined and are not lost.
+    `is_standby`: this node is a standby node and serves no callers.
+    `left_out`: the peers that this node leaves out of requests and clock comparisons, because they are standby nodes and it is not.
+    """
+
+    nodes: frozenset[int] = frozenset()
+    is_standby: bool = False
+    left_out: frozenset[int] = frozenset()
+
+    def update(self, members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow], own_id: int) -> None:
+        live = [row for row in members.values() if row.standby and row.state != MemberState.REMOVED and not row.is_gone]
+        idle = frozenset(() if is_switching(members, groups) else (row.raft_id for row in members.values() if row.standby))
+        self.nodes = frozenset(row.raft_id for row in live if row.state != MemberState.JOINING)
+        self.is_standby = own_id in idle
+        self.left_out = frozenset() if self.is_standby else idle
+
+    def serving(self, peers: Iterable[int]) -> list[int]:
+        """Return the peers with which this node shares the work of serving callers. A standby node has none."""
+        return [] if self.is_standby else [node for node in peers if node not in self.left_out]

@@ -1,0 +1,75 @@
+"""Measures how far the standby copies of each group are behind, in time. That is what a forced promotion would lose.
+
+A group's lag is the age of the oldest committed entry that a majority of its standby copies lacks, or 0 if they lack none. The leader notes
+its commit index a few times a second, and looks up the latest note that the copies have reached. No entry is read, so this also works for
+entries that have left the log. The result errs on the high side, by one interval or by 2 %, whichever is more.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from wheelsched.cluster.membership.standby import StandbyRoster
+from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.core.clock import Clock
+
+INTERVAL_MS: Final = 250
+# From this lag on, the overview reports `standby-behind`.
+BEHIND_MS: Final = 60_000
+# Notes are taken less often as the lag grows, so that a month without the standby region leaves fewer than 1,000 of them.
+_NOTES_PER_LAG: Final = 64
+
+
+class StandbyLag:
+    """Tracks the standby lag of the groups that this node leads. `is_connected(node)` returns whether a peer is connected."""
+
+    def __init__(
+        self, replicas: MultiRaft, groups: Sequence[int], roster: StandbyRoster, clock: Clock, is_connected: Callable[[int], bool]
+    ) -> None:
+        self._replicas = replicas
+        self._groups = groups
+        self._roster = roster
+        self._clock = clock
+        self._is_connected = is_connected
+        self._notes: dict[int, deque[tuple[int, int]]] = {}  # group -> (monotonic time, commit index then), oldest first
+        self._connected_at_ms: dict[int, int] = {}  # standby node -> when it was last connected
+
+    def lag_ms(self, group: int) -> int | None:
+        """Return the group's lag, or None if this node is not its leader or the cluster has no standby nodes."""
+        if not self._roster.nodes or self._replicas.leader_of(group) != self._replicas.node_id:
+            self._notes.pop(group, None)
+            return None
+        status, now_ms = self._replicas.status(group), self._clock.mono_ms()
+        copies = {node: peer.match for node, peer in status.peers.items() if node in self._roster.nodes}
+        notes = self._notes.get(group)
+        if notes is None:
+            # A new leader knows nothing of copies that are away. They have received nothing since they were last connected.
+            since_ms = _of_majority([self._connected_at_ms.get(node, now_ms) for node in copies], default=now_ms)
+            notes = self._notes[group] = deque([(since_ms, 0)])
+        match = _of_majority(copies.values(), default=0)
+        if now_ms - notes[-1][0] >= max(INTERVAL_MS, (now_ms - notes[0][0]) // _NOTES_PER_LAG) or match >= status.commit:
+            notes.append((now_ms, status.commit))
+        while len(notes) > 1 and notes[1][1] <= match:
+            notes.popleft()
+        return now_ms - notes[0][0]
+
+    def lags_ms(self) -> dict[int, int]:
+        """Return the lag of each group that this node leads, including the meta group. The result is empty without standby nodes."""
+        return {group: lag for group in self._groups if (lag := self.lag_ms(group)) is not None}
+
+    async def run(self) -> None:
+        """Take notes until cancelled."""
+        while True:
+            now_ms, before = self._clock.mono_ms(), self._connected_at_ms
+            self._connected_at_ms = {node: now_ms if self._is_connected(node) else before.get(node, now_ms) for node in self._roster.nodes}
+            if self._roster.nodes or self._notes:
+                self.lags_ms()
+            await self._clock.sleep_until(now_ms + INTERVAL_MS + 1)
+
+
+def _of_majority(values: Iterable[int], *, default: int) -> int:
+    """Return the highest value that more than half of the values reach, or `default` if there are none."""
+    ordered = sorted(values)
+    return ordered[(len(ordered) - 1) // 2] if ordered else default
