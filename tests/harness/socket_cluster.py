@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -55,15 +55,24 @@ class SocketCluster:
         self._scheduler = SchedulerSettings(canary_interval_s=canary_interval_s)
         self._auth = auth or AuthSettings()
         self.ports = dict(zip(names, free_ports(len(names)), strict=True))
+        self.places: dict[str, tuple[str, str]] = {}  # the zone and machine with which a node starts next
+        self.format_max = 0
         self.nodes: dict[str, Node] = {}
         self.running: dict[str, asyncio.Task[None]] = {}
 
     def settings(self, name: str, names: Sequence[str]) -> Settings:
         nodes = tuple(NodeAddress(id=each, http=f"127.0.0.1:{self.ports[each]}", peer=f"127.0.0.1:{self.ports[each]}") for each in names)
-        cluster = ClusterSettings(nodes=nodes, group_count=GROUPS)
-        return Settings(
-            cluster=cluster, node=NodeSettings(id=name), store=StoreSettings(kind="memory"), auth=self._auth, scheduler=self._scheduler
-        )
+        cluster = ClusterSettings(nodes=nodes, group_count=GROUPS, format_max=self.format_max)
+        zone, machine = self.places.get(name, ("", ""))
+        node = NodeSettings(id=name, zone=zone, machine=machine)
+        return Settings(cluster=cluster, node=node, store=StoreSettings(kind="memory"), auth=self._auth, scheduler=self._scheduler)
+
+    async def add(self, name: str, *, standby: bool = False, through: str = "n1") -> Node:
+        """Add a node through the API, and start it empty."""
+        address = f"127.0.0.1:{self.ports[name]}"
+        body = {"id": name, "http": address, "peer": address} | ({"standby": True} if standby else {})
+        await call(self.nodes[through], "POST", "/v1/cluster/nodes", body)
+        return await self.start(name, [*self.nodes, name])
 
     async def start(self, name: str, names: Sequence[str]) -> Node:
         node = self.nodes[name] = await open_node(self.settings(name, names), archive_line=archive_line)
@@ -115,16 +124,30 @@ def is_settled(view: ClusterView) -> bool:
 
 @contextlib.asynccontextmanager
 async def cluster_of(
-    *names: str, spare: Sequence[str] = (), auth: AuthSettings | None = None, canary_interval_s: float = 0
+    *names: str,
+    spare: Sequence[str] = (),
+    auth: AuthSettings | None = None,
+    canary_interval_s: float = 0,
+    places: Mapping[str, tuple[str, str]] | None = None,
+    format_max: int = 0,
 ) -> AsyncIterator[SocketCluster]:
     cluster = SocketCluster((*names, *spare), auth, canary_interval_s)
+    cluster.places, cluster.format_max = dict(places or {}), format_max
     try:
         await asyncio.gather(*(cluster.start(name, names) for name in names))
-        await cluster.wait(lambda view: is_settled(view) and len(view.members) == len(names) and all(m.is_up for m in view.members))
+        await cluster.wait(
+            lambda view: is_settled(view) and len(view.members) == len(names) and all(m.is_up for m in view.members), names[0]
+        )
         yield cluster
     finally:
         for name in list(cluster.running):
             await cluster.kill(name)
+
+
+async def metrics_of(node: Node) -> dict[str, float]:
+    """Return the node's samples that have no labels, by name without the prefix."""
+    lines = (line.split() for line in (await node.metrics.render()).decode().splitlines() if "{" not in line and line[:1] != "#")
+    return {name.removeprefix("wheelsched_"): float(value) for name, value in lines}
 
 
 async def create(node: Node, count: int) -> list[Any]:

@@ -192,14 +192,39 @@ def a_document(**states: tuple[str, int, int]) -> dict[str, Any]:
             disk_free_bytes=1,
             dispatch_lag_s=0,
             time_zone_data="2026a",
+            zone=None,
+            machine=None,
+            standby=False,
         )
         for name, (state, leads, holds) in states.items()
     ]
     replicas = [GroupReplica(node="n1", role="voter", state="replicate", up=True, lag=1_234)]
     group = ClusterGroup(
-        format=2, group="0", leader="n1", preferred="n1", term=3, commit=77, log_bytes=1, replicas=replicas, change=None, transfer_to=None
+        format=2,
+        group="0",
+        leader="n1",
+        preferred="n1",
+        term=3,
+        commit=77,
+        log_bytes=1,
+        replicas=replicas,
+        change=None,
+        transfer_to=None,
+        standby_lag_s=None,
     )
-    found = ClusterInfo(name="prod", id="00", version=1, replication_factor=3, format=2, nodes=nodes, groups=[group])
+    found = ClusterInfo(
+        name="prod",
+        id="00",
+        version=1,
+        replication_factor=3,
+        format=2,
+        era=0,
+        promoting=False,
+        settled=True,
+        warnings=[],
+        nodes=nodes,
+        groups=[group],
+    )
     document: dict[str, Any] = msgspec.to_builtins(found)
     return document
 
@@ -218,6 +243,10 @@ def test_status_is_two_tables_or_the_document(fake: ScriptedNode, call: Call) ->
     ("arguments", "asked"),
     [
         (("add", "n4", "--http", "h:1", "--peer", "h:2"), ("POST", "/v1/cluster/nodes", {"id": "n4", "http": "h:1", "peer": "h:2"})),
+        (
+            ("add", "s1", "--http", "h:1", "--peer", "h:2", "--standby"),
+            ("POST", "/v1/cluster/nodes", {"id": "s1", "http": "h:1", "peer": "h:2", "standby": True}),
+        ),
         (("replace", "n4"), ("POST", "/v1/cluster/nodes", {"id": "n4", "replace": True})),
         (("drain", "n4"), ("POST", "/v1/cluster/nodes/n4:drain", {})),
         (("remove", "n4"), ("DELETE", "/v1/cluster/nodes/n4", None)),
@@ -230,6 +259,19 @@ def test_changes_send_what_was_asked(fake: ScriptedNode, call: Call, arguments: 
     code, _, _ = call("cluster", *arguments, "--url", fake.url)
     assert code == 0
     assert fake.asked[0][:3] == asked
+
+
+def test_status_and_changes_show_zones_standby_nodes_and_warnings(fake: ScriptedNode, call: Call) -> None:
+    document = a_document(n1=("active", 1, 1), s1=("active", 0, 1)) | {"era": 2, "warnings": ["one zone is too few"]}
+    document["nodes"][0]["zone"] = "eu-1a"
+    document["nodes"][1] |= {"standby": True, "reasons": ["standby"]}
+    document["groups"][0]["standby_lag_s"] = 0.31
+    fake.answers["GET", "/v1/cluster"] = (200, document)
+    fake.answers["POST", "/v1/cluster/nodes/n1:drain"] = (202, {})
+    _, out, _ = call("cluster", "status", "--url", fake.url)
+    assert all(text in out for text in ("era 2", "ZONE", "eu-1a", "at most 0.3 s behind", "warning: one zone is too few"))
+    assert "MACHINE" not in out and "not ready" not in out
+    assert "warning: one zone is too few" in call("cluster", "drain", "n1", "--url", fake.url)[1]
 
 
 def test_watching_tells_what_moves_and_ends_when_it_is_done(fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,53 +1,251 @@
-"""Who holds what when a cluster is made."""
+"""Where replicas end up, for tables whose planned changes are carried out at once."""
 
 from __future__ import annotations
 
+import random
 from collections import Counter
+from itertools import combinations
+from zlib import crc32
 
 import pytest
+from msgspec.structs import astuple, replace
 
-from wheelsched.cluster.membership.initial_placement import InitialCluster
-from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
+from wheelsched.cluster.membership.initial_placement import InitialCluster, InitialNode
+from wheelsched.cluster.membership.placement import STANDBY_CHANGES_MAX, plan_changes
+from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
+from wheelsched.cluster.membership.reconciler import first_rows
+from wheelsched.cluster.membership.risks import find_risks, unnamed_places
+from wheelsched.cluster.membership.rpcs import GroupReport, NodeReport
+from wheelsched.cluster.membership.spread import FailureDomain, Spread
+from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 
 
-def founding_of(count: int, *, factor: int = 3, groups: int = 32, backwards: bool = False) -> InitialCluster:
-    nodes = [NodeAddress(id=f"n{i}", http=f"h{i}:80", peer=f"h{i}:70") for i in range(1, count + 1)]
-    cluster = ClusterSettings(nodes=tuple(nodes[::-1] if backwards else nodes), group_count=groups, replication_factor=factor)
-    return InitialCluster.of(Settings(cluster=cluster, node=NodeSettings(id="n1")))
+class Table:
+    """A cluster that was just founded. Each place is a zone, or `zone/machine`; the nodes are numbered from 1 in that order."""
+
+    def __init__(self, places: list[str], *, group_count: int = 32, factor: int = 3) -> None:
+        self.factor, self.down = factor, set[int]()
+        self.members: dict[int, MemberRow] = {}
+        self.add(*places)
+        nodes = tuple(InitialNode(row.name, row.raft_id, "", "") for row in self.members.values())
+        self.groups = {row.group: row for row in first_rows(InitialCluster("c", group_count, 1_024, factor, nodes), {})[1]}
+
+    def add(self, *places: str, standby: bool = False) -> None:
+        for place in places:
+            node, (zone, _, machine) = len(self.members) + 1, place.partition("/")
+            self.members[node] = MemberRow(node, f"n{node}", "", "", MemberState.ACTIVE, b"i", zone=zone, machine=machine, standby=standby)
+
+    def edit(self, *nodes: int, **fields: object) -> None:
+        self.members |= {node: replace(self.members[node], **fields) for node in nodes}
+
+    def lose(self, *nodes: int) -> None:
+        self.edit(*nodes, state=MemberState.DRAINING, leaves=True, is_gone=True)
+        self.down.update(nodes)
+
+    def plan(self) -> list[GroupRow]:
+        reports = {node: NodeReport(node, "", 0, ()) for node in self.members if node not in self.down}
+        return plan_changes(PlanInput(self.members, self.groups, self.factor, reports), slots=CHANGES_MAX)
+
+    def settle(self) -> list[GroupChange]:
+        """Carry out the plans until there are none, and return the changes made to data groups."""
+        made = []
+        for _ in range(2_000):
+            if not (planned := self.plan()):
+                return made
+            for row in planned:
+                change = row.change
+                voters, learners = ({*nodes} - {change.enter, change.leave} for nodes in (row.voters, row.learners))
+                (learners if change.as_learner else voters).update({change.enter} - {0})
+                if change.leave in row.voters and self.members[change.leave].standby:
+                    learners.add(change.leave)
+                self.groups[row.group] = GroupRow(row.group, tuple(sorted(voters)), tuple(sorted(learners)))
+                made += [change] * (row.group != META_GROUP)
+        raise AssertionError(f"the plans never end: {planned}")
+
+    def data(self) -> list[GroupRow]:
+        return [row for row in self.groups.values() if row.group != META_GROUP]
+
+    def zones(self, nodes: tuple[int, ...]) -> str:
+        return "".join(sorted(self.members[node].zone for node in nodes))
+
+    def risks(self) -> dict[FailureDomain, int]:
+        return {risk.domain: risk.group_count for risk in find_risks(self.members, self.groups, self.factor)}
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 7, 16])
-@pytest.mark.parametrize("factor", [1, 3, 5])
-def test_groups_are_spread_evenly(count: int, factor: int) -> None:
-    founding = founding_of(count, factor=factor)
-    held: Counter[int] = Counter()
-    led: Counter[int] = Counter()
-    for group in range(founding.group_count):
-        voters = founding.voters(group)
-        assert len(set(voters)) == len(voters) == min(factor, count)
-        held.update(voters)
-        led[founding.preferred_leader(group)] += 1
-        configuration = founding.configuration(group)
-        assert configuration.voters == tuple(sorted(voters)) and not configuration.learners
-    nodes = [node.raft_id for node in founding.nodes]
-    assert max(held[node] for node in nodes) - min(held[node] for node in nodes) <= min(factor, count)
-    assert max(led[node] for node in nodes) - min(led[node] for node in nodes) <= 1
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("founders", [9, 3])
+def test_nine_nodes_in_three_zones_have_one_voter_per_zone_and_even_load(seed: int, founders: int) -> None:
+    places = random.Random(seed).sample("aaabbbccc", 9)
+    table = Table(places[:founders])
+    for place in places[founders:]:
+        table.settle()
+        table.add(place)
+    table.settle()
+    assert {table.zones(row.voters) for row in table.data()} == {"abc"}
+    assert sorted(Counter(table.zones(table.groups[META_GROUP].voters)).values()) == [1, 2, 2]
+    assert set(Counter(node for row in table.data() for node in row.voters).values()) == {10, 11}
+    assert table.risks() == {}
 
 
-@pytest.mark.parametrize(("count", "voters"), [(1, 1), (2, 2), (3, 3), (4, 3), (5, 5), (9, 5)])
-def test_every_node_has_the_meta_group(count: int, voters: int) -> None:
-    founding = founding_of(count)
-    configuration = founding.configuration(META_GROUP)
-    assert len(configuration.voters) == voters
-    assert configuration.members() == tuple(sorted(node.raft_id for node in founding.nodes))
+@pytest.mark.parametrize("seed", range(40))
+def test_every_group_is_spread_as_well_as_any_choice_of_nodes_allows(seed: int) -> None:
+    rng = random.Random(seed)
+    places = [f"{rng.choice(['', *'abcd'][: 1 + seed % 5])}/{rng.choice(['', 'x', 'y', 'z'])}" for _ in range(rng.randint(5, 9))]
+    table = Table(places, group_count=8, factor=rng.choice((3, 5)))
+    table.settle()
+
+    def shared_pairs(nodes: tuple[int, ...]) -> tuple[int, int]:
+        pairs = list(combinations((table.members[node] for node in nodes), 2))
+        zones = sum(one.zone == other.zone != "" for one, other in pairs)
+        return zones, sum(one.machine == other.machine != "" and one.zone == other.zone for one, other in pairs)
+
+    for row in table.groups.values():
+        assert shared_pairs(row.voters) == min(map(shared_pairs, combinations(table.members, len(row.voters))))
 
 
-def test_the_order_of_the_list_means_nothing_and_all_else_does() -> None:
-    assert founding_of(4) == founding_of(4, backwards=True)
-    ids = {founding.cluster_id for founding in (founding_of(3), founding_of(4), founding_of(3, factor=1), founding_of(3, groups=16))}
-    assert len(ids) == 4
-    assert founding_of(3).differences(founding_of(4, factor=1)) == [
-        "cluster.replication_factor 3 and 1",
-        "cluster.nodes without n4 and n4 at h4:70 (http h4:80)",
-    ]
+def test_processes_of_one_machine_never_share_a_group_if_there_are_three_machines() -> None:
+    table = Table([f"/{machine}" for machine in "xxxxyyyyzzzz"])
+    assert table.risks() == {FailureDomain.MACHINE: 33}
+    table.settle()
+    assert all(len({table.members[node].machine for node in row.voters}) == 3 for row in table.data())
+    assert table.risks() == {}
+
+
+def test_the_meta_group_keeps_three_voters_if_five_would_depend_on_one_zone() -> None:
+    table = Table(list("aaabc"))
+    table.settle()
+    assert table.zones(table.groups[META_GROUP].voters) == "abc" and table.risks() == {}
+    table.add("b")
+    table.settle()
+    assert table.zones(table.groups[META_GROUP].voters) == "aabbc"
+
+
+def test_a_zone_is_waited_for_until_it_is_given_up_and_its_replicas_move_back_later() -> None:
+    table = Table(list("abcabc"))
+    table.settle()
+    table.down = {3, 6}
+    assert table.plan() == []
+    table.lose(3, 6)
+    table.settle()
+    assert {table.zones(row.voters) for row in table.data()} == {"aab", "abb"}
+    assert table.risks() == {FailureDomain.ZONE: 33}
+    table.add("c")
+    table.settle()
+    assert {table.zones(row.voters) for row in table.groups.values() if len(row.voters) == 3} == {"abc"}
+    assert table.risks() == {}
+
+
+def test_a_drained_node_is_replaced_within_its_zone_however_full_that_is() -> None:
+    table = Table(list("aabbbccc"))
+    table.settle()
+    table.edit(1, state=MemberState.DRAINING)
+    assert {(change.enter, change.leave) for change in table.settle()} == {(2, 1)}
+
+
+def test_warnings_name_the_cause() -> None:
+    def detail(table: Table) -> str:
+        (risk,) = find_risks(table.members, table.groups, table.factor)
+        return risk.detail
+
+    assert Table(["", "", ""]).risks() == {}
+    assert "33 of 33 groups" in detail(Table(list("aab"))) and "at least three zones" in detail(Table(list("aab")))
+    assert "replication_factor is 1" in detail(Table(list("abc"), factor=1))
+    assert "move by themselves" in detail(Table(list("aabbcc")))
+    table = Table(list("abca"))
+    table.settle()
+    table.edit(3, state=MemberState.DRAINING)
+    assert "once the draining nodes are empty" in detail(table)
+    assert [*unnamed_places(table.members)] == []
+    assert [*unnamed_places(Table(["a", "b", ""]).members)] == ["node.zone is not set on n3; each such node counts as a zone of its own"]
+
+
+def test_a_settled_cluster_with_unequal_zones_is_planned_without_trying_every_move(monkeypatch: pytest.MonkeyPatch) -> None:
+    table = Table(list("abc" * 4 + "ab" * 4 + "a" * 12), group_count=128)
+    table.settle()
+    calls, sharing = Counter[None](), Spread.sharing
+    monkeypatch.setattr(Spread, "sharing", lambda *arguments: calls.update([None]) or sharing(*arguments))
+    assert table.plan() == []
+    assert calls.total() < 32 * 128
+
+
+# Standby nodes.
+
+
+def with_standby(places: str, *, active: str = "abc") -> Table:
+    table = Table(list(active))
+    table.settle()
+    table.add(*places, standby=True)
+    return table
+
+
+@pytest.mark.parametrize(("places", "copies"), [("x", "x"), ("xy", "xy"), ("xyz", "xyz"), ("xxyyzz", "xyz")])
+def test_standby_nodes_get_learners_by_the_rule_for_voters_and_no_votes(places: str, copies: str) -> None:
+    table = with_standby(places)
+    table.settle()
+    assert {row.voters for row in table.groups.values()} == {(1, 2, 3)}
+    assert {table.zones(row.learners) for row in table.data()} == {copies}
+    assert len(set(Counter(node for row in table.data() for node in row.learners).values())) == 1
+    assert table.zones(table.groups[META_GROUP].learners) == places
+
+
+def test_copies_for_the_standby_leave_room_for_a_repair() -> None:
+    table = with_standby("xyz", active="abca")
+    table.groups |= {row.group: row for row in table.plan() + table.plan()}
+    table.groups |= {row.group: row for row in table.plan()}
+    assert sum(row.change is not None for row in table.groups.values()) == STANDBY_CHANGES_MAX < CHANGES_MAX
+
+
+def test_a_lost_standby_node_is_replaced_or_dropped() -> None:
+    table = with_standby("xyzz")
+    table.settle()
+    table.lose(7)
+    table.settle()
+    assert {row.learners for row in table.groups.values()} == {(4, 5, 6)}
+    table.lose(6)
+    table.settle()
+    assert {row.learners for row in table.groups.values()} == {(4, 5)}
+
+
+@pytest.mark.parametrize(("active", "standby"), [("abc", "xyz"), ("aabbcc", "xyz"), ("abc", "xxyyzz")])
+def test_after_a_swap_of_sides_each_copy_becomes_a_voter_and_each_voter_a_copy(active: str, standby: str) -> None:
+    table = with_standby(standby, active=active)
+    table.settle()
+    before = table.data()
+    for node, row in table.members.items():
+        table.edit(node, standby=not row.standby)
+    assert len(table.settle()) == 3 * 32
+    assert [(row.voters, row.learners) for row in table.data()] == [(row.learners, row.voters) for row in before]
+    assert set(table.zones(table.groups[META_GROUP].voters)) == set("xyz")
+    assert len(table.groups[META_GROUP].voters) == (5 if len(standby) > 3 else 3)
+
+
+# Clusters that name no zones.
+
+
+def random_input(rng: random.Random) -> PlanInput:
+    """Return a table with nodes in every state, replicas anywhere, leftover learners and changes in progress."""
+    nodes, factor = rng.sample(range(1, 100), rng.randint(1, 10)), rng.choice((1, 3, 3, 5))
+    members, calm = {}, rng.random() < 0.5
+    for node in nodes:
+        state = MemberState.ACTIVE if calm or node == nodes[0] or rng.random() < 0.7 else rng.choice(list(MemberState))
+        leaves = state >= MemberState.DRAINING and rng.random() < 0.7
+        members[node] = MemberRow(node, f"n{node}", "", "", state, b"i", leaves=leaves, is_gone=leaves and rng.random() < 0.5)
+    groups, led = {}, {node: [] for node in nodes}
+    for group in (*range(rng.choice((1, 4, 8))), META_GROUP):
+        order = rng.sample(nodes, len(nodes))
+        count = rng.randint(1, 6) if group == META_GROUP else factor if calm else rng.randint(1, factor + 1)
+        voters, others = tuple(sorted(order[:count])), order[count:]
+        learners = tuple(sorted(others if group == META_GROUP and calm else others[: rng.random() < 0.1]))
+        change = GroupChange(others[0], voters[0]) if others and rng.random() < 0.05 else None
+        groups[group] = GroupRow(group, voters, learners, rng.choice(voters), change)
+        led[rng.choice(voters)].append(GroupReport(group, 2, 9, 9, 9, 0, voters, (), learners, 0, ()))
+    reports = {node: NodeReport(node, "", 0, tuple(led[node])) for node in nodes if calm or rng.random() < 0.9}
+    return PlanInput(members, groups, factor, reports)
+
+
+def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones() -> None:
+    """The figures were recorded with the planner of commit 697a4b2."""
+    rng = random.Random(1)
+    plans = [[(row.group, astuple(row.change)) for row in plan_changes(random_input(rng), slots=rng.randint(1, 4))] for _ in range(2_000)]
+    assert (sum(map(len, plans)), crc32(repr(plans).encode())) == (2730, 1205771033)

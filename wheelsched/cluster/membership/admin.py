@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
@@ -23,8 +24,9 @@ from wheelsched.model.formats import offered_format
 from wheelsched.model.keys import META_GROUP
 
 _REMEDY: Final = "this is a single node with no peer address; add it to cluster.nodes, restart it with its data, then add the other nodes"
-# A planned promotion is checked this often before it is refused. One slow response or one change of the table should not decide it.
+# A planned promotion is checked this often before it is refused. One slow response or a recent election should not decide it.
 _PROMOTION_CHECKS: Final = 3
+_PROMOTION_PAUSE_S: Final = 0.3
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +180,8 @@ class ClusterAdmin:
         returns the same era. `view` shows the progress.
         """
         table, obstacle = self._table, ""
-        for _ in range(_PROMOTION_CHECKS):
+        for check in range(_PROMOTION_CHECKS):
+            await asyncio.sleep(_PROMOTION_PAUSE_S if check else 0)
             state = await self._plan_input()
             if state.is_switching and not state.is_standby(self._own_id):
                 return table.era
