@@ -77,6 +77,8 @@ ROWS: dict[str, list[tuple[str, str, Query]]] = {
         ("Elections", "ops", rate("wheelsched_raft_elections_total", "instance")),
         ("Commit, p99", "s", p99("wheelsched_commit_latency_seconds", "instance")),
         ("Follower lag, in log entries", "short", gauge("max", "wheelsched_replica_lag_entries", "instance")),
+        ("Standby lag", "s", gauge("max", "wheelsched_standby_lag_seconds", "instance")),
+        ("Groups that depend on one zone", "short", gauge("max", "wheelsched_groups_at_zone_risk", "job")),
         ("Peers connected", "short", gauge("sum", "wheelsched_peer_up", "instance")),
         ("Clock offsets", "s", gauge("max", "wheelsched_clock_offset_seconds", "instance, peer")),
         ("Age of the last backup", "s", oldest("wheelsched_backup_success_timestamp_seconds", "job")),

@@ -11,13 +11,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.instance }} cannot be scraped (up is {{ $value }})'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddown
 
-      # Excludes the causes that have their own alerts.
+      # Excludes standby nodes, and the causes that have their own alerts.
       - alert: WheelschedNotReady
         expr: |
           wheelsched_ready == 0
+          unless wheelsched_standby == 1
           unless wheelsched_store_writable == 0
           unless wheelsched_groups_without_leader > 0
           unless min without (peer) (abs(wheelsched_clock_offset_seconds)) > 0.2
@@ -25,7 +26,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.instance }} is running but not ready (ready is {{ $value }})'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschednotready
 
       - alert: WheelschedNoLeader
@@ -34,7 +35,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'A node cannot reach a leader for {{ $value | printf "%.0f" }} groups'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschednoleader
 
       - alert: WheelschedLate
@@ -43,7 +44,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '1% of precise jobs start more than {{ $value | humanizeDuration }} late'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/'
           runbook_url: docs/runbooks.md#wheelschedlate
 
       - alert: WheelschedDispatchLate
@@ -52,7 +53,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.instance }} is firing timers {{ $value | humanizeDuration }} late'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddispatchlate
 
       - alert: WheelschedNoWorker
@@ -64,7 +65,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'Jobs in {{ $labels.tenant }}/{{ $labels.queue }} have waited for {{ $value | humanizeDuration }}, and no worker is polling'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
           runbook_url: docs/runbooks.md#wheelschednoworker
 
       # The threshold is 2.5 times scheduler.canary_interval_s.
@@ -73,7 +74,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'No canary job in group {{ $labels.group }} has succeeded for {{ $value | humanizeDuration }}'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedcanary
 
       - alert: WheelschedDiskFull
@@ -81,7 +82,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'The disk of {{ $labels.instance }} is nearly full, and new jobs are rejected (writable is {{ $value }})'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskfull
 
       - alert: WheelschedQueueGrows
@@ -92,7 +93,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The oldest job in {{ $labels.tenant }}/{{ $labels.queue }} has waited for {{ $value | humanizeDuration }}'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/queues'
           runbook_url: docs/runbooks.md#wheelschedqueuegrows
 
       - alert: WheelschedJobsDie
@@ -100,7 +101,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '{{ $value | printf "%.0f" }} jobs in {{ $labels.tenant }}/{{ $labels.queue }} died within 15 minutes'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/dead-letters'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/dead-letters'
           runbook_url: docs/runbooks.md#wheelschedjobsdie
 
       - alert: WheelschedLeasesExpire
@@ -109,7 +110,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '{{ $value | humanizePercentage }} of attempts end with an expired lease'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/jobs?status=RETRYING'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/jobs?status=RETRYING'
           runbook_url: docs/runbooks.md#wheelschedleasesexpire
 
       - alert: WheelschedDiskFills
@@ -118,7 +119,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'At this rate {{ $labels.instance }} will have {{ $value | humanize1024 }}B of disk left in a day'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskfills
 
       - alert: WheelschedDiskSlow
@@ -127,7 +128,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '1% of fsyncs take more than {{ $value | humanizeDuration }} on {{ $labels.instance }}'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskslow
 
       - alert: WheelschedClock
@@ -136,7 +137,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The clocks of {{ $labels.instance }} and {{ $labels.peer }} are {{ $value | humanizeDuration }} apart'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedclock
 
       - alert: WheelschedReplicaBehind
@@ -145,15 +146,33 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'A follower of {{ $labels.instance }} is {{ $value | printf "%.0f" }} entries behind'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedreplicabehind
+
+      - alert: WheelschedStandbyBehind
+        expr: max(wheelsched_standby_lag_seconds) >= 60
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The standby nodes are {{ $value | humanizeDuration }} behind'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedstandbybehind
+
+      - alert: WheelschedPlacementRisk
+        expr: max(wheelsched_groups_at_zone_risk) > 0 or max(wheelsched_groups_at_machine_risk) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $value | printf "%.0f" }} groups would lose their majority with one zone or machine'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedplacementrisk
 
       - alert: WheelschedAuditRepairs
         expr: increase(wheelsched_audit_repairs_total[1h]) > 0
         labels: {severity: ticket}
         annotations:
           summary: '{{ $labels.instance }} reloaded {{ $value | printf "%.0f" }} jobs that were missing from memory; please report this bug'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedauditrepairs
 
       - alert: WheelschedArchiveBehind
@@ -161,7 +180,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '{{ $labels.instance }} has not reached its archive for {{ $value | humanizeDuration }}'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedarchivebehind
 
       - alert: WheelschedBackupOld
@@ -170,7 +189,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The last backup is {{ $value | humanizeDuration }} old'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedbackupold
 
       - alert: WheelschedCertificateExpires
@@ -179,5 +198,5 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
-          console_url: '{{ with query "wheelsched_ready" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedcertificateexpires

@@ -14,6 +14,10 @@ tests:
       - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="1.0"}', values: '0+0x70'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="5.0"}', values: '0+1000x70'}
       - {series: 'wheelsched_lateness_seconds_bucket{class="flexible", le="+Inf"}', values: '0+1000x70'}
+      - {series: 'wheelsched_ready{instance="s1"}', values: '0+0x70'}
+      - {series: 'wheelsched_standby{instance="s1"}', values: '1x70'}
+      - {series: 'wheelsched_standby_lag_seconds', values: '59x70'}
+      - {series: 'wheelsched_groups_at_zone_risk', values: '0+0x20 9x49'}
       - {series: 'wheelsched_dispatch_lag_seconds', values: '0.9x70'}
       - {series: 'wheelsched_queue_oldest_age_seconds{tenant="acme", queue="mail"}', values: '500x70'}
       - {series: 'wheelsched_queue_claim_age_seconds{tenant="acme", queue="mail", instance="n1"}', values: '900x70'}
@@ -157,6 +161,21 @@ tests:
       - {series: 'wheelsched_replica_lag_entries', values: '200000x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedReplicaBehind"}', value: 1}]}
+
+  - name: WheelschedStandbyBehind
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_standby_lag_seconds', values: '0+60x5'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="WheelschedStandbyBehind"}', value: 1}]}
+
+  - name: WheelschedPlacementRisk
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_groups_at_zone_risk', values: '0+0x70'}
+      - {series: 'wheelsched_groups_at_machine_risk', values: '9x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedPlacementRisk"}', value: 1}]}
 
   - name: WheelschedAuditRepairs
     interval: 1m

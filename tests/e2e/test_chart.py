@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -33,6 +34,7 @@ EVERYTHING = {
     "prometheusRule": {"enabled": True, "runbooksUrl": "https://wiki.example.org/runbooks"},
     "workers": {"mailer": {"image": "shop:1", "app": "shop.tasks:app", "tokenSecret": "mailer", "env": [{"name": "A", "value": "1"}]}},
     "nodeSelector": {"disk": "ssd"},
+    "zones": {"whenShort": "DoNotSchedule", "byPod": ["a", "b", "c"]},
     "volumes": [{"name": "backups", "emptyDir": {}}],
     "volumeMounts": [{"name": "backups", "mountPath": "/backups"}],
     # Helm reads numbers as floats, and may write a large one with an exponent.
@@ -121,6 +123,24 @@ def test_kubernetes_knows_every_field(name: str) -> None:
 def test_an_image_tag_is_written_as_it_was_given(tag: Any, written: str) -> None:
     (container,) = the("StatefulSet", rendered({"image": {"tag": tag}}))["spec"]["template"]["spec"]["containers"]
     assert container["image"].endswith(f"/wheelsched:{written}")
+
+
+def test_pods_are_spread_over_zones_and_learn_theirs() -> None:
+    def pod(**zones: Any) -> Any:
+        return the("StatefulSet", rendered({"zones": zones}))["spec"]["template"]["spec"]
+
+    assert [rule["topologyKey"] for rule in pod()["topologySpreadConstraints"]] == ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]
+    (source,) = [each["valueFrom"] for each in pod()["containers"][0]["env"] if each["name"] == "WHEELSCHED_NODE__ZONE"]
+    assert source == {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
+    assert "zone" not in json.dumps(pod(enabled=False)).lower()
+
+    *shell, program = pod(byPod=["eu-1a", 2])["containers"][0]["command"]
+    assert program == "wheelsched"
+    for number, zone in ((0, "eu-1a"), (1, "2"), (10, "labelled")):
+        environment = {"PATH": os.environ["PATH"], "WHEELSCHED_NODE__ID": f"wheelsched-{number}", "WHEELSCHED_NODE__ZONE": "labelled"}
+        assert subprocess.check_output([*shell, "printenv", "WHEELSCHED_NODE__ZONE"], env=environment, text=True).strip() == zone
+    with pytest.raises(AssertionError, match="consists of letters"):
+        pod(byPod=["two words"])
 
 
 def test_a_pod_serves_on_until_it_has_left_its_service() -> None:

@@ -27,6 +27,13 @@ resources:
 
 # What to do if the nodes cannot be spread evenly over hosts: DoNotSchedule or ScheduleAnyway.
 whenHostsAreShort: ScheduleAnyway
+zones:
+  # Spread the pods over topology.kubernetes.io/zone, and tell each node its zone. Set false for an image with wheelsched 0.1.
+  enabled: true
+  # What to do if the pods cannot be spread evenly over zones: DoNotSchedule or ScheduleAnyway.
+  whenShort: ScheduleAnyway
+  # Kubernetes 1.35 labels each pod with its zone. With an older one, list the zones of the pods here, starting with pod 0.
+  byPod: []
 nodeSelector: {}
 tolerations: []
 serviceAccountName: ""

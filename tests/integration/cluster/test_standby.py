@@ -99,7 +99,8 @@ async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_f
                 # A new leader has never heard from the copies, and must not start counting again.
                 leader = (await cluster.view()).groups[0].leader
                 await first.cluster.transfer("0", next(name for name in ACTIVE if name != leader))
-        assert all(16_000 < group.standby_lag_ms < 25_000 for group in (await cluster.view()).groups[:GROUPS])
+        lags_ms = [group.standby_lag_ms for group in (await cluster.view()).groups[:GROUPS]]
+        assert 16_000 < min(lags_ms) <= max(lags_ms) < 25_000
         assert [(each["code"], each["severity"]) for each in await behind()] == [("standby-behind", "warning")]
         assert 16 < max([(await metrics_of(cluster.nodes[name]))["standby_lag_seconds"] for name in ACTIVE]) < 25
 

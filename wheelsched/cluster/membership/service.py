@@ -62,7 +62,7 @@ class MembershipService:
         self._nodes = nodes
         self._roster = roster
         self._risks: tuple[int, list[PlacementRisk]] = (0, [])  # with the version of the table that they were found in
-        self.standby_lag = StandbyLag(replicas, groups, roster, clock, transport.is_connected)
+        self.standby_lag = StandbyLag(replicas, groups, roster, clock, transport.heard_at_mono_ms)
         self.local = MembershipRpcHandler(
             replicas,
             groups,

@@ -23,18 +23,18 @@ _NOTES_PER_LAG: Final = 64
 
 
 class StandbyLag:
-    """Tracks the standby lag of the groups that this node leads. `is_connected(node)` returns whether a peer is connected."""
+    """Tracks the standby lag of the groups that this node leads. `heard_at_ms` is `Transport.heard_at_mono_ms`."""
 
     def __init__(
-        self, replicas: MultiRaft, groups: Sequence[int], roster: StandbyRoster, clock: Clock, is_connected: Callable[[int], bool]
+        self, replicas: MultiRaft, groups: Sequence[int], roster: StandbyRoster, clock: Clock, heard_at_ms: Callable[[int], int | None]
     ) -> None:
         self._replicas = replicas
         self._groups = groups
         self._roster = roster
         self._clock = clock
-        self._is_connected = is_connected
+        self._heard_at_ms = heard_at_ms
         self._notes: dict[int, deque[tuple[int, int]]] = {}  # group -> (monotonic time, commit index then), oldest first
-        self._connected_at_ms: dict[int, int] = {}  # standby node -> when it was last connected
+        self._last_heard_ms: dict[int, int] = {}  # standby node -> when it last responded, even if its connection is gone
 
     def lag_ms(self, group: int) -> int | None:
         """Return the group's lag, or None if this node is not its leader or the cluster has no standby nodes."""
@@ -45,8 +45,8 @@ class StandbyLag:
         copies = {node: peer.match for node, peer in status.peers.items() if node in self._roster.nodes}
         notes = self._notes.get(group)
         if notes is None:
-            # A new leader knows nothing of copies that are away. They have received nothing since they were last connected.
-            since_ms = _of_majority([self._connected_at_ms.get(node, now_ms) for node in copies], default=now_ms)
+            # A new leader knows nothing of copies that are away. They have received nothing since they last responded.
+            since_ms = _of_majority([self._last_heard_ms.get(node, now_ms) for node in copies], default=now_ms)
             notes = self._notes[group] = deque([(since_ms, 0)])
         match = _of_majority(copies.values(), default=0)
         if now_ms - notes[-1][0] >= max(INTERVAL_MS, (now_ms - notes[0][0]) // _NOTES_PER_LAG) or match >= status.commit:
@@ -62,8 +62,8 @@ class StandbyLag:
     async def run(self) -> None:
         """Take notes until cancelled."""
         while True:
-            now_ms, before = self._clock.mono_ms(), self._connected_at_ms
-            self._connected_at_ms = {node: now_ms if self._is_connected(node) else before.get(node, now_ms) for node in self._roster.nodes}
+            now_ms, before = self._clock.mono_ms(), self._last_heard_ms
+            self._last_heard_ms = {node: self._heard_at_ms(node) or before.get(node, now_ms) for node in self._roster.nodes}
             if self._roster.nodes or self._notes:
                 self.lags_ms()
             await self._clock.sleep_until(now_ms + INTERVAL_MS + 1)

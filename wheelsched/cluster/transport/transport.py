@@ -306,6 +306,11 @@ class Transport:
         peer = self._peers.get(node)
         return peer is not None and peer.connection is not None
 
+    def heard_at_mono_ms(self, node: int) -> int | None:
+        """Return when a peer last sent anything on this node's connection to it, or None if there is no such connection."""
+        peer = self._peers.get(node)
+        return None if peer is None or peer.connection is None else peer.connection.heard_at_mono_ms
+
     def statistics(self) -> TransportStatistics:
         wall_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
         return TransportStatistics(

@@ -94,3 +94,13 @@ logging:
 {{- .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 {{- end }}
+
+{{/* A shell script that looks up the pod's zone in zones.byPod, and then runs its arguments. */}}
+{{- define "wheelsched.setZone" -}}
+case "$WHEELSCHED_NODE__ID" in
+{{- range $number, $zone := .Values.zones.byPod }}
+{{- if not (regexMatch "^[A-Za-z0-9][A-Za-z0-9._-]*$" (toString $zone)) }}
+{{- fail (printf "zones.byPod has %q; a zone's name consists of letters, digits and . _ -" (toString $zone)) }}
+{{- end }} *-{{ $number }}) export WHEELSCHED_NODE__ZONE={{ $zone }};;
+{{- end }} esac; exec "$0" "$@"
+{{- end }}

@@ -36,13 +36,36 @@ spec:
           whenUnsatisfiable: {{ .Values.whenHostsAreShort }}
           labelSelector:
             matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 14 }}
+        {{- if .Values.zones.enabled }}
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ .Values.zones.whenShort }}
+          labelSelector:
+            matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 14 }}
+      # The scheduler leaves hosts without a zone label out of the spreading above. This keeps the pods apart there too.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "wheelsched.nodeLabels" . | nindent 20 }}
+        {{- end }}
       containers:
         - name: node
           image: {{ .Values.image.repository }}:{{ include "wheelsched.tag" . }}
+          {{- if and .Values.zones.enabled .Values.zones.byPod }}
+          command: [sh, -c, {{ include "wheelsched.setZone" . | toJson }}, wheelsched]
+          {{- end }}
           args: [serve, -c, /etc/wheelsched/settings/wheelsched.yaml]
           env:
             - name: WHEELSCHED_NODE__ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- if .Values.zones.enabled }}
+            - name: WHEELSCHED_NODE__ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- end }}
             # For commands run by `kubectl exec`.
             - {name: WHEELSCHED_TOKEN_FILE, value: /etc/wheelsched/secrets/admin-token}
             {{- if .Values.tlsSecret }}
