@@ -142,6 +142,26 @@ spec:
               app.kubernetes.io/name: wheelsched
               app.kubernetes.io/instance: "wheelsched"
               app.kubernetes.io/component: node
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: wheelsched
+              app.kubernetes.io/instance: "wheelsched"
+              app.kubernetes.io/component: node
+      # The scheduler leaves hosts without a zone label out of the spreading above. This keeps the pods apart there too.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: wheelsched
+                    app.kubernetes.io/instance: "wheelsched"
+                    app.kubernetes.io/component: node
       containers:
         - name: node
           image: registry.example.org/wheelsched:0.2.0
@@ -149,6 +169,8 @@ spec:
           env:
             - name: WHEELSCHED_NODE__ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: WHEELSCHED_NODE__ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             # For commands run by `kubectl exec`.
             - {name: WHEELSCHED_TOKEN_FILE, value: /etc/wheelsched/secrets/admin-token}
           ports:

@@ -33,6 +33,10 @@ node:
   data_dir: "./wheelsched-data"
   # Address to listen on for other nodes, if it differs from this node's peer address in cluster.nodes. (host:port, like 10.0.0.1:7080 or [fd00::1]:7080)
   peer_listen: ""
+  # This node's availability zone. Each group's replicas are spread over the zones. (1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit)
+  zone: ""
+  # The machine that this node shares with others. Replicas are spread over machines too. (1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit)
+  machine: ""
 
 http:
   # Address to listen on. A non-loopback address requires auth.mode token, and tls or behind_proxy.

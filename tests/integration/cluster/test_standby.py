@@ -81,7 +81,7 @@ async def test_no_request_waits_for_a_standby_region_that_is_cut_off(monkeypatch
 async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_from_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overview, "BEHIND_MS", 15_000)
     settings = build.ReplicaSettings
-    monkeypatch.setattr(build, "ReplicaSettings", lambda **fields: settings(compact_entries=4, **fields))
+    monkeypatch.setattr(build, "ReplicaSettings", lambda **fields: settings(compact_entries=10, **fields))
     async with two_regions(monkeypatch) as cluster:
         first, installed = cluster.nodes["n1"], []
         for name in STANDBY:
@@ -91,10 +91,13 @@ async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_f
             return [each for each in (await call(first, "GET", "/v1/overview"))["trouble"] if not each["queue"]]
 
         cut_link(cluster)
-        for second in range(18):
-            await create(first, 20)
+        await create(first, 40)
+        await asyncio.sleep(6)  # followers keep their logs once they have noticed the silence
+        for second in range(12):
+            for _ in range(3):
+                await create(first, 8)
             await asyncio.sleep(1)
-            if second == 8:
+            if second == 3:
                 assert await behind() == []
                 # A new leader has never heard from the copies, and must not start counting again.
                 leader = (await cluster.view()).groups[0].leader
@@ -107,6 +110,7 @@ async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_f
         asyncio.get_running_loop().ports.restore()
         await cluster.wait(lambda view: all(replica.lag == 0 for group in view.groups for replica in group.replicas))
         assert {group.standby_lag_ms for group in (await cluster.view()).groups} == {0}
+        await asyncio.sleep(3)  # the overview is cached
         assert await behind() == [] and installed == []
 
 
