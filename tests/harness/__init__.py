@@ -10,6 +10,7 @@
 | `virtual_cluster.py`, `cluster.py` | whole nodes on those machines; the same in fair weather, for tests of what nodes do together |
 | `replica_cluster.py`, `raft_world.py`, `meeting.py` | parts of nodes: drivers of the log, cores of consensus, first greetings |
 | `process.py`, `cluster_process.py`, `links.py` | real processes, and the links between them |
+| `hosts.py`, `regions.py` | network namespaces, and real processes in zones or regions made of them |
 | `commands.py` | a node that answers from a table, and how commands are called |
 | `checks.py`, `history.py` | recount what the rows say, and what clients were told |
 """

@@ -125,7 +125,7 @@ class ClusterProcesses:
         for name in self.names if names is None else names:
             self.wait(f"{name} is ready", partial(self.ask, name, "/readyz"), timeout_s)
 
-    def wait(self, what: str, holds: Callable[[], Any], timeout_s: float = READY_S_MAX) -> None:
+    def wait(self, what: str, holds: Callable[[], Any], timeout_s: float = READY_S_MAX, *, pause_s: float = LOOK_S) -> None:
         """Block until a condition holds. Raises `NodeFailed`, which names it, and at once if a node has ended by itself."""
         give_up = time.monotonic() + timeout_s
         while not holds():
@@ -134,7 +134,7 @@ class ClusterProcesses:
                     raise NodeFailed(f"{name} ended with code {node.exit_code()}, waiting for: {what}\n{node.log_tail()}")
             if time.monotonic() > give_up:
                 raise NodeFailed(f"not within {timeout_s:g} s: {what}\n{self.log_tails()}")
-            time.sleep(LOOK_S)
+            time.sleep(pause_s)
 
     def ask(self, name: str, path: str, timeout_s: float = ASK_S_MAX) -> Any:
         """The JSON of a GET; None where there was no answer, or none of success."""

@@ -18,6 +18,7 @@ import ctypes
 import functools
 import json
 import multiprocessing
+import multiprocessing.forkserver
 import os
 import random
 import re
@@ -59,6 +60,13 @@ def share(count: int) -> int:
 _FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]|(wst|whsec)_[\w+/-]{20}')
 
 
+def start_fork_server() -> None:
+    """Start the process that nodes are forked from, unless it runs. Most of a start is importing, which that process does once."""
+    _processes.set_forkserver_preload(["tests.harness.process", "wheelsched.cli.serve", "wheelsched.api", "wheelsched.node"])
+    with without_main():
+        multiprocessing.forkserver.ensure_running()
+
+
 class NodeProcess:
     """`wheelsched dev` as a process. One directory, any number of lives; `log_path` collects what they write to stderr."""
 
@@ -88,21 +96,21 @@ class NodeProcess:
         self.log_path = data_dir.with_name(data_dir.name + ".log")
         self.out_path = data_dir.with_name(data_dir.name + ".out")
         self.release: Path | None = None  # the source tree of an earlier release to run instead, see `releases.py`
+        self.namespace = ""  # the network namespace to run in, see `hosts.py`
         self._process: Any = None
         self.url = ""
 
     def spawn(self) -> None:
         """Begin to start; `wait_ready` tells when it answers."""
         assert self._process is None, "it runs"
-        # Most of a start is importing, which the fork server does once.
-        _processes.set_forkserver_preload(["tests.harness.process", "wheelsched.cli.serve", "wheelsched.api", "wheelsched.node"])
+        start_fork_server()
         self.out_path.write_bytes(b"")
         settings = {"logging.format": "json", **self.settings}
         environment = {"WHEELSCHED_" + name.upper().replace(".", "__"): str(value) for name, value in settings.items()} | self.environment
         arguments = [*self.command, "--json", *self.arguments]
         files = (str(self.out_path), str(self.log_path))
         watched = None if self.notes is None else (self.notes, self.sync_delay_s)
-        given = (arguments, environment, files, watched, self.slow_disk, self.release)
+        given = (arguments, environment, files, watched, self.slow_disk, self.release, self.namespace)
         self._process = _processes.Process(target=_be_node, args=given, daemon=True)
         with without_main():
             self._process.start()
@@ -199,12 +207,17 @@ def _be_node(
     watched: tuple[Path, float] | None,
     slow_disk: Path | None,
     release: Path | None,
+    namespace: str,
 ) -> None:
     """The forked process, from here on the node."""
     # Whoever started us may be killed as well, with no chance to clean up.
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.setsid()
+    if namespace:
+        from tests.harness.hosts import enter_namespace
+
+        enter_namespace(namespace)
     for descriptor, path in zip((1, 2), files, strict=True):
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.dup2(file, descriptor)
