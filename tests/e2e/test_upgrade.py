@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 
 import msgspec
 import pytest
-from http_calls import wait_until
+from http_calls import Http, wait_until
 
 from tests.formats.fixtures import set_clock, single_node, three_nodes, unpack, use_release
 from tests.formats.story import Caller
@@ -126,6 +126,20 @@ def formats(cluster, name):
     return {found["format"], *(group["format"] for group in found["groups"])}
 
 
+def create_placed(cluster, name):
+    """Create a job with one fixed placed key at a node. Return the status, the job's id and the place that the response offers."""
+    answers = []
+
+    def is_answered():
+        with Http(cluster.nodes[name].url) as http:
+            headers = {"Idempotency-Key": "wheelsched-retry:01a1aaefba800279 abc"}
+            answers.append(http.call("POST", "/v1/jobs", {"queue": "placed"}, headers))
+        return answers[-1].status < 500
+
+    cluster.wait(f"{name} has answered a create", is_answered)
+    return answers[-1].status, answers[-1].body.get("job_id"), answers[-1].headers.get("Wheelsched-Place")
+
+
 def pass_a_checksum_led_by(cluster, name):
     """Let a node lead a data group and the meta group until each has ended a whole window, and all replicas have compared it."""
     api = Caller(cluster.nodes[name].url)
@@ -188,9 +202,14 @@ def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
         pass_a_checksum_led_by(cluster, "n1")
         assert view(cluster, "n1")["format"] == 1
         assert [node["format_max"] for node in view(cluster, "n1")["nodes"]] == [NEWEST_FORMAT, NEWEST_FORMAT, 1]
+        # No node offers a place yet. A placed key that is sent anyway is rejected by the old node, which would hash it.
+        placed_id = create_placed(cluster, "n1")[1]
+        assert [create_placed(cluster, name) for name in cluster.names] == [(200, placed_id, None)] * 2 + [(400, None, None)]
         replace(cluster, "n3", ROOT)
         cluster.wait("the format has risen", lambda: formats(cluster, "n3") == {NEWEST_FORMAT})
         pass_a_checksum_led_by(cluster, "n3")
+        status, job_id, place = create_placed(cluster, "n3")
+        assert (status, job_id) == (200, placed_id) and place
     assert [fault for node in cluster.nodes.values() for fault in node.log_faults()] == []
 
     # The previous release now refuses new backups, the directory and its peers.

@@ -33,9 +33,15 @@ class TestCluster(VirtualCluster):
     __test__ = False
 
     def __init__(
-        self, count: int, *, seed: int, settings: dict[str, Any], read_zones: Callable[[], ZoneData] = ZoneData.of_package
+        self,
+        count: int,
+        *,
+        seed: int,
+        settings: dict[str, Any],
+        read_zones: Callable[[], ZoneData] = ZoneData.of_package,
+        latency_ms: int = 0,
     ) -> None:
-        weather = Weather(delay_ms=0, sync_ms=(0,) * count, clock_rates=(1.0,) * count, noticed_ms=0)
+        weather = Weather(delay_ms=latency_ms, sync_ms=(2 * latency_ms,) * count, clock_rates=(1.0,) * count, noticed_ms=0)
         made = make_settings({"cluster": {"group_count": GROUP_COUNT}, **settings})
         super().__init__(seed, running_loop(), made, ReplicaSettings(tick_ms=TICK_MS, raft=RaftConfig()), weather, read_zones=read_zones)
 
@@ -75,6 +81,12 @@ class TestCluster(VirtualCluster):
         ]
         return max(led)[1] if led else None
 
+    async def wait_for_format(self, version: int) -> None:
+        """Wait until every replica on every running node has switched to this data format."""
+        async with asyncio.timeout(30):
+            while any(node.face_now.replicas.group_state(group).format < version for node in self.up() for group in self.groups):  # noqa: ASYNC110
+                await asyncio.sleep(TICK_MS / 1000)
+
     async def wait_led(self) -> None:
         """Every group is led, and every node that is up knows by whom."""
         async with asyncio.timeout(30):
@@ -88,10 +100,13 @@ class TestCluster(VirtualCluster):
 
 @asynccontextmanager
 async def open_test_cluster(
-    count: int = 3, *, seed: int = 0, read_zones: Callable[[], ZoneData] = ZoneData.of_package, **settings: Any
+    count: int = 3, *, seed: int = 0, read_zones: Callable[[], ZoneData] = ZoneData.of_package, latency_ms: int = 0, **settings: Any
 ) -> AsyncIterator[TestCluster]:
-    """A running cluster with every group led; closed at the end of the block."""
-    cluster = TestCluster(count, seed=seed, read_zones=read_zones, settings=settings)
+    """A running cluster with every group led; closed at the end of the block.
+
+    With `latency_ms`, a message takes about that long, and an fsync twice as long.
+    """
+    cluster = TestCluster(count, seed=seed, read_zones=read_zones, settings=settings, latency_ms=latency_ms)
     for node in cluster.nodes.values():
         await node.start()
     try:

@@ -31,6 +31,11 @@ def open_api(node: Node) -> Api:
 
 async def call(node: Node, method: str, path: str, body: Any = None, **headers: str) -> Any:
     """The JSON of an answer; raises what a refusal stands for. Names of `headers` have `_` for `-`."""
+    return (await call_with_headers(node, method, path, body, **headers))[0]
+
+
+async def call_with_headers(node: Node, method: str, path: str, body: Any = None, **headers: str) -> tuple[Any, dict[str, str]]:
+    """Make a request as `call` does, and return the response's JSON and the headers that its handler set."""
     sent = CIMultiDict({"Host": "127.0.0.1"} | {name.replace("_", "-"): value for name, value in headers.items()})
     response, _ = await _apis[node].handle(method, path, sent, Body(b"" if body is None else json.dumps(body).encode()))
     if response.download is not None:
@@ -38,7 +43,7 @@ async def call(node: Node, method: str, path: str, body: Any = None, **headers: 
     told: Any = json.loads(response.body) if response.body else None
     if response.status >= 400:
         raise from_problem(told)
-    return told
+    return told, dict(line.decode().rstrip().split(": ", 1) for line in b"".join(response.headers).splitlines())
 
 
 class Body:

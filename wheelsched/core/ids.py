@@ -14,7 +14,7 @@ import struct
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
-from wheelsched.core.placed_keys import PLACE_IN_KEY
+from wheelsched.core.placed_keys import PLACE_IN_KEY, is_placed
 
 ID_BYTES = 16
 PARTITION_COUNT = 1024
@@ -62,12 +62,12 @@ def keyed_job_id(tenant: str, key: str) -> bytes:
     """Derive a job id from an idempotency key, so that a duplicate request reaches the same partition and row as the original.
 
     The id is a hash of the tenant and key. For a placed key (`placed_keys.py`), it is 64 bits of that hash between the time and the
-    partition that the key names. `key` must have been validated, so that only a placed key has a space.
+    partition that the key names.
     """
     # A tenant's name cannot contain NUL, so different (tenant, key) pairs never give the same bytes.
     hashing = _KEYED.copy()  # twice as fast as creating a new hash object
     hashing.update(f"{tenant}\0{key}".encode())
-    if " " not in key:
+    if " " not in key or not is_placed(key):
         return hashing.digest()
     place = bytes.fromhex(key[PLACE_IN_KEY])
     return place[:6] + hashing.digest()[:8] + place[6:]

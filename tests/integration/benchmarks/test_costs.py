@@ -26,7 +26,7 @@ from wheelsched.testing import open_test_node
 
 BATCH: Final = 100
 BATCHES: Final = 4
-CREATE_MAX, PAIR_MAX = 536, 930  # instructions a job, less than a hundredth above what it is
+CREATE_MAX, PAIR_MAX = 549, 926  # instructions a job, less than a hundredth above what it is
 
 pytestmark = [
     pytest.mark.virtual_time,

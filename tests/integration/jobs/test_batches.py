@@ -36,6 +36,14 @@ if BATCHES is None:
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TOKEN = format_token(bytes(range(16)), 3, 77)
 SURROGATE = '"\\ud83d"'
+# Two valid placed keys, and then near misses.
+PLACED_KEYS = [
+    f'"wheelsched-retry:{rest}"'
+    for rest in (
+        *("0123456789abcdef " + tail for tail in ("a-Z_0.", "x" * 128, "x" * 129, "", "a b", "a!", " a", "\\u0041")),
+        *(place + " a" for place in ("0123456789abcde", "0123456789abcdef0", "0123456789ABCDEF", "")),
+    )
+] + ['"wheelsched-retrx:0123456789abcdef a"']
 
 
 def deep(levels: int) -> str:
@@ -153,7 +161,7 @@ JOB_VALUES: dict[str, list[str]] = {
     "start_deadline_s": SECONDS,
     "target": ['{"type":"task"}', '{"type":"http"}'],
     "labels": ['{"a":"b"}', '{"a":"b","a":"c"}', '{"a":1}', '{"":"b"}', '{"é":"\\u00e9"}'],
-    "idempotency_key": ['"k1"', '"k 1"', '""', '"' + "~" * 255 + '"', '"' + "~" * 256 + '"', '"a\\"b"', '"\\u0041"', '"é"'],
+    "idempotency_key": ['"k1"', '"k 1"', '""', '"' + "~" * 255 + '"', '"' + "~" * 256 + '"', '"a\\"b"', '"\\u0041"', '"é"', *PLACED_KEYS],
     "payload_ref": ['"x"'],
     "que\\u0075e": ['"mail"'],
     "unknown": ["1"],
