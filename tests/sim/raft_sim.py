@@ -64,7 +64,7 @@ class Profile:
     clock_rates: tuple[float, ...]
 
     @classmethod
-    def draw(cls, rng: random.Random) -> Profile:
+    def draw(cls, rng: random.Random, *, announce_commits: bool = True) -> Profile:
         def some(*values: float) -> float:
             return rng.choice(values) if rng.random() < 0.5 else 0.0
 
@@ -76,6 +76,7 @@ class Profile:
             pre_vote=rng.random() < 0.6,
             check_quorum=rng.random() < 0.6,
             restart_grace=rng.random() < 0.5,
+            announce_commits=announce_commits,
             max_inflight=rng.choice((1, 2, 4, 64)),
             max_inflight_bytes=rng.choice((0, 0, 30)),
             max_msg_bytes=rng.choice((0, 1, 20)),
@@ -158,7 +159,7 @@ class Simulation:
     def __init__(self, seed: int, *, profile: Profile | None = None, trace: bool = False) -> None:
         self.seed = seed
         self.rng = random.Random(f"schedule {seed}")
-        self.profile = profile or Profile.draw(random.Random(f"profile {seed}"))
+        self.profile = profile or Profile.draw(random.Random(f"profile {seed}"), announce_commits=seed % 3 > 0)
         self.world = SimWorld(random.Random(f"network {seed}"), self.profile)
         self.world.on_reads = self._on_reads
         self.invariants = Invariants(self.world)

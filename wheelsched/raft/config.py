@@ -31,6 +31,7 @@ class RaftConfig:
 
     Sizes count payload bytes, and a limit of 0 means no limit.
 
+    `announce_commits`: send followers an empty append after each commit. Otherwise they learn of it from the next append or heartbeat.
     `max_inflight`, `max_inflight_bytes`: the most unacknowledged appends per peer, and their total size.
     `max_msg_bytes`: the most bytes in one append.
     `max_uncommitted`: proposals are dropped while this many bytes are uncommitted.
@@ -45,6 +46,7 @@ class RaftConfig:
     check_quorum: bool = True
     restart_grace: bool = True
     read_mode: ReadMode = ReadMode.SAFE
+    announce_commits: bool = True
     max_inflight: int = 64
     max_inflight_bytes: int = 4 * 1024 * 1024
     max_msg_bytes: int = 1024 * 1024

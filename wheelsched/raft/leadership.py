@@ -251,8 +251,8 @@ class Leadership:
             peer.replicate()
         # A match at or below the commit index cannot advance it.
         if peer.match > raft.commit and self.advance_commit():
-            self._broadcast()
-        elif peer.wants_commit(raft.commit):
+            self._announce_commit()
+        elif self._is_commit_urgent(peer) and peer.wants_commit(raft.commit):
             self._send_append(message.sender, peer, allow_empty=True)
         while peer.next <= raft.log.last_index and self._send_append(message.sender, peer, allow_empty=False):
             pass
@@ -292,7 +292,7 @@ class Leadership:
         """Record that the leader's own log is durable up to `index`. Only now does its copy count towards a quorum."""
         own = self.peers.get(self._raft.node_id)
         if own is not None and own.acknowledged(index) and self.advance_commit():
-            self._broadcast()
+            self._announce_commit()
 
     def on_configuration(self) -> None:
         """Adapt to an applied membership change: track the new set of peers, and recheck commits and reads against the new quorum."""
@@ -352,6 +352,21 @@ class Leadership:
         for node_id, peer in self.peers.items():
             if node_id != self._raft.node_id:
                 self._send_append(node_id, peer, allow_empty=True)
+
+    def _announce_commit(self) -> None:
+        for node_id, peer in self.peers.items():
+            if node_id != self._raft.node_id and self._is_commit_urgent(peer):
+                self._send_append(node_id, peer, allow_empty=True)
+
+    def _is_commit_urgent(self, peer: Progress) -> bool:
+        """Return whether a peer must learn of a commit now, and not from the next append or heartbeat.
+
+        Even without `announce_commits` that is so during a leadership transfer, and until the peer has been told that the term's first
+        entry and the latest membership change are committed.
+        """
+        return (
+            self._config.announce_commits or bool(self.transferee) or peer.sent_commit < max(self.first_own_index, self.pending_conf_index)
+        )
 
     def _send_append(self, to: int, peer: Progress, *, allow_empty: bool) -> bool:
         """Send one append or snapshot if flow control allows it, and return whether anything was sent."""

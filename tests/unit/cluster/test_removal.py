@@ -131,7 +131,8 @@ async def test_a_node_that_was_replaced_in_a_group_drops_rows_and_log_and_keeps_
             cluster._restart(leaving)
             await cluster.advance(2_000)
         await cluster.create(200)
-        assert 200 in jobs_of(newcomer) and jobs_of(leaving) == set()
+        await cluster.until(lambda: 200 in jobs_of(newcomer))
+        assert jobs_of(leaving) == set()
 
 
 async def test_nothing_is_dropped_by_a_member() -> None:
@@ -191,6 +192,7 @@ async def test_a_node_that_was_away_while_it_was_replaced_hears_so_when_it_asks_
     async with ReplicaCluster(4, voters=3, settings=SETTINGS) as cluster:
         await cluster.create_many(range(20))
         leaving = cluster.others(cluster.leader)[0]
+        await cluster.until(lambda: jobs_of(leaving))
         cluster.isolate(leaving)
         await swap(cluster, cluster.nodes[4], leaving)
         await cluster.create(30)

@@ -12,6 +12,7 @@ from wheelsched.cluster.replication.replica import Replica, StaggeredElectionTim
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import SnapshotInstaller, decode_description, staged_range
 from wheelsched.core.clock import Rng
+from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, HardState, Raft, RestoredState, decode_configuration
 from wheelsched.store import Store
@@ -63,7 +64,10 @@ def make_raft(
     timeouts = StaggeredElectionTimeouts(node_id, group, rng)
     # A sole voter has promised nothing to another leader, so it needs no grace period after a restart.
     alone = configuration.voters == (node_id,) and not configuration.is_joint
-    config = replace(settings.raft, group=group, restart_grace=settings.raft.restart_grace and not alone)
+    # Every node reads settings from its own replica of the meta group. Nothing waits for a follower of another group to apply an entry.
+    config = replace(
+        settings.raft, group=group, restart_grace=settings.raft.restart_grace and not alone, announce_commits=group == META_GROUP
+    )
     raft = Raft(node_id, config, restored, timeouts, reader=partial(raft_log.read, group))
     timeouts.raft = raft
     return raft, timeouts
