@@ -103,6 +103,7 @@ class Writer:
             self._limit_flows()
             self._succeed_without_result()
             self._decide_ahead()
+            self._claim_on_create()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -151,6 +152,17 @@ class Writer:
             self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
             self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
             self.enter(DATA, c.Complete(job_id, 1, self.replica.states[DATA].fencing, Outcome.SUCCEEDED, 0, error))
+
+    def _claim_on_create(self) -> None:
+        """Claim jobs in the entry that creates them: one that is due, one that is not, one of another queue, and then repeats of all."""
+        spec, cases = encode_spec(JobSpec()), (("q", 0), ("q", 1_000), ("r", 0))
+        creates = [
+            c.Create(keyed_job_id("a", f"new-{n}"), "a", queue, 1, -1, delay_ms, 0, 0, spec, b"1", bytes(16))
+            for n, (queue, delay_ms) in enumerate(cases)
+        ]
+        for _ in range(2):
+            self._now_ms += 2_000
+            self.enter(DATA, *creates, c.ClaimCreated([create.job_id for create in creates], "a", "q", 45_000, "w"))
 
     def _delete_finished(self) -> None:
         """Delete finished jobs of each status, and purge a job with a short-lived key when it is kept no longer."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import (
     attempts,
+    claim_created,
     cluster,
     events,
     fast_path,
@@ -42,6 +43,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.Cancel: jobs.cancel,
     c.Fire: jobs.fire,
     c.Claim: attempts.claim,
+    c.ClaimCreated: claim_created.claim_created,
     c.Complete: attempts.complete,
     c.Extend: attempts.extend,
     c.Expire: attempts.expire,

@@ -66,6 +66,7 @@ TRAITS: Final[dict[type[c.Command], Traits]] = {
     c.Purge: Traits(RepeatSafety.SAFE),
     # Attempts
     c.Claim: Traits(RepeatSafety.SAFE, needs_lease=True),
+    c.ClaimCreated: Traits(RepeatSafety.SAFE, needs_lease=True),
     c.Complete: Traits(RepeatSafety.SAFE, one_job=True),
     c.Extend: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
     c.Expire: Traits(RepeatSafety.SAFE, one_job=True, needs_lease=True),

@@ -120,6 +120,16 @@ class Claim(Command, frozen=True, tag="l"):
     is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rate_limit_rows.py`)
 
 
+class ClaimCreated(Command, frozen=True, tag="new"):
+    """Lease jobs that earlier commands of the same log entry create in one queue, if they are due. This command needs format 2."""
+
+    job_ids: list[bytes]
+    tenant: str
+    queue: str
+    lease_ms: int
+    worker: str = ""
+
+
 class Complete(Command, frozen=True, tag="d"):
     """Report the outcome of an attempt.
 
@@ -551,6 +561,7 @@ AnyCommand = (
     | Cancel
     | Fire
     | Claim
+    | ClaimCreated
     | Complete
     | Extend
     | Expire

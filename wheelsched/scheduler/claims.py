@@ -54,6 +54,10 @@ class RemoteClaimHook(Protocol):
         """Offer the ready jobs that no worker on this node is waiting for to the nodes whose workers are (`QueueState.remote_demand`)."""
         ...
 
+    def has_starved(self, queue: QueueState) -> bool:
+        """Return whether a node has waited so long for a job of this queue that it goes ahead of the local waiters."""
+        ...
+
     def serve_starved(self, queue: QueueState) -> None:
         """Offer ready jobs to a node that has waited too long, ahead of the local waiters."""
         ...
@@ -183,7 +187,7 @@ class Claims:
     ) -> tuple[QueueState, Reservation] | list[ClaimedJob] | None:
         """Wait as a long poll until there are jobs or `deadline` (event loop time) passes.
 
-        Return a queue and the jobs reserved in it, or jobs that another node has already leased, or None if there are no jobs.
+        Return a queue and the jobs reserved in it, or jobs that are already leased, or None if there are no jobs.
         """
         if deadline <= self._loop.time():
             return None
@@ -213,7 +217,7 @@ class Claims:
     @staticmethod
     def _time_out(waiter: Waiter) -> None:
         if waiter.is_promised:
-            # Another node is claiming jobs for this waiter. Timing out now would force them to be released again.
+            # Jobs are already being claimed for this waiter. Timing out now would force them to be released again.
             waiter.is_late = True
         elif not waiter.future.done():
             waiter.future.set_result(None)
@@ -315,7 +319,7 @@ class Claims:
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
     def end_promise(self, waiter: Waiter, jobs: list[ClaimedJob]) -> bool:
-        """End a long poll's wait for the jobs that another node was claiming for it. Return whether the poll accepted `jobs`.
+        """End a long poll's wait for the jobs that were being claimed for it. Return whether the poll accepted `jobs`.
 
         If `jobs` is empty, the waiter resumes waiting unless it has timed out or the node is stopping.
         """

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import insort
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -55,6 +55,7 @@ from wheelsched.scheduler import early_claim
 from wheelsched.scheduler.active_jobs import ActiveJobs
 from wheelsched.scheduler.backlog_inspector import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
+from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
@@ -233,6 +234,7 @@ class Dispatcher:
             watermark_ms=replicas.watermark_ms,
             group_count=group_count,
         )
+        replicas.before_entries = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started).before_entries
         self._refiller = Refiller(self.queues, self.loader, self._large_keys, self.claims, self.firing, self._suspended)
 
     # Start-up and changes of leadership.
@@ -390,7 +392,7 @@ class Dispatcher:
                         touched[queue] = None
         for lane in LANES:
             if ready[lane] or packed[lane]:
-                self._ready(group, lane, pack(ready[lane]) + b"".join(packed[lane]))
+                self._ready(group, lane, pack(ready[lane]) + b"".join(packed[lane]), claimed=claimed_on_create(effects))
         if self._large_keys.changed:
             unpark_keys(self._large_keys, self.claims)
         for queue in touched:
@@ -426,13 +428,18 @@ class Dispatcher:
         self.caps.unpark_all()
         self.claims.serve_soon(queue)
 
-    def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
-        """Add the packed records of a group's newly QUEUED jobs to their ready queues, and arrange to serve waiting claims."""
+    def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False, claimed: Collection[int] = ()) -> None:
+        """Add the packed records of a group's newly QUEUED jobs to their ready queues, and arrange to serve waiting claims.
+
+        Jobs whose serial numbers are in `claimed` are only counted, because the log entry that queued them has claimed them too.
+        """
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
                 continue
             waiting = early_claim.still_waiting(batch, self._replicas.job_cache) if is_fired else batch
+            if claimed:
+                waiting = without_serials(waiting, claimed)
             if is_fired and queue.settings.max_concurrency_per_key >= 0:
                 waiting = self._large_keys.without_large_keys(queue, lane, ready_index_of_flags(key << 3), waiting)
             queue.make_ready(group, lane, ready_index_of_flags(key << 3), waiting, len(batch) // TIMER_BYTES)

@@ -36,6 +36,7 @@ _SCAN: Final = 10
 _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.CreateFlow: lambda command: command.width,
     c.Claim: lambda command: len(command.jobs) * _ROW,
+    c.ClaimCreated: lambda command: len(command.job_ids) * _ROW,
     c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
     c.Purge: lambda command: command.limit / 2,
     c.WipeTenant: lambda command: command.limit,

@@ -155,7 +155,7 @@ class Leases:
                 job_id, state.attempt, fencing, lease_ms, lease_ms, deadline_ms, timeout_at_ms, False, state, b"", False, check_at_ms
             )
             heapq.heappush(heap, (check_at_ms, job_id, fencing))
-        if heap[0] is not first:
+        if heap[0] is not first and heap[0][0] < now_ms + IDLE_MS:  # the loop never sleeps longer than that
             self.wakeup.wake()
 
     def end_many(self, states: Sequence[JobState]) -> None:

@@ -669,7 +669,7 @@ class TenantCap(QueueState):
 class Waiter:
     """A long-polling claim that is waiting for jobs from one or more queues.
 
-    `future` resolves to a queue and a reservation to claim, to jobs that another node has already leased for it, or to None on timeout. The
+    `future` resolves to a queue and a reservation to claim, to jobs that have already been leased for it, or to None on timeout. The
     waiter leaves all its queues in the same loop iteration in which any node promises it jobs, so it is never promised jobs twice.
     """
 
@@ -683,7 +683,7 @@ class Waiter:
         self.lease_ms = lease_ms
         self.worker = worker
         self.number = next(self._numbers)
-        self.is_promised = False  # another node is claiming jobs for it
+        self.is_promised = False  # another node or `ClaimOnCreate` is claiming jobs for it
         self.is_late = False  # it timed out while `is_promised` was set
         self.is_enqueued = False
         self.future: asyncio.Future[tuple[QueueState, Reservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()

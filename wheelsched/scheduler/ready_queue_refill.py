@@ -20,6 +20,8 @@ from wheelsched.scheduler.timer_loader import TimerLoader
 # One refill reads this many index rows and their states, which takes about 4 ms.
 REFILL_ROWS = 512
 REFILL_INTERVAL_S = 0.02
+# The interval while no ready queue has overflowed. It must stay well below `suspended_leases.STALL_MS`.
+IDLE_INTERVAL_S = 0.06
 
 
 class Refiller:
@@ -49,7 +51,7 @@ class Refiller:
         while True:
             self._suspended.tick()  # stall detection borrows this loop, because a timer of its own would cost an idle node CPU
             if not await self.run_once():
-                await asyncio.sleep(REFILL_INTERVAL_S)
+                await asyncio.sleep(REFILL_INTERVAL_S if self._queues.spilled() else IDLE_INTERVAL_S)
 
     async def run_once(self) -> bool:
         """Read one slice for each ready queue that is running low. Return False if there was nothing to do."""

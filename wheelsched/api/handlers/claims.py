@@ -61,7 +61,10 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     if model.worker is not UNSET:
         check_name(worker, "/worker", "worker")
         node.workers.note_claim(request.tenant, worker, queues)
-    claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
+    claim: Claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
+    if ends and not wait_ms and node.remote_claims is not None and _are_plain_successes(node, ends):
+        # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
+        claim = partial(claim, trusts_hints=True)
     jobs: list[ClaimedJob] = []
     results = b""
     # Hold a fair-queue slot while taking jobs that are ready, but not while waiting for more.
@@ -119,8 +122,11 @@ def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: i
         if queue.may_take() < jobs_max:
             return False
         ready += queue.ready_count
-    if ready < jobs_max:
-        return False
+    return ready >= jobs_max and _are_plain_successes(node, ends)
+
+
+def _are_plain_successes(node: Node, ends: list[End]) -> bool:
+    """Return whether all `ends` are successes of jobs that are leased on this node, and whose end cannot make another job due."""
     lease_of = node.dispatcher.leases.get
     for end in ends:
         if type(end) is not tuple or end[3] != _SUCCEEDED or (lease := lease_of(end[0])) is None or lease.state.run is not None:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
 
@@ -166,6 +166,8 @@ class MultiRaft:
         self._stopping = False
         self._stop_at_ms = 0
         self.fires_along = True
+        # Called with each group's waiting commands and the timestamp just before they become log entries. It may propose more commands.
+        self.before_entries: Callable[[Iterable[tuple[int, Sequence[Proposal | ProposalRun]]], int], None] = lambda _inboxes, _ms: None
         self.iteration_count = 0
         self.entry_count = 0
         self.dropped_count = 0  # invalid or excess messages from peers
@@ -594,6 +596,8 @@ class MultiRaft:
         # All groups tick together, so that their heartbeats to a peer share one send.
         is_beat = self._tick_count % self.settings.raft.heartbeat_tick == 0
         for replica in self._replicas.values():
+            if replica.leading and not replica.has_others:
+                continue  # it has no peer to send heartbeats to, and no lease to renew
             if is_beat:
                 self._leaderships.renew(replica, now_ms)
             replica.raft.tick()
@@ -623,6 +627,8 @@ class MultiRaft:
         if not busy:
             return
         stamp_ms, is_synced = self._clock.wall_ms(), self._writer.proposed <= self._writer.synced
+        if is_synced:
+            self.before_entries(((group, self._replicas[group].inbox) for group in busy), stamp_ms)
         self._inboxes.busy = {}
         for group in busy:
             replica = self._replicas[group]

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from wheelsched.cluster.replication import MultiRaft, propose_each
+from wheelsched.cluster.replication import MultiRaft, ReplyBatch, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, Reachability
 from wheelsched.cluster.routing.rpc import Rpc, encode
@@ -371,11 +371,36 @@ class LeaderRouter:
         if replicas.groups_share_fate:
             # No shield is needed: a caller that disconnects cancels only its future, and the commands stay queued.
             return await replicas.propose_many(pairs, urgent=_is_urgent(pairs)).future
-        answers = await asyncio.shield(self._propose_all(pairs))
+        if (batch := self._propose_if_all_led(pairs)) is None:
+            answers = await asyncio.shield(self._propose_all(pairs))
+        else:
+            outcomes: Sequence[Reply | Exception] = await batch.future
+            if _ONLY_REPLIES.issuperset(map(type, outcomes)):
+                return batch.future.result()
+            answers = await asyncio.shield(self._propose_lost_again(pairs, outcomes))
         if len(answers) == 1 and answers[0].reply is None:
             answer = _public_result(answers[0])
             raise BY_CODE.get(answer.code, WheelschedError)(answer.detail)
         return [answer.reply or _as_rejection(answer) for answer in answers]
+
+    def _propose_if_all_led(self, pairs: Sequence[tuple[int, AnyCommand]]) -> ReplyBatch | None:
+        """Queue the commands if this node leads all their groups, which needs no task. Otherwise queue nothing and return None."""
+        if not pairs or self.leader_of(pairs[0][0]) != self.own_id:
+            return None
+        try:
+            return self._replicas.propose_many(pairs, urgent=_is_urgent(pairs), each=True)
+        except Unavailable:
+            return None
+
+    async def _propose_lost_again(
+        self, pairs: Sequence[tuple[int, AnyCommand]], outcomes: Sequence[Reply | Exception]
+    ) -> list[CommandResult]:
+        """Return the results of commands that were proposed here, after sending those that a change of leader lost to the new leader."""
+        answers = _as_results(outcomes)
+        lost = [index for index, answer in enumerate(answers) if answer.code == NOT_LEADER]
+        for index, answer in zip(lost, await self._propose_all([pairs[index] for index in lost]), strict=True):
+            answers[index] = answer
+        return answers
 
     async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandResult]:
         maybe: set[int] = set()
@@ -414,8 +439,7 @@ class LeaderRouter:
             return [_MAYBE] * len(indexes)
 
     async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[CommandResult]:
-        results = await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs))
-        return [CommandResult(result) if isinstance(result, Reply) else _failed(result) for result in results]
+        return _as_results(await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs)))
 
     async def propose_led(self, group: int, command: AnyCommand) -> Reply:
         """Propose a command to a group that this node leads, without forwarding or retries, and return its reply."""
@@ -485,6 +509,7 @@ _UNKNOWN: Final = CommandResult(None, OutcomeUnknown.code, "no node responded in
 _MAYBE: Final = CommandResult(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
 _NO_LEADER: Final = CommandResult(None, NOT_LEADER, NO_LEADER)
+_ONLY_REPLIES: Final = frozenset({Reply})
 _command_of: Final = itemgetter(1)
 
 
@@ -496,6 +521,10 @@ async def _wait_for_leader() -> None:
 
 def _now_s() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _as_results(outcomes: Sequence[Reply | Exception]) -> list[CommandResult]:
+    return [CommandResult(outcome) if isinstance(outcome, Reply) else _failed(outcome) for outcome in outcomes]
 
 
 def _failed(error: Exception) -> CommandResult:

@@ -17,7 +17,7 @@ is resent every second in case a message was lost.
 
 A claim that does not wait uses *hints* instead: each node responds to a demand with what it has ready. The claim takes jobs from the nodes
 that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims share
-one request per node.
+one request per node. Only a claim that reports plain successes makes do with recent hints.
 """
 
 from __future__ import annotations
@@ -269,9 +269,20 @@ class RemoteClaims:
     # Claims.
 
     async def claim(
-        self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
+        self,
+        tenant: str,
+        queues: Sequence[str],
+        *,
+        jobs_max: int,
+        lease_ms: int | None,
+        wait_ms: int,
+        worker: str,
+        trusts_hints: bool = False,
     ) -> list[ClaimedJob]:
-        """Claim jobs like `AttemptService.claim`, but from all nodes, roughly oldest first."""
+        """Claim jobs like `AttemptService.claim`, but from all nodes, roughly oldest first.
+
+        With `trusts_hints`, a claim that finds no job here does not ask peers that have recently reported having none.
+        """
         until_ms = self._clock.mono_ms() + wait_ms
         wanted = _ClaimRequest(tenant, list(queues), jobs_max, lease_ms, worker)
         asked: set[int] = set()
@@ -297,7 +308,14 @@ class RemoteClaims:
         share_ms = self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS)
         if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in states)):
             return []
+        if trusts_hints and all(self._is_empty_elsewhere(queue) and not queue.needs_share for queue in states):
+            return []
         return await self._search(wanted, states)
+
+    def _is_empty_elsewhere(self, queue: QueueState) -> bool:
+        """Return whether every peer has recently said that it has no ready job in this queue."""
+        hints, now_ms = self._hints.get(queue, {}), self._clock.mono_ms()
+        return all(node in hints and hints[node].is_empty and now_ms < hints[node].until_ms for node in self._nodes)
 
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
@@ -474,6 +492,9 @@ class RemoteClaims:
 
     def on_surplus(self, queue: QueueState) -> None:
         self.offers.on_surplus(queue)
+
+    def has_starved(self, queue: QueueState) -> bool:
+        return bool(self.offers.starved(queue))
 
     def serve_starved(self, queue: QueueState) -> None:
         self.offers.serve_starved(queue)

@@ -218,14 +218,17 @@ class Offers:
 
     def serve_starved(self, queue: QueueState) -> None:
         """Offer one job to the node that has waited longest, if it has waited at least `STARVED_MS`."""
+        if starved := self.starved(queue):
+            self._offer(min(starved)[1], queue, 1)
+
+    def starved(self, queue: QueueState) -> list[tuple[int, int]]:
+        """Return (start of the wait, node) for each node that has waited at least `STARVED_MS` for a job of the queue."""
         now_ms = self._clock.mono_ms()
-        starved = [
+        return [
             (demand.since_ms, node)
             for node, demand in self._demand.get(queue, {}).items()
             if demand.is_wanting(now_ms) and not demand.is_offered and now_ms - demand.since_ms >= STARVED_MS
         ]
-        if starved:
-            self._offer(min(starved)[1], queue, 1)
 
     def _offer(self, node: int, queue: QueueState, count: int) -> bool:
         """Reserve up to `count` jobs and start offering them to a node. Return False if no job can be reserved now."""

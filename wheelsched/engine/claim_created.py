@@ -1,0 +1,32 @@
+"""The rule that leases jobs in the log entry that creates them. `scheduler/claim_on_create.py` decides when to use it."""
+
+from __future__ import annotations
+
+from wheelsched.engine import attempts, jobs
+from wheelsched.engine.context import ApplyContext
+from wheelsched.model.commands import Claim, ClaimCreated, Fire, Reply
+from wheelsched.model.effects import JobsChanged
+
+
+def claim_created(context: ApplyContext, command: ClaimCreated) -> Reply:
+    """Lease those of the listed jobs that this entry has created in the command's queue and that are due.
+
+    A create that repeats an idempotency key makes no job. The earlier job is left alone, because it may already be in a ready queue, or
+    belong to another queue with other limits. The reply's `states` has one item per listed job, as for a `Claim`.
+    """
+    if context.group_state.format < 2:
+        return Reply(states=(None,) * len(command.job_ids))
+    created = {
+        state.job_id
+        for effect in context.effects
+        if type(effect) is JobsChanged and effect.cause == "create"
+        for state in effect.afters
+        if state.queue == command.queue and state.tenant == command.tenant and state.run is None and not state.callback
+    }
+    jobs.fire(context, Fire(context.stamp_ms))
+    new_jobs = [(job_id, 1) for job_id in command.job_ids if job_id in created]
+    reply = attempts.claim(context, Claim(new_jobs, command.lease_ms, command.worker))
+    if len(new_jobs) == len(command.job_ids):
+        return reply
+    states = iter(reply.states)
+    return Reply(states=tuple([next(states) if job_id in created else None for job_id in command.job_ids]))
