@@ -43,7 +43,6 @@ DRAIN_S_MAX = 1_800.0
 SECOND_MS = 1_000.0
 PRECISE, FLEXIBLE = "precise", "flexible"
 SCHEDULE_BATCH = 200
-SCHEDULES_PER_S = 1_600  # what a busy machine creates
 OCCURRENCE_US_MAX = 10.0
 # The timing wheel starts to work on a second's timers up to 1,024 ms before it.
 BEFORE_MS = 1_100
@@ -98,10 +97,12 @@ async def _create(lines: list[Connection], kind: str, count: int, due_ms: float,
     await pump(lines, repeated(batches, count // size), seconds_max=1_200, progress=f"creating {kind} jobs by {size:,}")
 
 
-async def measure_schedules(node: Node, *, count: int, lead_s: int, is_cron: bool, workers: int, rss_mib_max: float) -> list[Figure]:
+async def measure_schedules(
+    node: Node, *, count: int, create_s: float, lead_s: int, is_cron: bool, workers: int, rss_mib_max: float
+) -> list[Figure]:
     """Create `count` hourly schedules that are due at the same instant, measure that instant, and check that each runs once."""
     step_ms = 60_000 if is_cron else 1_000
-    due_ms = math.ceil((now_ms() + (count / SCHEDULES_PER_S + max(lead_s, 3)) * 1000) / step_ms) * step_ms
+    due_ms = math.ceil((now_ms() + (create_s + max(lead_s, 3)) * 1000) / step_ms) * step_ms
     timing = {"cron": f"{due_ms // 60_000 % 60} * * * *", "time_zone": "Europe/Berlin"}
     batches = (
         _schedule_batch(
@@ -113,7 +114,7 @@ async def measure_schedules(node: Node, *, count: int, lead_s: int, is_cron: boo
         await pump(lines, batches, seconds_max=1_200, progress=f"creating schedules by {SCHEDULE_BATCH}")
     from_ms = max(due_ms - max(lead_s, 3) * 1000, now_ms())
     if due_ms - from_ms < 2 * BEFORE_MS:
-        raise BenchmarkFailed("creating took too long; try fewer schedules")
+        raise BenchmarkFailed("creating took too long; lower --schedules-per-s")
     await asyncio.sleep((from_ms - now_ms()) / 1000)
     cpu_before_s = node.cpu_s()
     others_late_ms = await _run_others(node, from_ms + 200, due_ms - BEFORE_MS - 500)
@@ -177,6 +178,7 @@ def main() -> int:
     parser.add_argument("--flexible", type=int, default=1_000_000, help="a multiple of 1,000 (1,000,000)")
     parser.add_argument("--precise", type=int, default=10_000, help="a multiple of 1,000 (10,000)")
     parser.add_argument("--schedules", type=int, default=0, help="measure this many hourly schedules instead of jobs, such as 100,000")
+    parser.add_argument("--schedules-per-s", type=int, default=1_200, help="the rate of creating them to allow time for (1,200)")
     parser.add_argument("--lead-s", type=int, default=SchedulerSettings().occurrence_lead_s, help="scheduler.occurrence_lead_s")
     parser.add_argument("--interval", action="store_true", help="use every_s instead of cron, which saves waiting for a whole minute")
     parser.add_argument("--workers", type=int, default=8, help="connections that claim batches of 100 (8)")
@@ -185,6 +187,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.schedules:
         options = {"lead_s": arguments.lead_s, "workers": arguments.workers, "rss_mib_max": arguments.rss_mib_max}
+        options["create_s"] = arguments.schedules / arguments.schedules_per_s
         with running_node({"scheduler.occurrence_lead_s": arguments.lead_s}) as node:
             figures = run_loop(measure_schedules(node, count=arguments.schedules, is_cron=not arguments.interval, **options))
         return report(f"top of the hour, {arguments.schedules:,} hourly schedules", figures, check=arguments.check)

@@ -87,6 +87,7 @@ class Simulation:
     def __init__(self, seed: int, *, steps: int = STEPS_DEFAULT) -> None:
         self.rng = random.Random(f"schedules {seed}")
         self.steps = steps
+        self.decides_ahead = seed % 3 == 2
         self.log: list[str] = []
         choose = self.rng.choice
         self.zones = ZoneFiles()
@@ -105,12 +106,12 @@ class Simulation:
         self.held: list[ClaimedJob] = []
         self.wall_max_ms = self.node.now_ms
         self.occurrence_count = 0
-        self.decides_ahead = seed % 3 == 2
-        self.ahead: dict[bytes, int] = {}  # the runs that are decided ahead, with their schedule's version at the time
+        self.ahead: dict[bytes, int] = {}  # the schedule's version when a run was decided ahead, by the run's id and serial
         self.moves = self._choose_moves()
 
     def _new_known(self, name: str) -> Known:
-        every_ms = self.rng.choice((SECOND_MS, MINUTE_MS, MINUTE_MS, IN_ZONE))
+        # A schedule that runs every second leaves no time to decide ahead.
+        every_ms = self.rng.choice((MINUTE_MS if self.decides_ahead else SECOND_MS, MINUTE_MS, MINUTE_MS, IN_ZONE))
         return Known(name, every_ms, self.rng.choice((0.0, 0.0, 0.6, 1.5)) * every_ms / 1_000)
 
     def _choose_moves(self) -> list[tuple[str, Callable[[], Coroutine[Any, Any, object]], int]]:
