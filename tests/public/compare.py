@@ -137,6 +137,8 @@ class Http:
             if word.startswith("#"):
                 candidates = [self._model(word[1:], each[1:], is_request) for each in new if each.startswith("#")]
                 yield from min(candidates, key=len, default=[f" is no longer a {word[1:]}"])
+            elif word == "string" and not is_request and any(each.startswith("=") for each in new):
+                continue  # a response is still a string if the document now lists its values
             elif word not in ("!", *new) and not (word.startswith("=") and "string" in new) and (is_request or word != "null"):
                 yield f" can no longer be {word.lstrip('=')}"
 

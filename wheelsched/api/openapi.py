@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable
 from functools import cache
@@ -11,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.api.routes import ROUTES, Param, Route
-from wheelsched.core.errors import BY_CODE
+from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
 from wheelsched.core.schemas.attempts import BatchCompletion, BatchHeartbeat
 from wheelsched.core.schemas.base import NAME_PATTERN
@@ -24,6 +25,9 @@ from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.tenants import scope_name
 
 _REF: Final = "#/components/schemas/{name}"
+_REF_PATTERN: Final = re.compile(r'(?<="#/components/schemas/)\w+(?=")')
+# Ends the name of the copy that responses use of a model that requests have too.
+_OUTPUT: Final = "Output"
 _JOB_ID: Final = "job_01h455vb4pex5vsknk084sn02q"
 _TOKEN_ID: Final = "tok_" + "0123456789" * 2
 _TOKEN: Final = "att_" + "0" * 20 + "1h455vb4pex5vsknk084sn02qv"
@@ -160,7 +164,41 @@ def _schemas() -> dict[str, Any]:
         _plain(schema)
         if name in _EXAMPLES:
             schema["examples"] = [_EXAMPLES[name]]
-    return components
+    components["Problem"]["properties"]["code"] |= {
+        "enum": sorted([*BY_CODE, WheelschedError.code]),
+        "description": "Identifies the error. A later release may add codes; handle an unknown one by its `status`.",
+    }
+    return _with_open_responses(components)
+
+
+def _with_open_responses(components: dict[str, Any]) -> dict[str, Any]:
+    """Return the schemas with unknown fields allowed in responses, so that a generated client keeps working when a release adds one.
+
+    Requests still reject unknown fields, so a model that occurs in both gets a second schema for responses.
+    """
+    requested = _reachable(components, [route.body.__name__ for route in ROUTES if route.body is not None and route.body is not bytes])
+    returned = _reachable(components, components.keys() - requested)
+    schemas = {name: schema for name, schema in components.items() if name in requested}
+
+    def renamed(name: str) -> str:
+        return name + _OUTPUT if name in requested else name
+
+    for name in filter(returned.__contains__, components):
+        schema = json.loads(_REF_PATTERN.sub(lambda found: renamed(found[0]), json.dumps(components[name])))
+        schema.pop("additionalProperties", None)
+        schemas[renamed(name)] = schema | {"title": renamed(name)}
+    return schemas
+
+
+def _reachable(components: dict[str, Any], names: Iterable[str]) -> set[str]:
+    """Return `names` and the names of all schemas that they refer to, directly or not."""
+    found: set[str] = set()
+    pending = list(names)
+    while pending:
+        if (name := pending.pop()) not in found:
+            found.add(name)
+            pending += _REF_PATTERN.findall(json.dumps(components[name]))
+    return found
 
 
 def _plain(schema: Any) -> None:
@@ -271,7 +309,7 @@ def _ref(model: type) -> dict[str, str]:
 
 def _responses() -> dict[str, Any]:
     """Return a shared response definition for each error status, listing the problem codes that it can carry."""
-    codes: dict[int, list[str]] = {500: ["internal"]}
+    codes: dict[int, list[str]] = {WheelschedError.status: [WheelschedError.code]}
     for code, error in BY_CODE.items():
         codes.setdefault(error.status, []).append(code)
     return {

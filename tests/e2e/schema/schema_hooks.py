@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 import schemathesis
+from schemathesis.core.failures import AcceptedNegativeData
 
 WAIT_S_MAX = 0.05
 BACKFILL_MAX = timedelta(minutes=1)
@@ -28,3 +29,11 @@ def before_call(context: Any, case: schemathesis.Case, **_: Any) -> None:
             start, end = datetime.fromisoformat(body["from"]), datetime.fromisoformat(body["to"])
             if end - start > BACKFILL_MAX:
                 body["to"] = (start + BACKFILL_MAX).isoformat()
+
+
+@schemathesis.hook
+def filter_failure(context: Any, failure: Any, case: schemathesis.Case, response: schemathesis.Response) -> bool:
+    """Accept a 200 for an invalid batch if it rejects an item: items fail one by one."""
+    if not isinstance(failure, AcceptedNegativeData) or response.status_code != 200:
+        return True
+    return not any(result["status"] >= 400 for result in response.json().get("results", ()))

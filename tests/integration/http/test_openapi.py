@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from typing import Any
 
 import jsonschema
@@ -11,6 +12,7 @@ import pytest
 from tests.harness.serving import serving
 from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES
+from wheelsched.core.errors import BY_CODE
 
 DOCUMENT = openapi.as_dict()
 HTTP_METHODS = {"get", "put", "post", "patch", "delete"}
@@ -31,12 +33,51 @@ def test_every_route_is_in_it_and_nothing_else() -> None:
 def validator_of(schema: dict[str, Any]) -> jsonschema.Draft202012Validator:
     text = json.dumps({"schema": schema, "$defs": DOCUMENT["components"]["schemas"]}).replace("#/components/schemas/", "#/$defs/")
     whole = json.loads(text)
+    for model in whole["$defs"].values():
+        model["additionalProperties"] = False  # clients must allow new fields, but this release may send only documented ones
     return jsonschema.Draft202012Validator({"$defs": whole["$defs"], **whole["schema"]})
 
 
 @pytest.mark.parametrize("name", sorted(openapi._EXAMPLES))
 def test_examples_fit_their_schemas(name: str) -> None:
     validator_of({"$ref": f"#/components/schemas/{name}"}).validate(openapi._EXAMPLES[name])
+
+
+def parts_of(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield every object in `schema`, following references."""
+    if isinstance(schema, dict):
+        yield schema
+        if "$ref" in schema:
+            section, name = schema["$ref"].split("/")[2:]
+            yield from parts_of(DOCUMENT["components"][section][name])
+    for inner in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
+        yield from parts_of(inner)
+
+
+def models_in(part: str) -> list[dict[str, Any]]:
+    messages = [operation.get(part) for item in DOCUMENT["paths"].values() for operation in item.values()]
+    return [schema for schema in parts_of(messages) if "properties" in schema]
+
+
+def test_every_array_says_what_its_items_are() -> None:
+    assert [schema for schema in parts_of(DOCUMENT) if schema.get("type") == "array" and not schema.get("items")] == []
+
+
+@pytest.mark.parametrize("item", [{"outcome": "suceeded"}, {"outcome": "succeeded", "reslt": 1}])
+def test_a_misspelled_completion_does_not_fit_a_batch(item: dict[str, Any]) -> None:
+    for name in ("CompletionBatch", "ClaimRequest"):
+        validator = validator_of({"$ref": f"#/components/schemas/{name}"})
+        assert validator.is_valid({"completions": [{"token": "t", "outcome": "succeeded"}]})
+        assert not validator.is_valid({"completions": [{"token": "t", **item}]})
+
+
+def test_responses_allow_new_fields_and_requests_do_not() -> None:
+    assert {model["title"] for model in models_in("responses") if "additionalProperties" in model} == set()
+    assert {model.get("additionalProperties") for model in models_in("requestBody")} == {False}
+
+
+def test_the_error_codes_are_listed() -> None:
+    assert set(DOCUMENT["components"]["schemas"]["Problem"]["properties"]["code"]["enum"]) == {*BY_CODE, "internal"}
 
 
 async def test_answers_fit_their_schemas() -> None:

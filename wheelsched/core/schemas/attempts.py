@@ -7,11 +7,12 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Instant, Json, LeaseS, Model, Name, ResponseModel, Result
+from wheelsched.core.schemas.base import BATCH_LENGTH, Instant, Json, LeaseS, Model, Name, ResponseModel, Result, batch_item
 from wheelsched.core.schemas.enums import OutcomeName, OutcomeShown, StatusName, TriggerName
 from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
 
-_COMPLETIONS: Final = {"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchCompletion"}}
+_Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
+_UP_TO_A_BATCH: Final = {"maxItems": limits.BATCH_ITEMS_MAX}
 
 
 class ClaimRequest(Model, kw_only=True):
@@ -31,7 +32,7 @@ class ClaimRequest(Model, kw_only=True):
     ) = UNSET
     worker: Name | UnsetType = UNSET
     completions: (
-        Annotated[list[Raw], Meta(description="Attempts to complete before new jobs are claimed.", extra_json_schema=_COMPLETIONS)]
+        Annotated[_Completions, Meta(description="Attempts to complete before new jobs are claimed.", extra_json_schema=_UP_TO_A_BATCH)]
         | UnsetType
     ) = UNSET
 
@@ -75,16 +76,11 @@ class BatchCompletion(Completion, kw_only=True):
 
 
 class HeartbeatBatch(Model, kw_only=True):
-    heartbeats: Annotated[
-        list[Raw],
-        Meta(
-            min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchHeartbeat"}}
-        ),
-    ]
+    heartbeats: Annotated[list[Annotated[Raw, batch_item("BatchHeartbeat")]], BATCH_LENGTH]
 
 
 class CompletionBatch(Model, kw_only=True):
-    completions: Annotated[list[Raw], Meta(min_length=1, extra_json_schema=_COMPLETIONS)]
+    completions: Annotated[_Completions, BATCH_LENGTH]
 
 
 class Attempt(ResponseModel, kw_only=True):

@@ -59,6 +59,14 @@ SpreadS = Annotated[float, Meta(ge=0, le=limits.WINDOW_S_MAX, description="Sprea
 TimeoutS = Annotated[float, Meta(ge=limits.TIMEOUT_S_MIN, le=limits.TIMEOUT_S_MAX, description="How long one attempt may run, in seconds.")]
 
 
+def batch_item(model_name: str) -> Meta:
+    """Name the model of a batch's items, for the OpenAPI document. Items are decoded one by one, so that an invalid one fails alone."""
+    return Meta(extra_json_schema={"$ref": f"#/components/schemas/{model_name}"})
+
+
+BATCH_LENGTH: Final = Meta(min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX})
+
+
 class Model(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The base class of request bodies. Unknown fields are rejected, and every optional field must default to `UNSET`."""
 

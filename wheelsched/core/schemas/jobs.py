@@ -9,7 +9,21 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
 from wheelsched.core.placed_keys import KEY_PATTERN
-from wheelsched.core.schemas.base import NAME_PATTERN, DelayS, Instant, Json, Labels, Model, Name, ResponseModel, Result, SpreadS, TimeoutS
+from wheelsched.core.schemas.base import (
+    BATCH_LENGTH,
+    NAME_PATTERN,
+    DelayS,
+    Instant,
+    Json,
+    Labels,
+    Model,
+    Name,
+    ResponseModel,
+    Result,
+    SpreadS,
+    TimeoutS,
+    batch_item,
+)
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
 
 
@@ -163,11 +177,7 @@ class BatchJob(JobCreate, kw_only=True):
 
 
 class JobBatch(Model, kw_only=True):
-    # Items are decoded one by one, so that an invalid item fails alone. Their type is declared only for the OpenAPI document.
-    jobs: Annotated[
-        list[Raw],
-        Meta(min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/BatchJob"}}),
-    ]
+    jobs: Annotated[list[Annotated[Raw, batch_item("BatchJob")]], BATCH_LENGTH]
     spread_s: SpreadS | UnsetType = UNSET
 
 

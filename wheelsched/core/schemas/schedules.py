@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import DelayS, Instant, Json, Model, Name, ResponseModel, Result
+from wheelsched.core.schemas.base import BATCH_LENGTH, DelayS, Instant, Json, Model, Name, ResponseModel, Result, batch_item
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy, PriorityName, StatusName
 from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
 from wheelsched.core.schemas.queues import PauseInfo
@@ -156,12 +156,7 @@ class SchedulePreview(_ScheduleFields, kw_only=True):
 
 
 class ScheduleBatch(Model, kw_only=True):
-    schedules: Annotated[
-        list[Raw],
-        Meta(
-            min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX, "items": {"$ref": "#/components/schemas/ScheduleCreate"}}
-        ),
-    ]
+    schedules: Annotated[list[Annotated[Raw, batch_item("ScheduleCreate")]], BATCH_LENGTH]
 
 
 class Interval(Model, kw_only=True):
