@@ -1,5 +1,5 @@
 # make setup | test | soak | demo | chaos | bench | conformance | lint | docs | release-record | dist | image | image-test | chart | clean.
-# Everything lives in .venv; nothing outside the tree is touched.
+# Everything lives in .venv and sdk/typescript/node_modules; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
 SHELL := /bin/bash -eu -o pipefail
@@ -22,6 +22,11 @@ LANES := -n 4 --dist loadgroup
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
 WITHOUT_HOSTS := 2>&1 | sed -E '/is ignored: it is neither/d; s,(https?|file)://[^ ]*,(index),g' >&2
+TYPESCRIPT := sdk/typescript
+NPM := npm --prefix $(TYPESCRIPT) --silent
+# Empty without Node.js 20 or later. The TypeScript SDK is then neither linted nor tested.
+NODE_STAMP := $(shell sh $(TYPESCRIPT)/has-node && echo $(TYPESCRIPT)/node_modules/.installed)
+NO_NODE := echo "Node.js 20 or later was not found: skipping the TypeScript SDK"
 VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py)
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
@@ -49,8 +54,15 @@ $(VENV)/.extra-%: $(STAMP)
 	@echo "installing the extra '$*'"
 	@$(PIP_INSTALL) -r $@ $(WITHOUT_HOSTS)
 
+$(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package-lock.json
+	@echo "installing the TypeScript SDK's compiler and linter"
+	@npm --prefix $(TYPESCRIPT) ci --loglevel error $(WITHOUT_HOSTS)
+	@touch $@
+
 # Cheap first: a broken unit is told within seconds. One run, so that the last line counts everything.
-test: $(VENV)/.extra-test
+test: $(VENV)/.extra-test $(NODE_STAMP)
+	@echo "== the TypeScript SDK"
+	@$(if $(NODE_STAMP),$(NPM) test,$(NO_NODE))
 	@echo "== the whole without the compiled parts"
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_TESTS)
 	@echo "== everything"
@@ -82,10 +94,11 @@ conformance: $(STAMP)
 cron-year: $(VENV)/.extra-test
 	@$(PYTHON) -m tests.sim.cron_year
 
-lint: $(VENV)/.extra-test $(VENV)/.extra-dev
+lint: $(VENV)/.extra-test $(VENV)/.extra-dev $(NODE_STAMP)
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m mypy
+	@$(if $(NODE_STAMP),$(NPM) run lint,$(NO_NODE))
 
 docs: $(VENV)/.extra-docs
 	@$(PYTHON) docs/build_site.py
@@ -117,4 +130,5 @@ chart: $(VENV)/.extra-test $(VENV)/.extra-release
 
 clean:
 	rm -rf build dist *.egg-info native/*.c wheelsched/_native/*.so demo-output .pytest_cache .hypothesis .mypy_cache .ruff_cache $(STAMP)
+	rm -rf $(addprefix $(TYPESCRIPT)/,node_modules dist build *.tgz)
 	find . -name __pycache__ -not -path './$(VENV)/*' -prune -exec rm -rf {} +

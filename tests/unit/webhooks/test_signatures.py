@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import time
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ KEY = "job_0123456789abcdef0123456789abcdef@2026-01-03T04:05:06.250Z"
 NOW_S = 1_767_413_106
 secrets = st.binary(min_size=1, max_size=64).map(lambda key: "whsec_" + b64encode(key).decode())
 OLD, NEW = "whsec_b2xk", "whsec_bmV3"
+VECTORS = [json.loads(line) for line in (Path(__file__).parents[2] / "vectors/webhooks.jsonl").read_text().splitlines()]
 
 
 @given(body=st.binary(max_size=2_000), secret=secrets, other=secrets)
@@ -55,6 +57,16 @@ def test_each_changed_byte_of_id_time_body_or_signature_is_refused(data: st.Data
         changed[name] = text
     with pytest.raises(InvalidSignature):
         verify(body, changed, NEW, now=lambda: NOW_S, tolerance_s=10**12)
+
+
+@pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
+def test_the_vectors_that_all_sdks_share(vector: dict[str, Any]) -> None:
+    arguments = b64decode(vector["body"]), vector["headers"], vector["secrets"]
+    if "error" in vector:
+        with pytest.raises(InvalidSignature, match=vector["error"]):
+            verify(*arguments, now=lambda: vector["now_s"])
+    else:
+        assert verify(*arguments, now=lambda: vector["now_s"]).idempotency_key == vector["key"]
 
 
 def test_during_a_rotation_both_secrets_are_good() -> None:

@@ -1,0 +1,64 @@
+import { Blobs } from "./blobs.js";
+import { encode } from "./codec.js";
+import { type AnyPayloads, Jobs } from "./jobs.js";
+import { Queues } from "./queues.js";
+import { Schedules } from "./schedules.js";
+import { bodyOf, type CallOptions, type ClientOptions, Transport } from "./transport.js";
+
+export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" | "signal"> {
+  /** The JSON body, with fields in camel case. */
+  body?: object | undefined;
+  /** Makes a POST safe to retry. Without it, a POST is retried only if the server accepted nothing. */
+  idempotencyKey?: string | undefined;
+}
+
+const transports = new WeakMap<object, Transport>();
+
+/**
+ * A client for a wheelsched node or cluster. Create one and share it. Idle connections do not keep the process alive.
+ *
+ * `Payloads` maps each queue's name to the type of its payloads, which the compiler then checks in creates and handlers.
+ */
+export class Client<Payloads = AnyPayloads> {
+  readonly jobs: Jobs<Payloads>;
+  readonly schedules: Schedules;
+  readonly queues: Queues;
+  readonly blobs: Blobs;
+  readonly #creating = new Set<Promise<unknown>>();
+
+  constructor(options: ClientOptions = {}) {
+    const transport = new Transport(options);
+    transports.set(this, transport);
+    this.jobs = new Jobs(transport, this.#creating);
+    this.schedules = new Schedules(transport);
+    this.queues = new Queues(transport);
+    this.blobs = new Blobs(transport);
+  }
+
+  /** Sends any API request, for endpoints that have no method. The `api` namespace has the types of all bodies. */
+  async request<Response = unknown>(method: string, path: string, options: RequestOptions = {}): Promise<Response> {
+    if (!path.startsWith("/")) throw new TypeError(`path must start with a slash, as in /v1/overview, but is ${JSON.stringify(path)}`);
+    const { body, idempotencyKey, ...others } = options;
+    const transport = transportOf(this);
+    const response = await transport.call(method.toUpperCase(), path, {
+      ...others,
+      body: body && encode(body),
+      headers: idempotencyKey === undefined ? undefined : transport.onceHeaders(idempotencyKey),
+      repeat: method.toUpperCase() === "POST" && idempotencyKey === undefined ? "if-rejected" : "always",
+    });
+    return response.body.length > 0 ? bodyOf<Response>(response) : (undefined as Response);
+  }
+
+  /** Waits for the creates that are under way, and closes the connections. The client cannot be used afterwards. */
+  async close(): Promise<void> {
+    await Promise.allSettled(this.#creating);
+    transportOf(this).close();
+  }
+}
+
+/** Returns a client's transport, which the worker shares. It is not part of the public API. */
+export function transportOf(client: object): Transport {
+  const transport = transports.get(client);
+  if (!transport) throw new TypeError("expected a wheelsched Client");
+  return transport;
+}

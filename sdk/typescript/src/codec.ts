@@ -1,0 +1,41 @@
+/** Converts between the API's JSON, whose fields are in snake case, and objects with fields in camel case. User data is never renamed. */
+
+import { MAP_FIELDS, VERBATIM_FIELDS } from "./generated/fields.js";
+import { parse, stringify } from "./json.js";
+
+const NAMES_CACHED_MAX = 1_000;
+
+export const snakeCase = cached((name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`));
+const camelCase = cached((name) => name.replace(/_([a-z])/g, (_match, letter: string) => letter.toUpperCase()));
+
+export function encode(body: object): string {
+  return stringify(renamed(body, snakeCase));
+}
+
+export function decode<T>(text: string): T {
+  return renamed(parse(text), camelCase) as T;
+}
+
+function renamed(value: unknown, rename: (name: string) => string, keysAreData = false): unknown {
+  if (typeof value !== "object" || value === null || value instanceof Date) return value;
+  if (Array.isArray(value)) return value.map((item) => renamed(item, rename));
+  if (keysAreData) return Object.fromEntries(Object.entries(value).map(([key, item]) => [key, renamed(item, rename)]));
+  const copy: Record<string, unknown> = {};
+  for (const key of Object.keys(value)) {
+    const item = (value as Record<string, unknown>)[key];
+    copy[rename(key)] = typeof item !== "object" || VERBATIM_FIELDS.has(key) ? item : renamed(item, rename, MAP_FIELDS.has(key));
+  }
+  return copy;
+}
+
+function cached(convert: (name: string) => string): (name: string) => string {
+  const known = new Map<string, string>();
+  return (name) => {
+    let converted = known.get(name);
+    if (converted === undefined) {
+      converted = convert(name);
+      if (known.size < NAMES_CACHED_MAX) known.set(name, converted);
+    }
+    return converted;
+  };
+}

@@ -1,0 +1,154 @@
+/** Sends the creates that a program makes at the same time as one request. Each still succeeds or fails by itself. */
+
+import { backoffMs, pause } from "./backoff.js";
+import { WheelschedError } from "./error.js";
+import { InvalidRequestError } from "./generated/errors.js";
+import { BATCH_BYTES_MAX, BATCH_ITEMS_MAX } from "./generated/limits.js";
+import type { Job, JobResults } from "./generated/models.js";
+import { Semaphore } from "./semaphore.js";
+import { afterUnknown, bodyOf, isRetryable, type Transport } from "./transport.js";
+
+// With this many requests in flight, further creates wait to form a larger batch, but only for LINGER_MS.
+const BUSY_REQUESTS = 2;
+const LINGER_MS = 10;
+// Requests beyond these numbers wait, so that a long list of jobs or flows does not open thousands of connections.
+const FULL_BATCHES_MAX = 4;
+const ALONE_MAX = 32;
+// An item cannot have a Retry-After. A tenant's rate limit allows a second's worth of jobs at a time.
+const OVER_LIMIT_WAIT_S = 1;
+// Room for an item's idempotency key, even if every character needs escaping.
+const KEY_BYTES_MAX = 600;
+
+interface Create {
+  /** The job as a JSON object, without its idempotency key. */
+  json: string;
+  key: string | undefined;
+  lastError?: WheelschedError;
+  resolve(job: Job): void;
+  reject(error: unknown): void;
+}
+
+export class CreateBatcher {
+  readonly #transport: Transport;
+  readonly #headers: Record<string, string>;
+  readonly #fullBatches = new Semaphore(FULL_BATCHES_MAX);
+  readonly #alone = new Semaphore(ALONE_MAX);
+  readonly #sending = new Set<Promise<void>>();
+  #waiting: Create[] = [];
+  #lingerTimer: NodeJS.Timeout | undefined;
+
+  /** @param admit Whether the tenant's limits apply to `each` job, as suits independent callers, or to a batch as a `whole`. */
+  constructor(transport: Transport, admit: "each" | "whole") {
+    this.#transport = transport;
+    this.#headers = admit === "each" ? { "wheelsched-admit": "each" } : {};
+  }
+
+  create(json: string, key: string | undefined): Promise<Job> {
+    return new Promise((resolve, reject) => {
+      if (this.#waiting.push({ json, key, resolve, reject }) > 1) return;
+      setImmediate(() => {
+        if (this.#sending.size < BUSY_REQUESTS) this.#flush();
+        else this.#lingerTimer ??= setTimeout(() => this.#flush(), LINGER_MS);
+      });
+    });
+  }
+
+  /** Creates a job with a request of its own. */
+  createAlone(json: string, key: string | undefined): Promise<Job> {
+    return this.#alone.run(() => this.#sendAlone(json, key));
+  }
+
+  async #sendAlone(json: string, key = this.#transport.newKey()): Promise<Job> {
+    try {
+      const response = await this.#transport.call("POST", "/v1/jobs", { body: json, headers: { "idempotency-key": key } });
+      this.#transport.notePlace(response);
+      return bodyOf<Job>(response);
+    } catch (error) {
+      // The URL may now lead to release 0.1.0, which would reject every key with a place.
+      if (error instanceof InvalidRequestError) this.#transport.forgetPlaces();
+      throw error;
+    }
+  }
+
+  #flush(): void {
+    clearTimeout(this.#lingerTimer);
+    this.#lingerTimer = undefined;
+    const batches = split(this.#waiting);
+    this.#waiting = [];
+    for (const batch of batches) {
+      const isFull = batches.length > 1 || batch.length === BATCH_ITEMS_MAX;
+      const sending = (isFull ? this.#fullBatches.run(() => this.#send(batch)) : this.#send(batch)).then(() => {
+        this.#sending.delete(sending);
+        if (this.#lingerTimer) this.#flush();
+      });
+      this.#sending.add(sending);
+    }
+  }
+
+  /** Settles every create in the batch, retrying those that were rejected for the moment. */
+  async #send(batch: Create[]): Promise<void> {
+    // A key is made once, before the first try, so that no retry can create a second job.
+    for (const create of batch) create.key ??= this.#transport.newKey();
+    if (batch.length === 1) return this.#sendEach(batch);
+    let unsettled = batch;
+    try {
+      for (let tries = 1; ; tries++) {
+        unsettled = await this.#try(unsettled, tries <= this.#transport.retries);
+        if (unsettled.length === 0) return;
+        const isOverLimit = unsettled.some((create) => create.lastError?.status === 429);
+        await pause(backoffMs(this.#transport.backoff, tries, isOverLimit ? OVER_LIMIT_WAIT_S : 0));
+      }
+    } catch (error) {
+      const isApiError = error instanceof WheelschedError;
+      // One job can make the whole request unacceptable, for example by nesting too deeply. It must not fail the others.
+      if (isApiError && (error.status === 400 || error.status === 413)) return this.#sendEach(unsettled);
+      for (const create of unsettled) create.reject(isApiError ? afterUnknown(create.lastError, error) : error);
+    }
+  }
+
+  async #sendEach(creates: Create[]): Promise<void> {
+    for (const { json, key, resolve, reject } of creates) await this.#sendAlone(json, key).then(resolve, reject);
+  }
+
+  /** Sends one request, and returns the creates to try again. */
+  async #try(creates: Create[], mayRetry: boolean): Promise<Create[]> {
+    const transport = this.#transport;
+    const items = creates.map(({ json, key }) => `${json.slice(0, -1)},"idempotency_key":${JSON.stringify(key)}}`);
+    const response = await transport.call("POST", "/v1/jobs:batch", {
+      body: `{"jobs":[${items}]}`,
+      headers: this.#headers,
+      timeoutS: transport.longTimeoutS,
+    });
+    transport.notePlace(response);
+    const again: Create[] = [];
+    for (const [index, result] of transport.itemsOf(response.url, bodyOf<JobResults>(response).results, creates.length).entries()) {
+      const create = creates[index] as Create;
+      if (result instanceof WheelschedError) {
+        create.lastError = afterUnknown(response.earlierUnknown ?? create.lastError, result);
+        if (mayRetry && isRetryable(result, "always")) again.push(create);
+        else create.reject(create.lastError);
+      } else {
+        create.resolve(result.job as Job);
+      }
+    }
+    return again;
+  }
+}
+
+/** Splits creates into batches that are within the server's limits. */
+function split(creates: Create[]): Create[][] {
+  const batches: Create[][] = [];
+  let bytes = 0;
+  for (const create of creates) {
+    const size = Buffer.byteLength(create.json) + KEY_BYTES_MAX;
+    const last = batches.at(-1);
+    if (last && last.length < BATCH_ITEMS_MAX && bytes + size <= BATCH_BYTES_MAX) {
+      last.push(create);
+      bytes += size;
+    } else {
+      batches.push([create]);
+      bytes = size;
+    }
+  }
+  return batches;
+}

@@ -1,0 +1,41 @@
+import type { FaultInfo, Problem } from "./generated/models.js";
+
+/** The error codes that this release of the server can send. */
+export type ErrorCode = Problem["code"];
+
+export interface ErrorDetails {
+  errors?: readonly FaultInfo[] | undefined;
+  retryAfterS?: number | undefined;
+  quota?: string | undefined;
+  requestId?: string | undefined;
+  status?: number | undefined;
+  code?: string | undefined;
+  cause?: unknown;
+}
+
+/** The base class of all API errors. An error with a code that this SDK does not know has this class itself. */
+export class WheelschedError extends Error {
+  override readonly name: string = "WheelschedError";
+  /** The stable error code, such as `not-found`. */
+  readonly code: ErrorCode | (string & {});
+  /** The HTTP status. */
+  readonly status: number;
+  /** The invalid fields, as JSON pointers into the request. */
+  readonly errors: readonly FaultInfo[];
+  /** How long to wait before retrying, if the server said. */
+  readonly retryAfterS: number | undefined;
+  /** The limit that was reached, for the code `quota-exceeded`. */
+  readonly quota: string | undefined;
+  /** Identifies the request in the node's log. */
+  readonly requestId: string | undefined;
+
+  constructor(message: string, details: ErrorDetails = {}) {
+    super(message, details.cause === undefined ? {} : { cause: details.cause });
+    this.code = details.code ?? "internal";
+    this.status = details.status ?? 500;
+    this.errors = details.errors ?? [];
+    this.retryAfterS = details.retryAfterS;
+    this.quota = details.quota;
+    this.requestId = details.requestId;
+  }
+}

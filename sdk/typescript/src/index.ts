@@ -1,0 +1,17 @@
+/** The client and worker for wheelsched. Start reading at `client.ts` and `worker/worker.ts`. */
+
+export type { Backoff } from "./backoff.js";
+export type { Blobs } from "./blobs.js";
+export { Client, type RequestOptions } from "./client.js";
+export { type ErrorCode, WheelschedError } from "./error.js";
+export { BatchFailedError, JobFailedError, UnreachableError, WaitTimeoutError } from "./errors.js";
+export * from "./generated/errors.js";
+export type * as api from "./generated/models.js";
+export type { AnyPayloads, Job, JobFilter, JobOptions, JobRef, JobStatus, Jobs, NewJob, PageOptions, WaitOptions } from "./jobs.js";
+export type { Queues } from "./queues.js";
+export type { Schedules } from "./schedules.js";
+export type { ClientOptions } from "./transport.js";
+export { type Callback, InvalidSignatureError, type RequestHeaders, signCallback, type VerifyOptions, verifyCallback } from "./webhooks.js";
+export { type ActiveJob, byName, type Handler, type Handlers } from "./worker/active-job.js";
+export { FatalError, RetryError, Snooze, StoppedError, type StopReason } from "./worker/outcomes.js";
+export { Worker, type WorkerEvents, type WorkerOptions } from "./worker/worker.js";

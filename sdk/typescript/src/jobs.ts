@@ -1,0 +1,275 @@
+/** `client.jobs`: create, inspect and change jobs. */
+
+import { pause } from "./backoff.js";
+import { encodeWithBlobs } from "./blobs.js";
+import { encode } from "./codec.js";
+import { CreateBatcher } from "./create-batcher.js";
+import { WheelschedError } from "./error.js";
+import { BatchFailedError, JobFailedError, WaitTimeoutError } from "./errors.js";
+import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
+import type * as api from "./generated/models.js";
+import { parse } from "./json.js";
+import { atVersion, checkKey, checkRange, segment, type Transport } from "./transport.js";
+
+/** The label that holds a job's name. Python workers route by the same label. */
+export const NAME_LABEL = "task";
+const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]);
+// One long poll for a result. It is shorter than the idle timeout of most proxies.
+const WAIT_STEP_S = 20;
+
+export type JobStatus = api.Job["status"];
+
+/** The payload type of each queue, for a client that accepts any queue and any payload. */
+// biome-ignore lint/suspicious/noExplicitAny: without declared types, a payload is as untyped as the result of JSON.parse.
+export type AnyPayloads = Record<string, any>;
+
+/** A job as the server stores it. Times are RFC 3339 strings. */
+export interface Job<Payload = unknown, Result = unknown> extends api.Job {
+  payload?: Payload;
+  result?: Result;
+}
+
+export interface JobOptions extends Omit<api.JobCreate, "queue" | "payload"> {
+  /** Selects one of several handlers on the queue. It is stored as the label `task`. */
+  name?: string | undefined;
+  /** Makes the job unique: a repeated create with this key returns the first job. */
+  idempotencyKey?: string | undefined;
+}
+
+/** One job for `createMany`: its queue, its payload and its options. */
+export type NewJob<Payloads = AnyPayloads> = {
+  [Queue in keyof Payloads & string]: JobOptions & { queue: Queue; payload: Payloads[Queue] };
+}[keyof Payloads & string];
+
+export interface JobFilter extends Omit<api.BulkFilter, "status" | "errorGroup"> {
+  status?: JobStatus | readonly JobStatus[] | undefined;
+  /** `asc`, the default, lists the earliest `fireAt` first. */
+  order?: "asc" | "desc" | undefined;
+  /** `basic` omits the payload, result, progress and error. */
+  view?: "full" | "basic" | undefined;
+}
+
+export interface PageOptions {
+  limit?: number | undefined;
+  /** The `nextCursor` of the previous page. */
+  cursor?: string | null | undefined;
+}
+
+export interface WaitOptions {
+  /** How long to wait. The default is no limit. */
+  timeoutS?: number | undefined;
+  signal?: AbortSignal | undefined;
+}
+
+/** A job, or its id. */
+export type JobRef = string | { readonly jobId: string };
+
+export class Jobs<Payloads = AnyPayloads> {
+  readonly #transport: Transport;
+  readonly #singles: CreateBatcher;
+  readonly #lists: CreateBatcher;
+  readonly #creating: Set<Promise<unknown>>;
+
+  /** @param creating Where to keep the unfinished creates, which the client waits for before it closes. */
+  constructor(transport: Transport, creating: Set<Promise<unknown>>) {
+    this.#transport = transport;
+    this.#singles = new CreateBatcher(transport, "each");
+    this.#lists = new CreateBatcher(transport, "whole");
+    this.#creating = creating;
+  }
+
+  /**
+   * Enqueues a job. When the promise resolves, the job is on disk on a majority of its replicas.
+   *
+   * Retries never create a duplicate. If they run out without a response, this throws `OutcomeUnknownError`, and the job may exist.
+   * Concurrent calls share requests. A payload above 64 KiB is uploaded as a blob.
+   */
+  create<Queue extends keyof Payloads & string>(
+    queue: Queue,
+    payload: Payloads[Queue],
+    options: JobOptions = {},
+  ): Promise<Job<Payloads[Queue]>> {
+    return this.#track(this.#create(this.#singles, queue, payload, options)) as Promise<Job<Payloads[Queue]>>;
+  }
+
+  async #track(creating: Promise<Job>): Promise<Job> {
+    this.#creating.add(creating);
+    try {
+      return await creating;
+    } finally {
+      this.#creating.delete(creating);
+    }
+  }
+
+  async #create(batcher: CreateBatcher, queue: string, payload: unknown, { name, idempotencyKey, ...fields }: JobOptions): Promise<Job> {
+    if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
+    if (idempotencyKey !== undefined) checkKey(idempotencyKey);
+    if (name !== undefined) fields.labels = { ...fields.labels, [NAME_LABEL]: name };
+    const json = await encodeWithBlobs(this.#transport, { ...fields, queue, payload });
+    // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
+    const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
+    const job = await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey));
+    if (job.payloadRef !== undefined && payload !== undefined && !job.conflict) job.payload = payload;
+    return job;
+  }
+
+  /** Enqueues any number of jobs and returns them in order. Throws `BatchFailedError`, which has every result, if any was not created. */
+  async createMany(jobs: Iterable<NewJob<Payloads>>): Promise<Job[]> {
+    const results = await Promise.all(
+      Array.from(jobs, ({ queue, payload, ...options }) =>
+        this.#track(this.#create(this.#lists, queue, payload, options)).catch((cause) =>
+          cause instanceof WheelschedError ? cause : new InvalidRequestError(String(cause), { cause }),
+        ),
+      ),
+    );
+    if (results.some((result) => result instanceof WheelschedError)) throw new BatchFailedError(results);
+    return results as Job[];
+  }
+
+  /** Returns a job's current state. A payload that is a JSON blob is downloaded too, unless `fetchBlob` is false. */
+  async get<Payload = unknown, Result = unknown>(job: JobRef, options: { fetchBlob?: boolean } = {}): Promise<Job<Payload, Result>> {
+    const found = await this.#transport.json<Job<Payload, Result>>("GET", pathOf(job));
+    if (found.payloadRef !== undefined && options.fetchBlob !== false) {
+      const bytes = await this.payloadBytes(job);
+      try {
+        found.payload = parse(bytes.toString()) as Payload;
+      } catch {
+        // A blob can have any format. The job then has only its `payloadRef`.
+      }
+    }
+    return found;
+  }
+
+  /** Returns a job's payload as the bytes that were sent. */
+  async payloadBytes(job: JobRef): Promise<Buffer> {
+    return (await this.#transport.call("GET", `${pathOf(job)}/payload`, { timeoutS: this.#transport.longTimeoutS })).body;
+  }
+
+  /**
+   * Waits until a job has succeeded and returns it, with its `result`. The wait outlasts restarts and failovers.
+   *
+   * Throws `JobFailedError` if the job finishes in another way, and `WaitTimeoutError` after `timeoutS`.
+   */
+  async wait<Result = unknown>(job: JobRef, options: WaitOptions = {}): Promise<Job<unknown, Result>> {
+    const { signal, timeoutS = Number.POSITIVE_INFINITY } = options;
+    const untilMs = performance.now() + 1000 * checkRange("timeoutS", timeoutS, 0, Number.POSITIVE_INFINITY);
+    const transport = this.#transport;
+    const path = pathOf(job);
+    // The first request does not wait, so that a wrong address fails at once instead of passing for a restart.
+    let current = await transport.json<Job<unknown, Result>>("GET", path, { signal });
+    while (!FINAL_STATUSES.has(current.status)) {
+      const waitS = Math.min(Math.ceil(untilMs - performance.now()) / 1000, WAIT_STEP_S);
+      if (waitS <= 0) throw new WaitTimeoutError(current, timeoutS);
+      try {
+        current = await transport.json("GET", path, { query: { waitS }, timeoutS: waitS + transport.timeoutS, signal });
+      } catch (error) {
+        const isOldNode = error instanceof InvalidRequestError; // Release 0.1.0 does not know wait_s.
+        if (!(isOldNode || error instanceof UnavailableError || error instanceof OutcomeUnknownError)) throw error;
+        await pause(1000 * Math.min(waitS, 1), signal);
+        if (isOldNode) current = await transport.json("GET", path, { signal });
+      }
+    }
+    if (current.status !== "SUCCEEDED") throw new JobFailedError(current);
+    return current;
+  }
+
+  /** Changes a SCHEDULED job. With `ifVersion`, throws `VersionMismatchError` unless the job still has that version. */
+  async update(job: JobRef, changes: api.JobPatch, options: { ifVersion?: number } = {}): Promise<Job> {
+    const body = await encodeWithBlobs(this.#transport, changes);
+    return this.#transport.json("PATCH", pathOf(job), { body, ...atVersion(options.ifVersion) });
+  }
+
+  /** Cancels a job. It becomes CANCELLED, or CANCEL_REQUESTED if it is running. */
+  async cancel(job: JobRef): Promise<Job> {
+    return this.#transport.json("DELETE", pathOf(job));
+  }
+
+  /** Cancels the unfinished jobs that have a key, and returns how many there were. */
+  async cancelByKey(queue: keyof Payloads & string, jobKey: string): Promise<number> {
+    checkJobKey(jobKey);
+    let changed = 0;
+    let cursor: string | undefined;
+    do {
+      // Without a cursor, a repeated request would also cancel jobs that were created in the meantime.
+      const repeat = cursor ? "always" : "if-rejected";
+      const body = encode({ filter: { queue, jobKey }, cursor } satisfies api.BulkRequest);
+      const step = await this.#transport.json<api.BulkResult>("POST", "/v1/jobs:cancel", { body, repeat });
+      changed += step.changed;
+      cursor = step.nextCursor ?? undefined;
+    } while (cursor);
+    return changed;
+  }
+
+  /** Returns the unfinished jobs that have a key. */
+  async findByKey<Queue extends keyof Payloads & string>(queue: Queue, jobKey: string): Promise<Array<Job<Payloads[Queue]>>> {
+    checkJobKey(jobKey);
+    const found: Array<Job<Payloads[Queue]>> = [];
+    for await (const job of this.iterate({ queue, jobKey })) found.push(job as Job<Payloads[Queue]>);
+    return found;
+  }
+
+  /** Makes a SCHEDULED or RETRYING job due now. */
+  async run(job: JobRef): Promise<Job> {
+    return this.#transport.json("POST", `${pathOf(job)}:run`);
+  }
+
+  /** Runs a DEAD job again. */
+  async redrive(job: JobRef): Promise<Job> {
+    return this.#transport.json("POST", `${pathOf(job)}:redrive`, { repeat: "if-rejected" });
+  }
+
+  /** Reruns tasks of a flow. The default is every task that did not succeed. */
+  async clear(flow: JobRef, options: api.FlowClear = {}): Promise<Job> {
+    return this.#transport.json("POST", `${pathOf(flow)}:clear`, { body: encode(options), repeat: "if-rejected" });
+  }
+
+  /** Permanently deletes a DEAD job, or with `finished` any job that has finished. */
+  async discard(job: JobRef, options: api.DiscardRequest = {}): Promise<void> {
+    const body = options.finished ? encode(options) : undefined;
+    await this.#transport.call("POST", `${pathOf(job)}:discard`, { body, alreadyDone: "not-found" });
+  }
+
+  /** Returns the result of a flow's task, or `undefined` unless that task has succeeded. */
+  async taskResult<Result = unknown>(flow: JobRef, task: string): Promise<Result | undefined> {
+    const { jobId, tasks = {} } = await this.get(flow, { fetchBlob: false });
+    const found = Object.hasOwn(tasks, task) ? tasks[task] : undefined;
+    if (!found) throw new RangeError(`${jobId} has no task ${JSON.stringify(task)}; it has [${Object.keys(tasks).join(", ")}]`);
+    if (found.jobId === null || found.status !== "SUCCEEDED") return undefined;
+    return (await this.get<unknown, Result>(found.jobId, { fetchBlob: false })).result;
+  }
+
+  /** Returns a job's attempts, oldest first. */
+  async attempts(job: JobRef): Promise<api.Attempt[]> {
+    return (await this.#transport.json<api.Attempts>("GET", `${pathOf(job)}/attempts`)).attempts;
+  }
+
+  /** Explains why a job is not running. */
+  async waiting(job: JobRef): Promise<api.Waiting> {
+    return this.#transport.json("GET", `${pathOf(job)}/waiting`);
+  }
+
+  /** Returns one page of jobs, ordered by `fireAt`. */
+  async list({ labels = {}, ...query }: JobFilter & PageOptions = {}): Promise<api.JobPage> {
+    const label = Object.entries(labels).map(([key, value]) => `${key}:${value}`);
+    return this.#transport.json("GET", "/v1/jobs", { query: { ...query, label } });
+  }
+
+  /** Iterates over all matching jobs, ordered by `fireAt`. */
+  async *iterate(filter: JobFilter = {}): AsyncGenerator<Job, void> {
+    let cursor: string | null = null;
+    do {
+      const page: api.JobPage = await this.list({ ...filter, limit: 1000, cursor });
+      yield* page.jobs;
+      cursor = page.nextCursor;
+    } while (cursor !== null);
+  }
+}
+
+function pathOf(job: JobRef): string {
+  return `/v1/jobs/${segment(typeof job === "string" ? job : job?.jobId)}`;
+}
+
+/** Throws unless a key was given. A filter without one would select every job in the queue. */
+function checkJobKey(jobKey: string): void {
+  if (typeof jobKey !== "string" || jobKey === "") throw new TypeError(`jobKey must be a non-empty string, not ${JSON.stringify(jobKey)}`);
+}

@@ -1,0 +1,41 @@
+/** `client.queues`: the settings, statistics and pauses of queues. */
+
+import { encode } from "./codec.js";
+import type * as api from "./generated/models.js";
+import type { PageOptions } from "./jobs.js";
+import { segment, type Transport } from "./transport.js";
+
+export class Queues {
+  readonly #transport: Transport;
+
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Returns a queue's job counts, lateness and settings. */
+  async get(queue: string): Promise<api.Queue> {
+    return this.#transport.json("GET", pathOf(queue));
+  }
+
+  async list(query: { prefix?: string } & PageOptions = {}): Promise<api.QueuePage> {
+    return this.#transport.json("GET", "/v1/queues", { query });
+  }
+
+  /** Replaces all settings of a queue, such as its concurrency and rate limits. Omitted settings return to their defaults. */
+  async put(queue: string, settings: api.QueuePut): Promise<api.Queue> {
+    return this.#transport.json("PUT", pathOf(queue), { body: encode(settings) });
+  }
+
+  /** Stops all workers from claiming the queue's jobs. */
+  async pause(queue: string, options: api.PauseRequest = {}): Promise<api.Queue> {
+    return this.#transport.json("POST", `${pathOf(queue)}:pause`, { body: encode(options) });
+  }
+
+  async resume(queue: string): Promise<api.Queue> {
+    return this.#transport.json("POST", `${pathOf(queue)}:resume`);
+  }
+}
+
+function pathOf(queue: string): string {
+  return `/v1/queues/${segment(queue)}`;
+}

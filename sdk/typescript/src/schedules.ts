@@ -1,0 +1,75 @@
+/** `client.schedules`: jobs that run on a cron expression, at an interval or on demand. */
+
+import { encodeWithBlobs } from "./blobs.js";
+import { encode } from "./codec.js";
+import type * as api from "./generated/models.js";
+import type { Job, PageOptions } from "./jobs.js";
+import { atVersion, segment, type Transport } from "./transport.js";
+
+export class Schedules {
+  readonly #transport: Transport;
+
+  constructor(transport: Transport) {
+    this.#transport = transport;
+  }
+
+  /** Creates or replaces a schedule. An unchanged definition has no effect, so this is safe to call at every start. */
+  async put(name: string, definition: api.SchedulePut, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
+    const body = await encodeWithBlobs(this.#transport, definition);
+    return this.#transport.json("PUT", pathOf(name), { body, ...atVersion(options.ifVersion) });
+  }
+
+  /** Replaces only the given fields. `null` resets a field to its default. */
+  async update(name: string, changes: api.SchedulePatch, options: { ifVersion?: number } = {}): Promise<api.Schedule> {
+    const body = await encodeWithBlobs(this.#transport, changes);
+    return this.#transport.json("PATCH", pathOf(name), { body, ...atVersion(options.ifVersion) });
+  }
+
+  async get(name: string): Promise<api.Schedule> {
+    return this.#transport.json("GET", pathOf(name));
+  }
+
+  /** Returns one page of schedules, filtered by the queue of their runs or by the start of their names. */
+  async list(query: { queue?: string; prefix?: string } & PageOptions = {}): Promise<api.SchedulePage> {
+    return this.#transport.json("GET", "/v1/schedules", { query });
+  }
+
+  async delete(name: string): Promise<void> {
+    await this.#transport.call("DELETE", pathOf(name), { alreadyDone: "not-found" });
+  }
+
+  async pause(name: string, options: api.PauseRequest = {}): Promise<api.Schedule> {
+    return this.#transport.json("POST", `${pathOf(name)}:pause`, { body: encode(options) });
+  }
+
+  /** Resumes a schedule. The occurrences that fell within the pause do not run. */
+  async resume(name: string): Promise<api.Schedule> {
+    return this.#transport.json("POST", `${pathOf(name)}:resume`);
+  }
+
+  /** Returns the next runs of a definition without storing it. */
+  async preview(definition: api.SchedulePreview): Promise<api.PreviewInfo> {
+    return this.#transport.json("POST", "/v1/schedules:preview", { body: encode(definition) });
+  }
+
+  /** Starts a manual run. */
+  async run(name: string, { idempotencyKey, ...run }: api.RunCreate & { idempotencyKey?: string } = {}): Promise<Job> {
+    const headers = this.#transport.onceHeaders(idempotencyKey);
+    return this.#transport.json("POST", `${pathOf(name)}/runs`, { body: await encodeWithBlobs(this.#transport, run), headers });
+  }
+
+  /** Returns one page of a schedule's runs, newest first. */
+  async runs(name: string, query: PageOptions = {}): Promise<api.RunPage> {
+    return this.#transport.json("GET", `${pathOf(name)}/runs`, { query });
+  }
+
+  /** Creates a run for each occurrence in a time range that has none. */
+  async backfill(name: string, range: api.BackfillRequest): Promise<api.BackfillInfo> {
+    const timeoutS = this.#transport.longTimeoutS;
+    return this.#transport.json("POST", `${pathOf(name)}:backfill`, { body: encode(range), repeat: "if-rejected", timeoutS });
+  }
+}
+
+function pathOf(name: string): string {
+  return `/v1/schedules/${segment(name)}`;
+}

@@ -1,0 +1,264 @@
+/**
+ * Sends a request to the cluster, with retries and failover. This module alone decides what is safe to send twice.
+ *
+ * A client with several addresses starts at a random one, and moves to the next when a node is unreachable, is silent, or returns 503 or 504.
+ */
+
+import { randomUUID } from "node:crypto";
+import { Access, type AccessOptions, type Address, checkHeaderValue } from "./access.js";
+import { type Backoff, backoffMs, pause, RETRY_AFTER_S_MAX } from "./backoff.js";
+import { decode, snakeCase } from "./codec.js";
+import { Connections, type HttpRequest, type HttpResponse } from "./connections.js";
+import { WheelschedError } from "./error.js";
+import { errorOf, type PartialProblem, UnreachableError } from "./errors.js";
+import { ERROR_BY_CODE, OutcomeUnknownError, QuotaExceededError, UnauthenticatedError, UnavailableError } from "./generated/errors.js";
+import { IDEMPOTENCY_KEY_LENGTH_MAX, RETRY_KEY_PREFIX } from "./generated/limits.js";
+import type { Problem } from "./generated/models.js";
+import { Semaphore } from "./semaphore.js";
+
+// A batch or a blob may take this many times the timeout of a single request.
+const LONG_TIMEOUT_FACTOR = 4;
+const TIMEOUT_S_MAX = 86_400;
+// A node accepts 8 blob uploads at once, from all of its clients together.
+const UPLOADS_MAX = 4;
+const PLACE = /^[0-9a-f]{16}$/;
+// What a status means if it comes from a proxy, without a problem document. Its 503 may come after it has forwarded the request.
+const CODE_BY_STATUS: Record<number, Problem["code"]> = {
+  401: "unauthenticated",
+  403: "forbidden",
+  413: "payload-too-large",
+  429: "quota-exceeded",
+  502: "timeout",
+  503: "timeout",
+  504: "timeout",
+};
+
+export interface ClientOptions extends AccessOptions {
+  /** The timeout of each try. The waiting time of a long poll is added to it. The default is 30. */
+  timeoutS?: number | undefined;
+  /** How many times to retry after a transient failure. The default is 4. */
+  retries?: number | undefined;
+  /** The delay between tries, 0.1 s doubling to 5 s by default. A `Retry-After` of up to 30 s is added. */
+  backoff?: Backoff | undefined;
+}
+
+/** When a request may be sent again: `always` if repeating it is harmless, or else only `if-rejected`, when nothing was accepted. */
+export type Repeat = "always" | "if-rejected";
+
+export interface CallOptions {
+  /** Names are in camel case. An array repeats the parameter, and `undefined` omits it. */
+  query?: object | undefined;
+  body?: string | Uint8Array | undefined;
+  headers?: Record<string, string> | undefined;
+  repeat?: Repeat | undefined;
+  retries?: number | undefined;
+  timeoutS?: number | undefined;
+  signal?: AbortSignal | undefined;
+  /** The code with which the server rejects a request that it has already carried out. After a lost response, that counts as success. */
+  alreadyDone?: Problem["code"] | undefined;
+}
+
+export interface CallResponse extends HttpResponse {
+  /** The error of an earlier try that may also have taken effect. */
+  earlierUnknown?: OutcomeUnknownError | undefined;
+}
+
+/** One result in the response to a batch. */
+export interface ItemResult {
+  status: number;
+  problem?: Problem;
+}
+
+export class Transport {
+  readonly timeoutS: number;
+  readonly longTimeoutS: number;
+  readonly retries: number;
+  readonly backoff: Backoff;
+  readonly uploads = new Semaphore(UPLOADS_MAX);
+  readonly #access: Access;
+  readonly #connections: Connections;
+  readonly #places = new Map<string, string>();
+  #index: number;
+  #isClosed = false;
+
+  constructor(readonly options: ClientOptions) {
+    this.timeoutS = checkRange("timeoutS", options.timeoutS ?? 30, 0.001, TIMEOUT_S_MAX);
+    this.longTimeoutS = this.timeoutS * LONG_TIMEOUT_FACTOR;
+    this.retries = checkRange("retries", options.retries ?? 4, 0, Number.POSITIVE_INFINITY);
+    this.backoff = options.backoff ?? { initialS: 0.1, capS: 5 };
+    this.#access = new Access(options);
+    this.#connections = new Connections(this.#access);
+    this.#index = Math.floor(Math.random() * this.#access.addresses.length);
+    // The options may hold a token, which must not show when a client is logged.
+    Object.defineProperty(this, "options", { enumerable: false });
+  }
+
+  get #address(): Address {
+    return this.#access.addresses[this.#index] as Address;
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#connections.close();
+  }
+
+  /** Moves on from the node at `url`. Many requests fail together when a node goes down, and only the first of them has an effect. */
+  leave(url: string): void {
+    if (this.#address.url === url) this.#index = (this.#index + 1) % this.#access.addresses.length;
+  }
+
+  /**
+   * Returns a random, short-lived idempotency key that makes the retries of one create safe.
+   *
+   * If the node has named a place in its `Wheelsched-Place` header, the key includes it. Jobs with the same place share log entries.
+   */
+  newKey(): string {
+    const place = this.#places.get(this.#address.url);
+    return `${RETRY_KEY_PREFIX}${place ? `${place} ` : ""}${randomUUID()}`;
+  }
+
+  /** Returns the headers of a request that must take effect once, however often it is sent. */
+  onceHeaders(key?: string): Record<string, string> {
+    return { "idempotency-key": key === undefined ? RETRY_KEY_PREFIX + randomUUID() : checkKey(key) };
+  }
+
+  /** Remembers the place in the response to a create. A response without one withdraws it. */
+  notePlace(response: HttpResponse): void {
+    const place = String(response.headers["wheelsched-place"]);
+    this.#places.set(response.url, PLACE.test(place) ? place : "");
+  }
+
+  forgetPlaces(): void {
+    this.#places.clear();
+  }
+
+  /** Sends a request and returns its decoded JSON response. */
+  async json<T>(method: string, path: string, options?: CallOptions): Promise<T> {
+    return bodyOf<T>(await this.call(method, path, options));
+  }
+
+  /** Returns the result or the error of each item of a batch, and moves on if this node could not reach a leader for one of them. */
+  itemsOf<T extends ItemResult>(url: string, results: readonly T[] | undefined, count: number): Array<T | WheelschedError> {
+    if (results?.length !== count) throw new WheelschedError(`the server returned ${results?.length ?? 0} results for ${count} items`);
+    if (results.some(({ status }) => status === 503 || status === 504)) this.leave(url);
+    return results.map((result) => (result.status < 300 ? result : errorOf(result.status, result.problem)));
+  }
+
+  /** Returns the 2xx response to a request, or throws the error of its last try. `UnavailableError` means that no try was accepted. */
+  async call(method: string, path: string, options: CallOptions = {}): Promise<CallResponse> {
+    const { body, signal, repeat = "always", retries = this.retries } = options;
+    const target = path + queryString(options.query);
+    const timeoutMs = (options.timeoutS ?? this.timeoutS) * 1000;
+    const nodeCount = this.#access.addresses.length;
+    let unknown: OutcomeUnknownError | undefined;
+    let isRenewed = false;
+    for (let tries = 1; ; tries++) {
+      if (this.#isClosed) throw new Error("the client is closed");
+      const address = this.#address;
+      const { token } = this.#access;
+      const headers = this.#access.headers(address);
+      if (body !== undefined) headers["content-type"] = "application/json";
+      try {
+        const request = { method, target, headers: Object.assign(headers, options.headers), body, timeoutMs, signal };
+        return Object.assign(await this.#try(address, request), { earlierUnknown: unknown });
+      } catch (error) {
+        if (signal?.aborted || !(error instanceof WheelschedError)) throw error;
+        if (error instanceof UnauthenticatedError && !isRenewed && this.#access.renew(token)) {
+          isRenewed = true;
+          continue;
+        }
+        if (unknown && error.code === options.alreadyDone) return { status: 204, headers: {}, body: Buffer.alloc(0), url: address.url };
+        if (error instanceof OutcomeUnknownError) unknown = error;
+        if (tries > retries || !isRetryable(error, repeat)) throw method === "GET" ? error : afterUnknown(unknown, error);
+        // One node's trouble says nothing about the next, which is therefore tried at once.
+        if (tries < nodeCount && (error instanceof UnreachableError || (error instanceof UnavailableError && tries === 1))) continue;
+        await pause(backoffMs(this.backoff, tries, error.retryAfterS), signal);
+      }
+    }
+  }
+
+  async #try(address: Address, request: HttpRequest): Promise<HttpResponse> {
+    try {
+      const response = await this.#connections.exchange(address, request);
+      if (response.status >= 200 && response.status < 300) return response;
+      throw errorOfResponse(request, response);
+    } catch (error) {
+      if (error instanceof UnavailableError || error instanceof OutcomeUnknownError) this.leave(address.url);
+      throw error;
+    }
+  }
+}
+
+/** Returns whether sending the request again may cure `error` without doing harm. */
+export function isRetryable(error: WheelschedError, repeat: Repeat): boolean {
+  if ((error.retryAfterS ?? 0) > RETRY_AFTER_S_MAX) return false;
+  if (error instanceof QuotaExceededError) return error.quota !== "max_due_per_minute"; // That minute stays full.
+  return error instanceof UnavailableError || (error instanceof OutcomeUnknownError && repeat === "always");
+}
+
+/** Returns the error to report for a write. It must not say that nothing was accepted if the outcome of an earlier try is unknown. */
+export function afterUnknown(earlier: WheelschedError | undefined, error: WheelschedError): WheelschedError {
+  const isRejection = error instanceof UnavailableError || error instanceof QuotaExceededError;
+  if (!(earlier instanceof OutcomeUnknownError && isRejection)) return error;
+  return new OutcomeUnknownError(`${earlier.message}; then: ${error.message}`, { retryAfterS: error.retryAfterS, cause: error });
+}
+
+export function bodyOf<T>(response: HttpResponse): T {
+  try {
+    return decode<T>(response.body.toString());
+  } catch (cause) {
+    throw new WheelschedError(`the response from ${response.url} is not JSON; check that this is the URL of a wheelsched node`, { cause });
+  }
+}
+
+/** Escapes an id or a name for use in a path. */
+export function segment(name: string): string {
+  if (typeof name !== "string" || /^\.{0,2}$/.test(name)) throw new TypeError(`${JSON.stringify(name)} is not a valid id or name`);
+  return encodeURIComponent(name);
+}
+
+/** Returns the options of a change that applies to one version only. It is not repeated, because that version cannot match twice. */
+export function atVersion(version: number | undefined): CallOptions {
+  return version === undefined ? {} : { headers: { "if-match": `"v${version}"` }, repeat: "if-rejected" };
+}
+
+export function checkKey(key: string): string {
+  checkHeaderValue("idempotencyKey", key);
+  checkRange("the length of idempotencyKey", key.length, 1, IDEMPOTENCY_KEY_LENGTH_MAX);
+  return key;
+}
+
+export function checkRange(name: string, value: number, min: number, max: number): number {
+  if (typeof value !== "number" || !(value >= min && value <= max)) {
+    throw new RangeError(`${name} must be a number from ${min} to ${max}, not ${String(value)}`);
+  }
+  return value;
+}
+
+function queryString(query: object = {}): string {
+  const pairs = Object.entries(query).flatMap(([name, values]) =>
+    [values ?? []].flat().map((value) => `${snakeCase(name)}=${encodeURIComponent(value instanceof Date ? value.toISOString() : value)}`),
+  );
+  return pairs.length > 0 ? `?${pairs.join("&")}` : "";
+}
+
+function errorOfResponse({ method, target }: HttpRequest, { status, headers, body }: HttpResponse): WheelschedError {
+  let problem: PartialProblem = {};
+  try {
+    problem = { ...decode<PartialProblem>(body.toString()) };
+  } catch {
+    // It is a proxy's error page, which the message quotes.
+  }
+  if (!ERROR_BY_CODE.has(problem.code ?? "")) {
+    problem.code = status === 503 && method === "GET" ? "unavailable" : (CODE_BY_STATUS[status] ?? problem.code);
+  }
+  problem.detail ||= problem.title || `${method} ${target} returned ${status}: ${JSON.stringify(body.subarray(0, 200).toString())}`;
+  return errorOf(status, problem, parseRetryAfter(headers["retry-after"]));
+}
+
+/** Returns the seconds in a `Retry-After` header, which holds a number or a date. */
+function parseRetryAfter(text: string | undefined): number | undefined {
+  if (!text) return undefined;
+  const seconds = Number.isNaN(Number(text)) ? (Date.parse(text) - Date.now()) / 1000 : Number(text);
+  return Number.isFinite(seconds) ? Math.max(0, seconds) : undefined;
+}

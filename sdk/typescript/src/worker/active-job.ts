@@ -1,0 +1,75 @@
+/** What a handler receives, and `byName`, which routes the jobs of one queue to several handlers. */
+
+import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
+import type { ClaimedJobInfo } from "../generated/models.js";
+import { type AnyPayloads, NAME_LABEL } from "../jobs.js";
+import { stringify } from "../json.js";
+
+/** One attempt of a job. */
+export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobInfo, "payload" | "leaseToken" | "leaseExpiresAt">> {
+  /** The job's input. A blob is downloaded before the handler starts; if it is not JSON, reading this throws. */
+  readonly payload: Payload;
+  /** The bytes of the payload, if it is a blob. */
+  readonly blob?: Buffer;
+  /** The name that the job was created with, which is its `task` label. */
+  readonly name: string | undefined;
+  /** Shows any JSON value of up to 4 KiB on the job while it runs. It is sent with the next heartbeat, within about half a second. */
+  updateProgress(progress: unknown): void;
+  /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. It needs the `read` scope. */
+  upstream<Result = unknown>(task: string): Promise<Result | undefined>;
+}
+
+/**
+ * Runs a job. What it returns becomes the job's result, and what it throws fails the attempt.
+ *
+ * `signal` is aborted if the job is cancelled, times out or loses its lease, or if the worker's grace period ends.
+ */
+export type Handler<Payload = unknown> = (job: ActiveJob<Payload>, signal: AbortSignal) => unknown;
+
+/** The handler of each queue that a worker claims from. */
+export type Handlers<Payloads = AnyPayloads> = { [Queue in keyof Payloads]?: Handler<Payloads[Queue]> };
+
+/** What a job needs from its worker. */
+export interface JobServices {
+  reportProgress(token: string, json: string): void;
+  taskResult(flowRun: string, task: string): Promise<unknown>;
+}
+
+export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): ActiveJob {
+  // The lease token stays out of the job, because handlers log their jobs and the token lets anybody end the attempt.
+  const { leaseToken, leaseExpiresAt: _, payload, ...fields } = claimed;
+  return Object.assign(fields, {
+    payload,
+    name: claimed.labels[NAME_LABEL],
+    updateProgress(progress: unknown) {
+      const json = stringify(progress);
+      const size = Buffer.byteLength(json);
+      if (size > PROGRESS_BYTES_MAX) throw new RangeError(`the progress has ${size} bytes, but the limit is ${PROGRESS_BYTES_MAX}`);
+      services.reportProgress(leaseToken, json);
+    },
+    async upstream<Result>(task: string) {
+      if (claimed.flowRun === undefined) throw new TypeError(`${claimed.jobId} is not part of a flow, so it has no upstream tasks`);
+      return (await services.taskResult(claimed.flowRun, task)) as Result | undefined;
+    },
+  });
+}
+
+/**
+ * Returns a handler that chooses among `handlers` by the job's name. A job without a name goes to `unnamed`.
+ *
+ * A job that matches no handler fails and is retried, because a newer version of the program may have one.
+ */
+export function byName<Payload = AnyPayloads[string]>(
+  handlers: Record<string, { handle(job: ActiveJob<NoInfer<Payload>>, signal: AbortSignal): unknown }["handle"]>,
+  unnamed?: Handler<NoInfer<Payload>>,
+): Handler<Payload> {
+  // The type above is a method's, so that each handler may narrow the queue's payload type to that of its own jobs.
+  const named = new Map(Object.entries(handlers));
+  return (job, signal) => {
+    const handler = job.name === undefined ? unnamed : named.get(job.name);
+    if (handler) return handler(job, signal);
+    const wanted = job.name === undefined ? "for a job without a name" : `named ${JSON.stringify(job.name)}`;
+    const message = `queue ${job.queue} has no handler ${wanted}; it has ${[...named.keys()].sort().join(", ")}`;
+    throw Object.assign(new Error(message), { name: "UnknownTask" });
+  };
+}

@@ -1,0 +1,142 @@
+/** The errors that a handler can throw, and how its result or error becomes the outcome that is reported to the server. */
+
+import { inspect } from "node:util";
+import { encode } from "../codec.js";
+import { BACKOFF_S_MAX, ERROR_BYTES_MAX, PAYLOAD_BYTES_MAX } from "../generated/limits.js";
+import type { BatchCompletion } from "../generated/models.js";
+import { stringify } from "../json.js";
+import { checkRange } from "../transport.js";
+
+const MESSAGE_LENGTH_MAX = 500;
+
+/** Throw this in a handler to make the job DEAD without further attempts. */
+export class FatalError extends Error {
+  override readonly name: string = "FatalError";
+}
+
+/** Throw this in a handler to fail the attempt and choose when to retry. The job becomes DEAD if it has no attempts left. */
+export class RetryError extends Error {
+  override readonly name: string = "RetryError";
+  readonly afterS: number;
+
+  constructor(message: string, options: ErrorOptions & { afterS: number }) {
+    super(message, options);
+    this.afterS = checkRange("afterS", options?.afterS, 0, BACKOFF_S_MAX);
+  }
+}
+
+/** Throw this in a handler to run the job again in `afterS` seconds. That uses up an attempt, unless `count` is false. */
+export class Snooze extends Error {
+  override readonly name: string = "Snooze";
+  readonly afterS: number;
+  readonly count: boolean;
+
+  constructor(afterS: number, options: { count?: boolean } = {}) {
+    super(`snoozed for ${afterS} s`);
+    this.afterS = checkRange("afterS", afterS, 0, BACKOFF_S_MAX);
+    this.count = options.count ?? true;
+  }
+}
+
+export type StopReason = "cancelled" | "timeout" | "shutdown" | "lease-lost";
+
+const STOP_MESSAGES: Record<StopReason, string> = {
+  cancelled: "the job was cancelled",
+  timeout: "the attempt exceeded the job's timeout",
+  shutdown: "the worker is shutting down",
+  "lease-lost": "the lease was lost, and another worker may have the job",
+};
+
+/** The `reason` of a handler's aborted signal. */
+export class StoppedError extends Error {
+  override readonly name = "AbortError";
+
+  constructor(readonly reason: StopReason) {
+    super(STOP_MESSAGES[reason]);
+  }
+}
+
+/** How an attempt ended. `json` is the item for a batch of completions, encoded at once so that later changes cannot affect it. */
+export interface Outcome {
+  readonly token: string;
+  readonly kind: BatchCompletion["outcome"];
+  readonly json: string;
+  /** Why the job will have no result although it succeeded. */
+  readonly resultRefused?: string;
+}
+
+function outcome(completion: BatchCompletion): Outcome {
+  return { token: completion.token, kind: completion.outcome, json: encode(completion) };
+}
+
+export function succeeded(token: string, result: unknown): Outcome {
+  let text: string;
+  try {
+    text = result == null ? "" : stringify(result);
+  } catch (error) {
+    return withoutResult(token, `the handler's result is not JSON: ${describe(error).message}`);
+  }
+  const size = Buffer.byteLength(text);
+  if (size > PAYLOAD_BYTES_MAX) return withoutResult(token, `the result has ${size} bytes, which is above the server's payload limit`);
+  return { token, kind: "succeeded", json: `{"token":${JSON.stringify(token)},"outcome":"succeeded"${text && `,"result":${text}`}}` };
+}
+
+/** Returns a success whose result cannot be stored. A failure would invite a redrive, which would repeat the finished work. */
+function withoutResult(token: string, reason: string): Outcome {
+  const error = { type: "ResultRefused", message: clean(reason, MESSAGE_LENGTH_MAX) };
+  return { ...outcome({ token, outcome: "succeeded", error }), resultRefused: reason };
+}
+
+/** Returns the outcome of a handler that threw `error`, possibly after it was asked to stop. */
+export function failed(token: string, error: unknown, stopReason: StopReason | undefined): Outcome {
+  if (stopReason === "cancelled") return outcome({ token, outcome: "cancelled" });
+  if (error instanceof FatalError) return outcome({ token, outcome: "fatal_failure", error: describe(error) });
+  const retry = { token, outcome: "retryable_failure" } as const;
+  if (error instanceof Snooze) return outcome({ ...retry, error: { type: "Snooze" }, retryAfterS: error.afterS });
+  if (error instanceof RetryError) return outcome({ ...retry, error: describe(error), retryAfterS: error.afterS });
+  return outcome({ ...retry, error: stopReason === "timeout" ? { type: "TimedOut", message: STOP_MESSAGES.timeout } : describe(error) });
+}
+
+/** Returns whether the handler chose how the attempt ends. Any other error after an abort is taken for a consequence of the abort. */
+export function isDeliberate(error: unknown): boolean {
+  return error instanceof FatalError || error instanceof RetryError || error instanceof Snooze;
+}
+
+/** Returns the same outcome without the result or error that the server rejected. */
+export function reduced({ token, kind }: Outcome, rejection: string): Outcome {
+  const message = `the server rejected the outcome: ${rejection}`;
+  if (kind === "succeeded") return withoutResult(token, message);
+  return outcome({ token, outcome: kind, error: { type: "ErrorRefused", message: clean(message, MESSAGE_LENGTH_MAX) } });
+}
+
+/** Describes anything that was thrown, in the fields that Python workers use and within the size that the server keeps. */
+function describe(error: unknown): { type: string; message: string; traceback: string } {
+  const described = { type: "Error", message: "", traceback: "" };
+  try {
+    if (error instanceof Error) {
+      // A subclass that does not set its name inherits "Error".
+      described.type = clean(error.name === "Error" ? error.constructor.name : error.name, 100);
+      described.message = clean(error.message, MESSAGE_LENGTH_MAX);
+      described.traceback = clean(stackOf(error), ERROR_BYTES_MAX);
+    } else {
+      described.message = clean(typeof error === "string" ? error : inspect(error), MESSAGE_LENGTH_MAX);
+    }
+  } catch {
+    described.message ||= "the error could not be read";
+  }
+  while (described.traceback && Buffer.byteLength(JSON.stringify(described)) > ERROR_BYTES_MAX) {
+    described.traceback = clean(described.traceback, Math.floor(described.traceback.length * 0.8));
+  }
+  return described;
+}
+
+/** Returns the stack of an error and of its causes. Other properties are left out, because HTTP libraries keep credentials in them. */
+export function stackOf(error: unknown, depth = 3): string {
+  if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error);
+  return `${error.stack ?? error}${error.cause instanceof Error && depth > 0 ? `\nCaused by: ${stackOf(error.cause, depth - 1)}` : ""}`;
+}
+
+/** Shortens text and replaces lone surrogates, which are not valid UTF-8. */
+function clean(text: string, lengthMax: number): string {
+  return Buffer.from(String(text).slice(0, lengthMax)).toString();
+}

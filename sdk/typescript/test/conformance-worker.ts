@@ -1,0 +1,35 @@
+/** The worker that `sdk/conformance` tests: `make conformance WORKER="node sdk/typescript/build/conformance-worker.js"`. */
+
+import { Client, FatalError, type Handler, Worker } from "wheelsched";
+
+type Action =
+  | { action: "echo"; value: unknown }
+  | { action: "fail"; message: string; times: number }
+  | { action: "fatal"; message: string }
+  | { action: "large"; length: number }
+  | { action: "hold"; url: string };
+
+const handle: Handler<Action> = async ({ payload, attempt }, signal) => {
+  switch (payload.action) {
+    case "echo":
+      return payload.value;
+    case "fail":
+      if (attempt <= payload.times) throw new Error(payload.message);
+      return attempt;
+    case "fatal":
+      throw new FatalError(payload.message);
+    case "large":
+      return "x".repeat(payload.length);
+    case "hold":
+      await (await fetch(payload.url, { signal })).arrayBuffer();
+      return null;
+  }
+};
+
+const { env } = process;
+const options = {
+  concurrency: Number(env.CONFORMANCE_SLOTS),
+  leaseS: Number(env.CONFORMANCE_LEASE_S),
+  graceS: Number(env.CONFORMANCE_GRACE_S),
+};
+void new Worker(new Client(), { [String(env.CONFORMANCE_QUEUE)]: handle }, options).run();

@@ -1,0 +1,171 @@
+/** The SDK against the node at `WHEELSCHED_URL`, which `tests/e2e/test_typescript.py` starts. */
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { once } from "node:events";
+import { type TestContext, test } from "node:test";
+import * as sdk from "wheelsched";
+
+assert.ok(process.env.WHEELSCHED_URL, "these tests need a node of their own; run them with pytest");
+const client = new sdk.Client();
+const LARGE = { text: "é".repeat(100_000), id: 2n ** 63n - 1n };
+
+function start(t: TestContext, handlers: sdk.Handlers, options: sdk.WorkerOptions = {}): sdk.Worker {
+  const worker = new sdk.Worker(client, handlers, { handleSignals: false, ...options }).on("failed", () => {});
+  const running = worker.run();
+  t.after(() => Promise.all([worker.close(), running]));
+  return worker;
+}
+
+test("a job is created, changed, listed and cancelled", async () => {
+  const job = await client.jobs.create("plain", { a_b: 1 }, { delayS: 600, labels: { myLabel: "a&b" }, retry: { maxAttempts: 2 } });
+  assert.deepEqual([job.status, job.payload, job.retry.maxAttempts], ["SCHEDULED", { a_b: 1 }, 2]);
+  assert.equal((await client.jobs.update(job, { priority: "bulk" }, { ifVersion: job.version })).priority, "bulk");
+  await assert.rejects(client.jobs.update(job, { priority: "critical" }, { ifVersion: job.version }), sdk.VersionMismatchError);
+  const { jobs } = await client.jobs.list({ queue: "plain", labels: job.labels, status: ["SCHEDULED", "DEAD"], from: new Date(0) });
+  assert.deepEqual(jobs, [await client.jobs.get(job)]);
+  assert.equal((await client.jobs.waiting(job)).reasons[0]?.code, "not-due");
+  await assert.rejects(client.jobs.wait(job, { timeoutS: 0.05 }), sdk.WaitTimeoutError);
+  await client.jobs.cancel(job);
+  await assert.rejects(client.jobs.wait(job), (error: sdk.JobFailedError) => error.job.status === "CANCELLED");
+  await client.jobs.discard(job, { finished: true });
+  await assert.rejects(client.jobs.get(job), sdk.NotFoundError);
+});
+
+test("an idempotency key means the same alone and in a batch", async () => {
+  for (const idempotencyKey of ["plain", '"quoted"', 'a"b\\c']) {
+    const create = (payload: unknown) => client.jobs.create("keyed", payload, { idempotencyKey });
+    const { jobId } = await create(LARGE);
+    assert.equal((await create(LARGE)).jobId, jobId);
+    await assert.rejects(create(2), sdk.IdempotencyKeyReusedError);
+    const small = { queue: "keyed-small", payload: 1, idempotencyKey: idempotencyKey.replace(/\w/, "z") };
+    const ids = [...(await client.jobs.createMany([small])), ...(await client.jobs.createMany([small, small]))].map((job) => job.jobId);
+    assert.equal(new Set(ids).size, 1);
+  }
+});
+
+test("concurrent creates use the node's place, and an invalid one fails alone", async () => {
+  const numbers = Array.from({ length: 50 }, (_, index) => index);
+  const jobs = await client.jobs.createMany(numbers.map((payload) => ({ queue: "placed", payload })));
+  // The id of a job with a placed key begins with the time in that place.
+  assert.equal(new Set(jobs.map((job) => job.jobId.slice(0, 16))).size, 1);
+  const nested = JSON.parse(`${"[".repeat(200)}${"]".repeat(200)}`);
+  const creates = [client.jobs.create("placed", 1), client.jobs.create("no spaces", 1), client.jobs.create("placed", nested)];
+  assert.deepEqual(
+    (await Promise.allSettled(creates)).map((each) => (each.status === "fulfilled" ? each.value.payload : each.reason.code)),
+    [1, "invalid-request", "invalid-request"],
+  );
+});
+
+test("a job key keeps, replaces, finds and cancels", async () => {
+  const create = (payload: number, onConflict: "keep" | "replace") =>
+    client.jobs.create("keys", payload, { delayS: 600, jobKey: "invoice 7/é", onConflict });
+  const first = await create(1, "keep");
+  assert.equal((await create(2, "keep")).conflict, "kept");
+  assert.deepEqual((await create(3, "replace")).replaced, [first.jobId]);
+  assert.equal((await client.jobs.findByKey("keys", "invoice 7/é")).map((job) => job.payload).join(), "3");
+  assert.equal(await client.jobs.cancelByKey("keys", "invoice 7/é"), 1);
+});
+
+test("a schedule is stored, changed, run and deleted", async (t) => {
+  const definition = { cron: "30 7 * * *", timeZone: "Europe/Berlin", jobTemplate: { queue: "digest", payload: LARGE } };
+  const stored = await client.schedules.put("digest", definition);
+  assert.ok(stored.jobTemplate.payloadRef);
+  assert.deepEqual((await client.schedules.preview({ cron: "0 0 1 1 *", after: new Date("2030-06-01"), count: 1 })).nextRuns, [
+    "2031-01-01T00:00:00Z",
+  ]);
+  assert.equal((await client.schedules.update("digest", { jitterS: 5 })).jitterS, 5);
+  assert.equal((await client.schedules.pause("digest", { note: "why" })).pause?.note, "why");
+  assert.equal((await client.schedules.resume("digest")).paused, false);
+  await client.schedules.pause("digest");
+  start(t, { digest: (job) => [job.schedule, job.payload.id] });
+  const run = await client.jobs.wait(await client.schedules.run("digest"));
+  assert.deepEqual(run.result, ["digest", LARGE.id]);
+  assert.ok((await client.schedules.runs("digest")).jobs.some((job) => job.jobId === run.jobId));
+  assert.equal(
+    (await client.schedules.backfill("digest", { from: "2020-01-01T00:00:00Z", to: new Date("2020-01-03"), dryRun: true })).created,
+    2,
+  );
+  assert.equal((await client.schedules.list({ prefix: "dig" })).schedules.length, 1);
+  await client.schedules.delete("digest");
+  await assert.rejects(client.schedules.get("digest"), sdk.NotFoundError);
+});
+
+test("a queue is configured, paused and resumed, and any other endpoint can be called", async () => {
+  assert.equal((await client.queues.put("limited", { ratePerS: 5 })).settings.ratePerS, 5);
+  assert.equal((await client.queues.pause("limited")).paused, true);
+  assert.equal((await client.queues.resume("limited")).paused, false);
+  assert.equal((await client.queues.list({ prefix: "limited" })).queues[0]?.name, "limited");
+  const body: sdk.api.BulkRequest = { filter: { queue: "limited" }, dryRun: true };
+  assert.equal((await client.request<sdk.api.BulkResult>("POST", "/v1/jobs:cancel", { body })).isExact, true);
+});
+
+test("a flow passes results on, and a failed task can be rerun", async (t) => {
+  let isBroken = true;
+  start(t, {
+    extractRows: (job) => job.payload.text.length,
+    load: async (job) => {
+      if (isBroken) throw new sdk.FatalError("not yet");
+      return `loaded ${await job.upstream("extractRows")}`;
+    },
+  });
+  const flow = await client.jobs.create("etl", null, { tasks: { extractRows: { payload: LARGE }, load: { after: ["extractRows"] } } });
+  assert.equal(flow.tasks?.load?.status, "BLOCKED");
+  await assert.rejects(client.jobs.wait(flow), sdk.JobFailedError);
+  isBroken = false;
+  await client.jobs.clear(flow);
+  await client.jobs.wait(flow);
+  assert.equal(await client.jobs.taskResult(flow, "load"), "loaded 100000");
+});
+
+test("a blob that is not JSON reaches the handler as bytes", async (t) => {
+  start(t, {
+    bytes: (job) => {
+      assert.throws(() => job.payload, /job\.blob/);
+      return job.blob?.toString("hex");
+    },
+  });
+  const job = await client.jobs.create("bytes", undefined, { payloadRef: await client.blobs.put(Uint8Array.of(0, 255)) });
+  assert.equal((await client.jobs.wait(job)).result, "00ff");
+  assert.equal((await client.jobs.get(job)).payload, undefined);
+  assert.deepEqual((await client.jobs.get(await client.jobs.create("unclaimed", LARGE))).payload, LARGE);
+});
+
+test("a snooze that does not count can be repeated beyond the last attempt", async (t) => {
+  let calls = 0;
+  start(t, { poll: (job) => (++calls > 3 ? job.attempt : Promise.reject(new sdk.Snooze(0.01, { count: false }))) });
+  const job = await client.jobs.create("poll", null, { retry: { maxAttempts: 1 } });
+  assert.deepEqual([(await client.jobs.wait(job)).result, calls], [1, 4]);
+});
+
+test("progress is shown, and a cancellation reaches the signal", async (t) => {
+  let reason: unknown;
+  start(t, {
+    long: async (job, signal) => {
+      const reporting = setInterval(() => job.updateProgress({ rows_done: 1 }), 50);
+      await once(signal, "abort");
+      clearInterval(reporting);
+      reason = signal.reason.reason;
+      signal.throwIfAborted();
+    },
+  });
+  const job = await client.jobs.create("long", null);
+  let progress: unknown;
+  while (!progress) progress = (await client.request<sdk.Job>("GET", `/v1/jobs/${job.jobId}`, { query: { waitS: 0.05 } })).progress;
+  assert.deepEqual(progress, { rows_done: 1 });
+  await client.jobs.cancel(job);
+  await assert.rejects(client.jobs.wait(job), /CANCELLED/);
+  assert.equal(reason, "cancelled");
+});
+
+test("heartbeats continue while a handler blocks the event loop", async (t) => {
+  // Another process reads the job until a heartbeat has delivered the progress, while this thread waits for that process.
+  const watch = `(async () => { while (!(await (await fetch(process.argv[1] + "?wait_s=0.05")).json()).progress); })()`;
+  start(t, {
+    blocking: (job) => {
+      job.updateProgress("blocking");
+      execFileSync(process.execPath, ["-e", watch, `${process.env.WHEELSCHED_URL}/v1/jobs/${job.jobId}`], { timeout: 60_000 });
+    },
+  });
+  await client.jobs.wait(await client.jobs.create("blocking", null, { retry: { maxAttempts: 1 } }));
+});

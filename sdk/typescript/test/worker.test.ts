@@ -1,0 +1,141 @@
+/** What the conformance suite leaves open: routing, events, and handlers that misbehave. */
+
+import assert from "node:assert/strict";
+import { type TestContext, test } from "node:test";
+import { byName, FatalError, type Handler, RetryError, Snooze, Worker, type WorkerOptions } from "wheelsched";
+import { clientOf, fakeNode, problem, type Received, type Reply, until } from "./fake-node.js";
+
+interface Completion {
+  token: string;
+  outcome: string;
+  result?: unknown;
+  error?: { type: string; message: string; traceback?: string };
+  retry_after_s?: number;
+}
+
+interface Setup extends WorkerOptions {
+  intercept?: (request: Received) => Reply | undefined;
+}
+
+/** Starts a worker on a fake node that has one job for each element of `jobs`. A job's lease token is its index. */
+async function work(t: TestContext, jobs: object[], handler: Handler, { intercept, ...options }: Setup = {}) {
+  const waiting = jobs.map((job, index) => ({ queue: "q", lease_token: `${index}`, labels: {}, timeout_s: 3600, attempt: 1, ...job }));
+  const completions: Completion[] = [];
+  const node = await fakeNode(t, (request) => {
+    const { path, body } = request;
+    const intercepted = intercept?.(request);
+    if (intercepted) return intercepted;
+    completions.push(...(body?.completions ?? []));
+    const results = (body?.completions ?? body?.heartbeats ?? []).map(() => ({ status: 200 }));
+    if (path !== "/v1/claims") return { body: { results } };
+    return waiting.length === 0 && body.wait_s > 0 ? "hang" : { body: { jobs: waiting.splice(0, body.max), results } };
+  });
+  const worker = new Worker(clientOf(t, node.url), { q: handler }, { handleSignals: false, ...options });
+  const problems: string[] = [];
+  worker.on("error", (error) => problems.push(error.message)).on("failed", () => {});
+  const running = worker.run();
+  t.after(() => worker.close());
+  const outcomes = async (count = jobs.length) => {
+    await until(() => completions.length >= count);
+    await worker.close();
+    return completions.sort((one, other) => Number(one.token) - Number(other.token));
+  };
+  return { worker, running, problems, outcomes, requests: node.requests };
+}
+
+test("a busy worker never exceeds its concurrency, and its claims carry the outcomes", async (t) => {
+  let [running, most] = [0, 0];
+  const handler = async () => {
+    most = Math.max(most, ++running);
+    await new Promise(setImmediate);
+    running--;
+  };
+  const { outcomes, requests } = await work(t, Array(1000).fill({}), handler, { concurrency: 50 });
+  assert.equal(new Set((await outcomes()).map(({ token }) => token)).size, 1000);
+  assert.equal(most, 50);
+  assert.ok(requests.length < 100, `${requests.length} requests`);
+  assert.ok(requests.some(({ body }) => body.max && body.completions));
+});
+
+test("what a handler throws decides the outcome", async (t) => {
+  class CardError extends Error {}
+  const thrown = [new FatalError("no"), new RetryError("later", { afterS: 7 }), new Snooze(9), new CardError("odd"), "text", undefined];
+  const jobs = thrown.map((_, payload) => ({ payload }));
+  const { outcomes } = await work(t, jobs, (job) => Promise.reject(thrown[job.payload as number]));
+  assert.deepEqual(
+    (await outcomes()).map(({ outcome, error, retry_after_s }) => [outcome, error?.type, error?.message, retry_after_s]),
+    [
+      ["fatal_failure", "FatalError", "no", undefined],
+      ["retryable_failure", "RetryError", "later", 7],
+      ["retryable_failure", "Snooze", undefined, 9],
+      ["retryable_failure", "CardError", "odd", undefined],
+      ["retryable_failure", "Error", "text", undefined],
+      ["retryable_failure", "Error", "undefined", undefined],
+    ],
+  );
+});
+
+test("a huge error with broken text is cut to what the server keeps", async (t) => {
+  const { outcomes } = await work(t, [{}], () => Promise.reject(new Error(`\ud800${"\u0001é".repeat(50_000)}`)));
+  const text = JSON.stringify((await outcomes())[0]?.error);
+  assert.ok(Buffer.byteLength(text) <= 4096 && text.includes("\ufffd"), text);
+});
+
+test("a result that cannot be stored leaves the job succeeded, and spoils no other", async (t) => {
+  const circular: { self?: unknown } = {};
+  circular.self = circular;
+  const results = [circular, () => {}, "x".repeat(300_000), "poison", "fine"];
+  const jobs = results.map((_, payload) => ({ payload }));
+  const intercept = ({ text }: Received) => (text.includes("poison") ? problem(400, "invalid-request") : undefined);
+  const { outcomes, problems } = await work(t, jobs, (job) => results[job.payload as number], { intercept });
+  assert.deepEqual(
+    (await outcomes()).map(({ outcome, result, error }) => [outcome, result ?? error?.type]),
+    [...Array(4).fill(["succeeded", "ResultRefused"]), ["succeeded", "fine"]],
+  );
+  assert.equal(problems.filter((message) => message.includes("succeeded without a result")).length, 4);
+});
+
+test("byName routes by the task label, and retries a job that it does not know", async (t) => {
+  const jobs = [{ labels: { task: "refund" } }, {}, { labels: { task: "constructor" } }];
+  const handler = byName({ refund: () => "refunded" }, () => "unnamed");
+  const { outcomes } = await work(t, jobs, handler);
+  assert.deepEqual(
+    (await outcomes()).map(({ result, error }) => result ?? error?.type),
+    ["refunded", "unnamed", "UnknownTask"],
+  );
+});
+
+test("a listener that throws does not disturb the worker, and logged text is escaped", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
+  const { worker, outcomes } = await work(t, [{}, {}], () => "done", { concurrency: 1 });
+  worker.on("completed", (_job, result) => assert.fail(`${result}\u001b[2J\nforged`));
+  assert.equal((await outcomes()).length, 2);
+  assert.match(logged.mock.calls[1]?.arguments[1], /threw: .*done\\u001b\[2J\n {2}forged/);
+});
+
+test("a handler that ignores its signal is abandoned at shutdown, and its job is not released", async (t) => {
+  let signal: AbortSignal | undefined;
+  const handler: Handler = (_job, given) => {
+    signal = given;
+    return new Promise(() => {});
+  };
+  const { worker, problems, requests } = await work(t, [{}], handler, { graceS: 0 });
+  await until(() => signal);
+  await worker.close();
+  assert.equal(signal?.reason.reason, "shutdown");
+  assert.match(problems.join(), /abandoned/);
+  assert.ok(!requests.some(({ path, body }) => path.endsWith(":release") || body.completions));
+});
+
+test("a worker whose claims are invalid stops with the error", async (t) => {
+  const { running } = await work(t, [], () => {}, { intercept: () => problem(400, "invalid-request") });
+  await assert.rejects(running, { name: "InvalidRequestError" });
+});
+
+test("bad options are rejected at once", (t) => {
+  const client = clientOf(t, "http://127.0.0.1:1");
+  assert.throws(() => new Worker(client, {}), /the number of queues with a handler/);
+  assert.throws(() => new Worker(client, { q: {} as never }), /must be a function/);
+  assert.throws(() => new Worker(client, { q() {} }, { concurrency: 0 }), /concurrency must be a number from 1/);
+  assert.throws(() => new Worker({} as never, { q() {} }), /expected a wheelsched Client/);
+});

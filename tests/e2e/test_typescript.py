@@ -1,0 +1,145 @@
+"""The TypeScript SDK as a user gets it, packed and installed in an empty project, against real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sdk.conformance import check_worker
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.pages import ROOT, blocks_of
+from tests.harness.process import NodeProcess
+from tests.harness.typescript import NO_NODE, SDK, has_node, install_packed, run
+from wheelsched.client import Client
+from wheelsched.worker import App, Job
+
+pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
+
+LARGE = {"text": "é" * 100_000, "id": 2**63 - 1}
+# In CommonJS, whereas the manual's examples are ES modules. It passes each job's payload to a Python handler, and returns the result.
+RELAY = """
+const { Client, Worker, byName } = require("wheelsched");
+const client = new Client();
+async function relay({ payload }) {
+  const job = await client.jobs.create("python", payload, { name: "describe" });
+  return { inTypeScript: typeof payload.id, inPython: (await client.jobs.wait(job)).result };
+}
+new Worker(client, { typescript: byName({ relay, other: () => "the wrong handler" }) }).run();
+"""
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A project with nothing but the package, and the programs from `sdk/typescript/test`."""
+    if not has_node():
+        pytest.skip(NO_NODE)
+    folder = tmp_path_factory.mktemp("project")
+    install_packed(folder)
+    run(SDK / "node_modules/.bin/tsc", "-p", "test", "--outDir", folder, cwd=SDK)
+    return folder
+
+
+@pytest.fixture
+def url(node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The node's URL, which programs also find in their environment."""
+    monkeypatch.setenv("WHEELSCHED_URL", node.url)
+    return node.url
+
+
+@contextmanager
+def started(*arguments: str, cwd: Path, **options: Any) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(["node", *arguments], cwd=cwd, stdout=subprocess.PIPE, text=True, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_the_examples_in_the_manual_compile_and_run(project: Path, url: str) -> None:
+    assert [path.name for path in (project / "node_modules").glob("[!.]*")] == ["wheelsched"]
+    names = []
+    for block in blocks_of(ROOT / "docs/typescript.md"):
+        names.append(block.text.partition("\n")[0].removeprefix("// "))
+        (project / names[-1]).write_text(block.text, encoding="utf-8")
+    types = ("--typeRoots", SDK / "node_modules/@types", "--types", "node")
+    run(SDK / "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--target", "es2022", *types, *names, cwd=project)
+    with started("worker.mjs", cwd=project) as worker:
+        printed = [run("node", name.replace(".mts", ".mjs"), cwd=project) for name in names if name != "worker.mts"]
+        worker.terminate()
+        assert "sent to ada" in worker.communicate(timeout=120)[0]
+        assert worker.returncode == 0
+    assert "".join(printed).splitlines() == ["sent to ada", "sent to zoe", "called for ada"]
+
+
+def test_the_client_and_the_worker_work_with_a_real_node(project: Path, url: str) -> None:
+    assert "\n# fail 0\n" in run("node", "--test-reporter=tap", "real-node.js", cwd=project)
+
+
+async def test_named_jobs_blobs_and_large_integers_pass_both_ways(project: Path, url: str) -> None:
+    app = App()
+
+    @app.task("python", name="describe")
+    async def describe(job: Job) -> list[Any]:
+        return [job.payload == LARGE, job.payload_ref is not None, job.payload["id"] - 1]
+
+    @App().task("typescript", name="relay")
+    async def relay(job: Job) -> Any:
+        raise AssertionError("only TypeScript runs this queue")
+
+    serving = asyncio.create_task(app.serve())
+    try:
+        with started("-e", RELAY, cwd=project):
+            result = await relay.wait(await relay.create(LARGE), timeout_s=240)
+    finally:
+        app.stop()
+        await serving
+    assert result == {"inTypeScript": "bigint", "inPython": [True, True, 2**63 - 2]}
+
+
+@pytest.mark.slow
+def test_the_worker_passes_the_conformance_suite(project: Path) -> None:
+    report = check_worker(["node", str(project / "conformance-worker.js")])
+    assert report.passed, str(report)
+
+
+@pytest.mark.slow
+def test_every_job_is_completed_when_a_node_is_killed_under_load(project: Path, tmp_path: Path) -> None:
+    cluster = ClusterProcesses(tmp_path, group_count=4)
+    try:
+        cluster.start()
+        urls = [node.url for node in cluster.nodes.values()]
+        with started("load.js", cwd=project, stdin=subprocess.PIPE, env=os.environ | {"WHEELSCHED_URL": ",".join(urls)}) as load:
+            assert load.stdout is not None and load.stdout.readline() == "loaded\n"
+            cluster.nodes["n1"].kill()
+            count = int(load.communicate(timeout=400)[0])
+        with Client(urls[1:], retries=20) as client:
+            jobs = list(client.jobs.iterate(queue="load"))
+    finally:
+        cluster.kill()
+    assert count >= 400
+    assert sorted((job.payload, job.status, job.result) for job in jobs) == [(number, "SUCCEEDED", number) for number in range(count)]
+
+
+def test_a_worker_without_its_thread_file_warns_and_still_sends_heartbeats(project: Path, url: str, tmp_path: Path) -> None:
+    """A bundler leaves that file behind."""
+    shutil.copytree(project / "node_modules", tmp_path / "node_modules", ignore=shutil.ignore_patterns("heartbeat-thread-main.js"))
+    program = """
+    const { Client, Worker } = require("wheelsched");
+    const client = new Client();
+    async function bundled(job) {
+      job.updateProgress("sent with a heartbeat");
+      while (!(await client.request("GET", `/v1/jobs/${job.jobId}`, { query: { waitS: 0.05 } })).progress);
+    }
+    const worker = new Worker(client, { bundled }).on("error", (error) => console.log(error.message));
+    worker.run();
+    client.jobs.create("bundled", null).then((job) => client.jobs.wait(job)).then(() => worker.close());
+    """
+    assert "no thread could be started" in run("node", "-e", program, cwd=tmp_path)

@@ -1,0 +1,32 @@
+"""Builds the TypeScript SDK and installs it in an empty project, for the tests and benchmarks that run it."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import Final
+
+SDK: Final = Path(__file__).resolve().parents[2] / "sdk/typescript"
+NO_NODE: Final = "the TypeScript SDK needs Node.js 20 or later, and npm"
+
+
+def has_node() -> bool:
+    return subprocess.run(["sh", SDK / "has-node"], check=False).returncode == 0
+
+
+def run(*command: str | Path, cwd: Path, timeout_s: float = 240) -> str:
+    """Run a command and return its output. Raise RuntimeError with everything that it printed if it fails."""
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=timeout_s, check=False)
+    if done.returncode:
+        raise RuntimeError(f"{' '.join(map(str, command))} exited with {done.returncode}:\n{done.stdout[-20_000:]}{done.stderr[-20_000:]}")
+    return done.stdout
+
+
+def install_packed(project: Path) -> None:
+    """Pack the SDK, and install the tarball in the empty folder `project`."""
+    if not (SDK / "node_modules").exists():
+        run("npm", "ci", cwd=SDK)
+    run("npm", "pack", "--pack-destination", project, cwd=SDK)
+    (tarball,) = project.glob("*.tgz")
+    (project / "package.json").write_text('{"private": true}\n')
+    run("npm", "install", "--offline", "--no-audit", "--no-fund", tarball, cwd=project)
