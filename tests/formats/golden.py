@@ -327,6 +327,8 @@ class Writer:
         yield c.PutSink("b", "s", SinkRow(b'{"url":"http://h/"}', EventFilter(("dead",)), 100, [(1, 2)]), author)
         yield c.DropSink("b", "s", author)
         yield c.RecordAudit(author, "b", "thing")
+        if self._format > 1:
+            yield c.Promote(2, self._now_ms, (2,), [GroupRow(0, (2,), (), 2)], True, author)
         yield c.ReleaseHold(author)
 
     def _of_upkeep(self) -> Iterator[Any]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -18,6 +18,8 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 _POLL_S: Final = 1.0
 # How many failed polls to tolerate. The polled node may have just left, or briefly have no leader.
 _MISSED_MAX: Final = 30
+_PROMOTE_TIMEOUT_S: Final = 60.0
+_PROMOTE_RETRIES: Final = 4
 
 Cluster = dict[str, Any]
 _watch = click.option("--watch", is_flag=True, help="Show progress until the change is complete.")
@@ -252,6 +254,70 @@ def release(session: Session) -> int:
     return OK
 
 
+@cluster.command()
+@click.option("--force", is_flag=True, help="Take over without the active side, and lose what has not arrived from it.")
+@click.option("--without", multiple=True, metavar="NODE", help="With --force: give up for good on a standby node that is down. Repeatable.")
+@click.option("--hold", is_flag=True, help="With --force: start no jobs until `wheelsched cluster release`.")
+@click.option("--watch", is_flag=True, help="Wait until the promoted nodes lead every group.")
+@remote_options
+def promote(session: Session, force: bool, without: tuple[str, ...], hold: bool, watch: bool) -> int:
+    """Make the standby nodes the active side.
+
+    Point --url at a standby node. Without --force, both sides must be up, they swap roles, and nothing is lost. If the command is
+    interrupted, run it again.
+
+    \b
+    Example:
+      wheelsched cluster promote --url http://10.1.0.1:8080 --watch
+      wheelsched cluster promote --url http://10.1.0.1:8080 --force --without s3
+    """
+    if (without or hold) and not force:
+        raise click.UsageError(f"{'--without' if without else '--hold'} needs --force")
+    found = _request_promotion(session, force=force, without=without, hold=hold)
+    if session.output.as_json:
+        session.output.document(found)
+    elif force:
+        rows = ((group["group"], group["complete_until"]) for group in found["groups"])
+        session.output.table(("GROUP", "COMPLETE UNTIL"), rows, title=f"promoted: era {found['era']}")
+    if force:
+        session.output.say("writes acknowledged after a group's time may be lost; repeat them with the same idempotency keys")
+    else:
+        session.output.say(f"era {found['era']} has begun; the voters are moving to this side")
+    if hold:
+        session.output.say("the cluster is on hold; start its jobs with `wheelsched cluster release`")
+    if watch:
+        _watch_until(session, _promotion_progress, lambda now: now["era"] >= found["era"] and _is_promoted(now))
+        session.output.say("done")
+    return OK
+
+
+def _request_promotion(session: Session, *, force: bool, without: Sequence[str], hold: bool) -> Any:
+    """Send the promotion, and repeat it after as long as the node asks for, because the old side may need an hour to stop."""
+    remote = session.remote.with_timeout(timeout_s=_PROMOTE_TIMEOUT_S, retries=0)
+    for _ in range(_PROMOTE_RETRIES):
+        try:
+            return remote.call_json(remote.client.promote, force=force, without=without, hold=hold)
+        except Unavailable as error:
+            session.output.say(f"waiting: {error.detail}")
+            time.sleep(error.retry_after_s or _POLL_S)
+    return remote.call_json(remote.client.promote, force=force, without=without, hold=hold)
+
+
+def _promoted_groups(found: Cluster) -> int:
+    """Return how many groups have a leader, and no voter on a standby node."""
+    standby = {node["id"] for node in found["nodes"] if node["standby"]}
+    voters = [{one["node"] for one in group["replicas"] if one["role"] == "voter"} for group in found["groups"] if group["leader"]]
+    return sum(standby.isdisjoint(names) for names in voters)
+
+
+def _promotion_progress(found: Cluster) -> str:
+    return f"{_promoted_groups(found)} of {len(found['groups'])} groups have moved"
+
+
+def _is_promoted(found: Cluster) -> bool:
+    return not found["promoting"] and _promoted_groups(found) == len(found["groups"])
+
+
 # Following a membership change
 
 
@@ -267,10 +333,20 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
             with suppress(CommandFailed, WheelschedError):  # the change has been made, even if this node cannot say more
                 _show_warnings(session, session.remote.get("/v1/cluster"))
         return OK
+    found = _watch_until(session, lambda now: _progress(now, node), lambda now: is_done(now, node))
+    if session.output.as_json:
+        session.output.document(found)
+    _show_warnings(session, found)
+    session.output.say("done")
+    return OK
+
+
+def _watch_until(session: Session, progress: Callable[[Cluster], str], is_done: Callable[[Cluster], bool]) -> Cluster:
+    """Poll the cluster and print each new line of `progress`, until `is_done` returns True. Return the cluster's last state."""
     message, missed = "", 0
     while True:
         try:
-            found = session.remote.get("/v1/cluster")
+            found: Cluster = session.remote.get("/v1/cluster")
         except (CommandFailed, Unavailable, OutcomeUnknown) as error:
             # An election is in progress, or the polled node has left. The change continues regardless.
             missed += 1
@@ -278,15 +354,11 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
                 raise CommandFailed(f"{session.remote.url} stopped responding: {error}", exit_code=UNREACHABLE) from error
         else:
             missed = 0
-            if (line := _progress(found, node)) != message:
+            if (line := progress(found)) != message:
                 session.output.say(line)
                 message = line
-            if is_done(found, node):
-                if session.output.as_json:
-                    session.output.document(found)
-                _show_warnings(session, found)
-                session.output.say("done")
-                return OK
+            if is_done(found):
+                return found
         time.sleep(_POLL_S)
 
 

@@ -23,6 +23,7 @@ retries, `access.py` handles authentication, `sync.py` is the blocking client, a
 
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
 from wheelsched.client.calls import BatchFailed
+from wheelsched.client.cluster import PromotedGroup, Promotion
 from wheelsched.client.events import FeedEvent, Sink
 from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
 from wheelsched.client.jobs import JobFailed, JobOptions, NewJob, RetryPolicy
@@ -98,6 +99,8 @@ __all__ = [
     "Page",
     "Pause",
     "Preview",
+    "PromotedGroup",
+    "Promotion",
     "Queue",
     "QueueForecast",
     "QueueSettings",

@@ -15,6 +15,7 @@ from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
+from wheelsched.client.cluster import Promotion
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierAsyncClient, also_dataclass
 from wheelsched.client.encoding import encode_json, encode_object, format_instant, path_segment
@@ -431,6 +432,21 @@ class AsyncClient(EarlierAsyncClient):
             if on_cursor is not None and cursor is not None and inspect.isawaitable(saving := on_cursor(cursor)):
                 await saving
             wait_s = FOLLOW_WAIT_S  # not before there is a cursor: a repeated "now" would be a later one
+
+    async def promote(self, *, force: bool = False, without: Sequence[str] = (), hold: bool = False) -> Promotion:
+        """Make the cluster's standby nodes its active side. The client's address must be a standby node's, and its token an admin's.
+
+        Raise `InvalidRequest`, with the reason, if that would be unsafe. A call that was interrupted can be repeated.
+
+        Args:
+            force: Take over without the active side, and lose what has not arrived from it.
+            without: With `force`, the names of standby nodes that are down, and are given up for good.
+            hold: With `force`, start no jobs until the hold is released.
+        """
+        if isinstance(without, str):
+            raise ValueError(f"without must be a list of node names, such as [{without!r}]")
+        body = encode_json({"force": force, "without": list(without), "hold": hold})
+        return await self._calls.ask("POST", "/v1/cluster:promote", Promotion, body=body)
 
     async def overview(self) -> Overview:
         """Return current problems, totals for all queues, and the last hour's history. The data is up to 2 seconds old."""

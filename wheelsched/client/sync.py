@@ -202,6 +202,7 @@ class Client(EarlierClient[AsyncClient]):
     complete_many = blocking(AsyncClient.complete_many)
     release = blocking(AsyncClient.release)
     follow = blocking_iterator(AsyncClient.follow)
+    promote = blocking(AsyncClient.promote)
     overview = blocking(AsyncClient.overview)
     forecast = blocking(AsyncClient.forecast)
     reload_zones = blocking(AsyncClient.reload_zones)

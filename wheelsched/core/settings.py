@@ -92,6 +92,14 @@ class ClusterSettings(_Section, frozen=True):
     snapshot_mib_per_s: Annotated[
         int, Meta(ge=1, le=10_000, description="Limit on this node's total outgoing snapshot traffic, in MiB per second.")
     ] = 50
+    standby_lag_max_s: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=3_600,
+            description="Stop a group while most of its standby copies are further behind than this. At least 5, or 0 for no limit.",
+        ),
+    ] = 0
     format_max: Annotated[
         int, Meta(ge=0, le=127, description="Newest data format that this node agrees to; it keeps a rollback possible. 0: no limit.")
     ] = 0

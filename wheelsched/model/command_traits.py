@@ -104,6 +104,7 @@ TRAITS: Final[dict[type[c.Command], Traits]] = {
     c.RecordAudit: Traits(RepeatSafety.SAFE, constant_work=True),
     # Cluster
     c.ChangeMembers: Traits(RepeatSafety.SAFE),
+    c.Promote: Traits(RepeatSafety.SAFE),
     c.RaiseFormat: Traits(RepeatSafety.SAFE, constant_work=True),
     c.ReleaseHold: Traits(RepeatSafety.SAFE, constant_work=True),
 }

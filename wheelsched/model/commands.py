@@ -403,6 +403,22 @@ class ChangeMembers(Command, frozen=True, tag="A"):
     era: int = 0
 
 
+class Promote(Command, frozen=True, tag="promote"):
+    """Begin a new era in a group that the standby nodes have taken over by force. Since format 2.
+
+    `complete_until_ms`: the time of the group's last entry from the old side.
+    `nodes`, `groups`: the raft ids of the promoted nodes, and the new replicas of every group (meta group only).
+    `hold`: start no jobs until an operator releases the cluster (meta group only).
+    """
+
+    era: int
+    complete_until_ms: int
+    nodes: tuple[int, ...] = ()
+    groups: list[GroupRow] = []
+    hold: bool = False
+    author: Author = NOBODY
+
+
 class RaiseFormat(Command, frozen=True, tag="format"):
     """Switch the group to a newer format of stored data.
 
@@ -604,6 +620,7 @@ AnyCommand = (
     | NoteTokensUsed
     | RecordAudit
     | RaiseFormat
+    | Promote
 )
 
 

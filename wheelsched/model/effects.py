@@ -87,6 +87,10 @@ class HoldReleased(msgspec.Struct, frozen=True, gc=False):
     """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
 
+class Promoted(msgspec.Struct, frozen=True, gc=False):
+    """The standby nodes have taken the cluster over by force, and may have put it on hold."""
+
+
 class FormatRaised(msgspec.Struct, frozen=True, gc=False):
     """The meta group switched to a newer format, so the leaders of the other groups may now switch theirs."""
 
@@ -127,6 +131,7 @@ Effect = (
     | MissedRunCreated
     | CancelDeferred
     | HoldReleased
+    | Promoted
     | FormatRaised
     | TenantChanged
     | TokenChanged

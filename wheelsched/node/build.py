@@ -20,6 +20,8 @@ from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.service import MembershipService, use_members
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.table import MemberTable
+from wheelsched.cluster.promotion.coordinator import ForcedPromotion
+from wheelsched.cluster.promotion.participant import PromotionParticipant
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NoPeers
 from wheelsched.cluster.replication.settings import ReplicaSettings
@@ -142,6 +144,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             on_snapshot_lost=peer_handler.on_snapshot_lost,
             on_unreachable=peer_handler.on_unreachable,
             admit=identity.admit,
+            on_superseded=partial(_on_superseded, identity, peer_handler),
         )
         transport = make_transport(
             settings,
@@ -170,24 +173,36 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
         await node.start()
-        node.join(
-            MembershipService(
-                store,
-                identity,
-                transport,
-                node.replicas,
-                _groups(settings),
-                clock,
-                node.leaders.propose_meta,
-                peer_handler.bootstrap,
-                release=__version__,
-                nodes=settings.cluster.nodes,
-                health=node.health,
-                format_max=offered_format(settings),
-                node=settings.node,
-                roster=roster,
-            )
+        membership = MembershipService(
+            store,
+            identity,
+            transport,
+            node.replicas,
+            _groups(settings),
+            clock,
+            node.leaders.propose_meta,
+            peer_handler.bootstrap,
+            release=__version__,
+            nodes=settings.cluster.nodes,
+            health=node.health,
+            format_max=offered_format(settings),
+            node=settings.node,
+            roster=roster,
+            standby_lag_max_s=settings.cluster.standby_lag_max_s,
         )
+        participant = PromotionParticipant(
+            store,
+            identity,
+            membership.table,
+            node.replicas,
+            clock,
+            on_sealed=membership.on_sealed,
+            lag_max_ms=lambda: membership.standby_lag_max_ms,
+        )
+        node.join(
+            membership, ForcedPromotion(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock)
+        )
+        identity.check_not_superseded()
         peer_handler.node = node
         return node
     except BaseException:
@@ -196,6 +211,14 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             await asyncio.wait({running})
         store.close()
         raise
+
+
+async def _on_superseded(identity: LocalIdentity, peer_handler: PeerHandler, reason: str) -> None:
+    """Record that the standby nodes were promoted without this node, and stop it. If it is still starting, raise `StoreRefused`."""
+    await identity.record_superseded(reason)
+    if peer_handler.node is None:
+        raise StoreRefused(reason)
+    peer_handler.node.leave(reason, hands_over=False)
 
 
 def _build_member(

@@ -17,6 +17,7 @@ from wheelsched.cluster.membership.reconciler import NodeRemoved
 from wheelsched.cluster.membership.rpcs import Health
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import STANDBY
+from wheelsched.cluster.promotion.coordinator import ForcedPromotion
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.places import PlacePicker
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
@@ -58,6 +59,8 @@ class Node(Components):
         self._places = PlacePicker(self.replicas, self.dispatcher.led, self.group_count, self.clock, self.rng)
         self._stop = asyncio.Event()
         self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
+        self._hands_over = True
+        self.promotion: ForcedPromotion | None = None  # set by `join`
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         if self.network is not None:
@@ -67,11 +70,14 @@ class Node(Components):
                 "membership": self._run_membership,
             }
 
-    def join(self, membership: MembershipService) -> None:
-        """Attach the cluster's membership service and serve its RPCs. Call this before `run`."""
+    def join(self, membership: MembershipService, promotion: ForcedPromotion | None = None) -> None:
+        """Attach the cluster's membership and promotion services, and serve their RPCs. Call this before `run`."""
         self.membership = membership
         self.background_tasks["standby lag"] = membership.standby_lag.run
         self.leaders.serve_raw(membership.METHODS, lambda _sender, method, body: membership.answer(method, body))
+        self.promotion = promotion
+        if promotion is not None:
+            self.leaders.serve_raw(promotion.local.METHODS, lambda _sender, method, body: promotion.local.answer(method, body))
 
     @property
     def cluster(self) -> ClusterAdmin | SingleNodeAdmin:
@@ -143,7 +149,7 @@ class Node(Components):
     async def _hand_over(self) -> None:
         """Transfer this node's leaderships before it stops, so that no group has to wait for an election."""
         claims = self.remote_claims
-        if claims is None:
+        if claims is None or not self._hands_over:
             return
         # Deliver the jobs already leased to other nodes' workers first, or they would be stuck until their leases expire.
         await claims.settle(SETTLE_S)
@@ -160,10 +166,15 @@ class Node(Components):
             try:
                 await self.membership.run()
             except NodeRemoved as removed:
-                log.error("node_removed", reason=str(removed))
-                self.removed = str(removed)
-                self.leaders.is_removed = True
-                self.stop()
+                self.leave(str(removed))
+
+    def leave(self, reason: str, *, hands_over: bool = True) -> None:
+        """Stop, because this node is no longer a member. Without `hands_over`, no peer is asked to take its leaderships."""
+        if not self.removed:
+            log.error("node_removed", reason=reason)
+            self.removed, self._hands_over = reason, hands_over
+            self.leaders.is_removed = True
+            self.stop()
 
     # Admission and commands.
 
@@ -229,6 +240,12 @@ class Node(Components):
     def use_limits(self, limits: LimitSettings) -> None:
         """Apply new limits to all later requests."""
         self.settings = replace(self.settings, limits=limits)
+        if self.membership is not None:
+            self.membership.set_shared_settings(self.settings)
+
+    def use_standby_lag_max(self, lag_max_s: int) -> None:
+        """Apply a new value of `cluster.standby_lag_max_s`."""
+        self.settings = replace(self.settings, cluster=replace(self.settings.cluster, standby_lag_max_s=lag_max_s))
         if self.membership is not None:
             self.membership.set_shared_settings(self.settings)
 

@@ -22,7 +22,7 @@ from wheelsched.runtime.logs import setup_logs
 if TYPE_CHECKING:
     from wheelsched.node import Node
 
-_RELOADABLE: Final = ("limits.", "logging.")
+_RELOADABLE: Final = ("limits.", "logging.", "cluster.standby_lag_max_s")
 _STDOUT, _STDERR = 1, 2
 
 log = structlog.get_logger()
@@ -72,7 +72,9 @@ class ReloadHandler:
 
     def _apply(self, node: Node, fresh: Settings) -> None:
         changed = changed_settings(self._settings, fresh)
-        self._settings = replace(self._settings, limits=fresh.limits, logging=fresh.logging)
+        cluster = replace(self._settings.cluster, standby_lag_max_s=fresh.cluster.standby_lag_max_s)
+        self._settings = replace(self._settings, limits=fresh.limits, logging=fresh.logging, cluster=cluster)
+        node.use_standby_lag_max(cluster.standby_lag_max_s)
         node.use_limits(fresh.limits)
         setup_logs(level=fresh.logging.level, format=fresh.logging.format)
         log.info(

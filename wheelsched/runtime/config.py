@@ -676,6 +676,11 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
     if any(tls.values()) and not all(tls.values()):
         empty = [f"cluster.tls.{name}" for name, value in tls.items() if not value]
         yield empty[0], f"{' and '.join(empty)} {'is' if len(empty) == 1 else 'are'} empty; mutual TLS needs all three files"
+    if 0 < cluster.standby_lag_max_s < 5:
+        yield (
+            "cluster.standby_lag_max_s",
+            f"cluster.standby_lag_max_s {cluster.standby_lag_max_s} is shorter than an ordinary delay; use 5 to 3,600, or 0 for no limit",
+        )
     if not cluster.nodes:
         return
     ids = [node.id for node in cluster.nodes]

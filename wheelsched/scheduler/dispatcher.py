@@ -26,6 +26,7 @@ from wheelsched.model.effects import (
     JobsChanged,
     MissedRunCreated,
     OccurrencesSkipped,
+    Promoted,
     QueueChanged,
     QueueDropped,
     ScheduleChanged,
@@ -383,7 +384,7 @@ class Dispatcher:
                     self._metrics.catch_up_runs += 1
                 case CancelDeferred():
                     self._propose(effect.command.job_id, effect.command)
-                case HoldReleased():
+                case HoldReleased() | Promoted():
                     self._refresh_hold()
                 case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
                     self.callbacks.targets.forget_tenant(effect.tenant)

@@ -44,6 +44,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.TrimFeed: lambda command: len(command.tenants),
     c.NoteTokensUsed: lambda command: len(command.tokens) * _ROW,
     c.ChangeMembers: lambda command: (len(command.members) + len(command.groups)) * _ROW,
+    c.Promote: lambda _: WORK_MAX,
     c.DropTenant: lambda _: WORK_MAX,
     c.CreateToken: lambda _: _SCAN,
     c.RotateToken: lambda _: _SCAN,

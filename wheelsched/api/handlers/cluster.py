@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.membership.admin import GroupView, MemberView
+from wheelsched.cluster.membership.table import group_name
+from wheelsched.core.errors import InvalidRequest
+from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name, given
 from wheelsched.core.schemas.cluster import (
@@ -14,6 +17,9 @@ from wheelsched.core.schemas.cluster import (
     GroupReplica,
     GroupTransfer,
     NodeAdd,
+    PromotedGroup,
+    PromotionInfo,
+    PromotionRequest,
     Transferring,
 )
 from wheelsched.core.schemas.problem import invalid
@@ -71,6 +77,23 @@ async def transfer(node: Node, request: Request) -> Response:
     await node.cluster.transfer(request.name, model.to)
     await node.audit.note(request.author, "", request.name)
     return Response(202, encode(Transferring(group=request.name, to=model.to)))
+
+
+async def promote(node: Node, request: Request) -> Response:
+    model = strict_json.decode(PromotionRequest, request.body or b"{}")
+    without: list[str] = given(model.without, [])
+    for index, name in enumerate(without):
+        check_name(name, f"/without/{index}", "node")
+    if model.force is not True:
+        if without or model.hold is True:
+            field = "without" if without else "hold"
+            raise invalid(f"/{field}", f"{field} needs force; a planned promotion uses every node and interrupts no job")
+        return Response(202, encode(PromotionInfo(era=await node.cluster.promote_planned(author=request.author), groups=[])))
+    if node.promotion is None:
+        raise InvalidRequest("this is a single node, and only the standby nodes of a cluster can be promoted")
+    outcome = await node.promotion.promote(without=without, hold=model.hold is True, author=request.author)
+    groups = [PromotedGroup(group=group_name(group), complete_until=format_instant(ms)) for group, ms in outcome.complete_until_ms.items()]
+    return Response(202, encode(PromotionInfo(era=outcome.era, groups=groups)))
 
 
 def _node(request: Request) -> str:

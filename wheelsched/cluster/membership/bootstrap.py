@@ -94,11 +94,13 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `refusal`: why the request was rejected. If it is empty, the member table now records the requester's data directory.
     `members`: all members of the cluster.
+    `era`: the latest forced promotion, or 0 if there was none.
     """
 
     cluster_id: bytes
     refusal: str = ""
     members: tuple[MemberRow, ...] = ()
+    era: int = 0
 
 
 class JoinableMemberTable(Protocol):
@@ -163,7 +165,7 @@ class BootstrapHandler:
         if self.table is None or self._identity.is_blank:
             raise Unavailable(f"{self._identity.name} has no member list yet", retry_after_s=1)
         refusal = await self.table.bind(request.name, request.raft_id, request.incarnation)
-        return JoinResponse(self._identity.cluster_id, refusal, tuple(self.table.rows()))
+        return JoinResponse(self._identity.cluster_id, refusal, tuple(self.table.rows()), self._identity.era)
 
 
 async def bootstrap(
@@ -318,7 +320,7 @@ class _Bootstrap:
         if joined.refusal:
             raise StartRefused(joined.refusal)
         if identity.is_blank:
-            await identity.join(joined.cluster_id)
+            await identity.join(joined.cluster_id, era=joined.era)
             # The list in the settings may be out of date and name nodes that have been replaced.
             others = (row for row in joined.members if row.raft_id != identity.raft_id)
             self._transport.set_peers({row.raft_id: PeerAddress(row.name, *split_address(row.peer)) for row in others})

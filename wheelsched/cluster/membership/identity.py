@@ -16,8 +16,10 @@ from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.transport.frames import Hello
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import RAFT_META
+from wheelsched.model.promotion import Seal
 from wheelsched.raft import Configuration
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
 from wheelsched.store.directory import IDENTITY_KEY, DirectoryIdentity
@@ -33,6 +35,9 @@ class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
     `founding`: the initial cluster if this node was one of its founders, or None if it joined later.
     `known`: the id (incarnation) of the first data directory seen for each other node, by raft id.
     `restored`: if the data came from a backup, the new cluster that it was restored for. The store has this node's groups in that cluster.
+    `era`: the latest forced promotion that this node took part in or joined after, or 0 if there was none.
+    `seal`: this node's promise in the latest forced promotion that it took part in.
+    `superseded`: why this node must never start again, if the standby nodes were promoted without it.
     """
 
     cluster_id: bytes = b""
@@ -40,6 +45,9 @@ class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
     founding: InitialCluster | None = None
     known: dict[int, bytes] = msgspec.field(default_factory=dict)
     restored: InitialCluster | None = None
+    era: int = 0
+    seal: Seal | None = None
+    superseded: str = ""
 
 
 class LocalIdentity:
@@ -81,10 +89,11 @@ class LocalIdentity:
     def open(cls, store: Store, settings: Settings, rng: Rng) -> LocalIdentity:
         """Load or create the identity of a node that is listed in `cluster.nodes`.
 
-        Raise `StoreRefused` if the data was restored from a backup for different settings.
+        Raise `StoreRefused` if the data was restored from a backup for different settings, or belongs to a side that was replaced.
         """
         cluster, name = settings.cluster, settings.node.id
         identity = cls.load(store) or cls.create(store, cluster_name=cluster.name, group_count=cluster.group_count, node_id=name, rng=rng)
+        identity.check_not_superseded()
         if identity.is_blank:
             if identity.restored is not None:
                 identity._check_restored(settings)
@@ -210,17 +219,43 @@ class LocalIdentity:
         self._write()
         await self._store.sync()
 
-    async def join(self, cluster_id: bytes) -> None:
+    async def join(self, cluster_id: bytes, *, era: int = 0) -> None:
         """Durably record that this node has joined an existing cluster, under a raft id that no other node has had."""
         assert self.is_blank and cluster_id
-        self._row = msgspec.structs.replace(self._row, cluster_id=cluster_id, founding=None)
+        self._row = msgspec.structs.replace(self._row, cluster_id=cluster_id, founding=None, era=era)
         self._write()
         await self._store.sync()
+
+    # ---- forced promotions
+
+    @property
+    def era(self) -> int:
+        return self._row.era
+
+    @property
+    def seal(self) -> Seal | None:
+        return self._row.seal
+
+    def record_seal(self, seal: Seal) -> None:
+        """Record that this node takes part in a forced promotion. The write is not synced yet."""
+        self._row = msgspec.structs.replace(self._row, era=seal.era, seal=seal)
+        self._write()
+
+    async def record_superseded(self, reason: str) -> None:
+        """Durably record that the standby nodes were promoted without this node, so that it stays stopped even if it cannot reach them."""
+        self._row = msgspec.structs.replace(self._row, superseded=reason)
+        self._write()
+        await self._store.sync()
+
+    def check_not_superseded(self) -> None:
+        """Raise `StoreRefused` if this node has learned that the standby nodes were promoted without it."""
+        if self._row.superseded:
+            raise StoreRefused(self._row.superseded)
 
     def _write(self) -> None:
         # The replicas raise the format in the stored row, so the one in `self._row` may be stale.
         row = msgspec.structs.replace(self._row, format_version=directory_format(self._store))
-        self._store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode(row)}})
+        self._store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode(used_fields(row, "restored"))}})
 
 
 def check_single_node(store: Store) -> None:

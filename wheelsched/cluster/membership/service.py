@@ -15,6 +15,7 @@ from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.standby_lag import StandbyLag
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.transport.handshake import PromotionFence
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
 from wheelsched.core.settings import NodeAddress, NodeSettings, Settings, shared_settings
@@ -47,6 +48,7 @@ class MembershipService:
         format_max: int,
         node: NodeSettings,
         roster: StandbyRoster,
+        standby_lag_max_s: int = 0,
     ) -> None:
         """Build the components, give the transport the table's peers, and start letting added nodes join through this one.
 
@@ -61,6 +63,8 @@ class MembershipService:
         self.table = MemberTable(store)
         self._nodes = nodes
         self._roster = roster
+        self._replicas = replicas
+        self.standby_lag_max_ms = standby_lag_max_s * 1_000
         self._risks: tuple[int, list[PlacementRisk]] = (0, [])  # with the version of the table that they were found in
         self.standby_lag = StandbyLag(replicas, groups, roster, clock, transport.heard_at_mono_ms)
         self.local = MembershipRpcHandler(
@@ -106,6 +110,11 @@ class MembershipService:
 
     def _on_members(self, table: MemberTable) -> None:
         use_members(self._transport, table, self._identity, self._nodes, self._roster)
+        self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.nodes)
+
+    def on_sealed(self) -> None:
+        """Disconnect from the nodes that a forced promotion has just excluded."""
+        self._on_members(self.table)
 
     def risks(self) -> list[PlacementRisk]:
         """Return the ways in which the cluster would not survive the loss of a zone or a machine, according to this node's table."""
@@ -115,7 +124,9 @@ class MembershipService:
         return self._risks[1]
 
     def set_shared_settings(self, settings: Settings) -> None:
-        """Update the cluster-wide settings that peers compare with their own during the handshake."""
+        """Apply `cluster.standby_lag_max_s`, and update the settings that peers compare with their own during the handshake."""
+        self.standby_lag_max_ms = settings.cluster.standby_lag_max_s * 1_000
+        self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.nodes)
         self._transport.set_shared_settings(shared_settings(settings))
 
     async def answer(self, method: str, body: bytes) -> bytes:
@@ -133,10 +144,15 @@ def use_members(
 
     Until the table exists, the transport keeps the peers from the settings, which do not reflect replaced nodes.
     """
+    excluded = {} if identity.seal is None else identity.seal.excluded()
+    transport.set_fence(identity.era, PromotionFence(excluded, is_final=table.era >= identity.era))
     if table.cluster is not None:
         transport.tombstones = table.removed()
-        transport.set_peers(table.peers(identity.raft_id, {node.id: node.peer for node in nodes}))
+        peers = table.peers(identity.raft_id, {node.id: node.peer for node in nodes})
+        transport.set_peers({node: address for node, address in peers.items() if node not in excluded})
         roster.update(table.members, table.groups, identity.raft_id)
         transport.offsets.left_out = roster.left_out.intersection(row.raft_id for row in table.live())
     elif identity.founding is not None and len(identity.founding.nodes) == 1:
         transport.set_peers({})  # the other nodes in the settings have not been added yet
+    elif excluded:
+        transport.drop_peers(excluded)

@@ -77,6 +77,8 @@ class LeadershipTracker:
             return False
         if replica.state.applied_index < max(leadership.first_own_index, replica.acts_from_index):
             return False
+        if replica.works_until_ms is not None and self._clock.mono_ms() >= replica.works_until_ms:
+            return False
         return replica.is_alone() or self._clock.mono_ms() < replica.lease_until_ms
 
     def review(self, replica: Replica) -> None:

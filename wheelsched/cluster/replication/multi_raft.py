@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 
@@ -36,16 +36,19 @@ from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Proposal,
 from wheelsched.cluster.replication.recovery import load_replica
 from wheelsched.cluster.replication.removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
+from wheelsched.cluster.replication.sealing import SealedReplicas
 from wheelsched.cluster.replication.settings import GroupStatus, PeerProgress, ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
+from wheelsched.cluster.replication.standby_guard import StandbyLagGuard
 from wheelsched.core.clock import Clock, Rng
-from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
+from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import JobCache
 from wheelsched.model.command_traits import NEEDS_LEASE
 from wheelsched.model.commands import AnyCommand, Complete, Create
 from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP
+from wheelsched.model.promotion import Seal
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import AnyMessage, Append, Change, ChangeKind, Configuration, InstallSnapshot, PreVoteRequest, Verdict, is_sound
 from wheelsched.store import Store
@@ -157,6 +160,8 @@ class MultiRaft:
             on_replaced=on_replaced,
             on_commit_ms=on_commit_ms,
         )
+        self.sealed: SealedReplicas | None = None  # set on a node that takes part, or has taken part, in a forced promotion
+        self._standby_guard = StandbyLagGuard()
         self._check_ticks = max(REMOVAL_CHECK_MS // self.settings.tick_ms, 1)
         self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
         self._idle = asyncio.Event()
@@ -204,6 +209,11 @@ class MultiRaft:
         await self._writer.sync_now()
 
     # ---- queries
+
+    @property
+    def replicas(self) -> Mapping[int, Replica]:
+        """This node's replicas, by group. The caller must not change them."""
+        return self._replicas
 
     def watermark_ms(self, group: int) -> int:
         return self._replicas[group].state.watermark_ms
@@ -324,6 +334,9 @@ class MultiRaft:
     def _check_leads(self, replica: Replica, *, by_lease: bool) -> None:
         if replica.raft.leadership is None:
             raise replica.not_leader()
+        if replica.works_until_ms is not None and self._clock.mono_ms() >= replica.works_until_ms:
+            self._leaderships.review(replica)
+            raise NotLeader(f"group {replica.group} is waiting for its standby copies (cluster.standby_lag_max_s); nothing was changed")
         if by_lease and not self._leaderships.leads(replica):
             self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
             raise replica.not_leader()
@@ -341,7 +354,8 @@ class MultiRaft:
             if replica is None or not self._is_valid(node, group, message) or len(self._inbound) >= INBOUND_MESSAGES_MAX:
                 self.dropped_count += 1
             elif type(message) is InstallSnapshot:
-                self._removal.on_notice(replica, message)
+                if self.sealed is None or self.sealed.admits(replica, message):
+                    self._removal.on_notice(replica, message)
                 self._touch(replica)
             else:
                 self._enqueue_message(replica, message)
@@ -456,6 +470,14 @@ class MultiRaft:
         replica.change = ConfigurationChange(raft.log.last_index, future)
         self._touch(replica)
         return future
+
+    def seal(self, seal: Seal) -> None:
+        """Freeze every replica that a forced promotion has not reached yet, and ignore the nodes that do not take part in it."""
+        self.sealed = SealedReplicas(seal, self._replicas, self._store, self._touch)
+
+    def limit_standby_lag(self, lag_max_ms: int, standby: Collection[int]) -> None:
+        """Stop a data group whenever most of its copies on the nodes `standby` are over `lag_max_ms` behind. 0 means no limit."""
+        self._standby_guard.configure(lag_max_ms, standby, self._replicas.values(), self._clock.mono_ms())
 
     # ---- the loop
 
@@ -580,7 +602,9 @@ class MultiRaft:
         inbound = self._inbound
         for _ in range(min(len(inbound), MESSAGES_PER_ITERATION_MAX)):
             replica, message = inbound.popleft()
-            if replica.left is None and type(message) is not PreVoteRequest:
+            if self.sealed is not None and not self.sealed.admits(replica, message):
+                self.dropped_count += 1
+            elif replica.left is None and type(message) is not PreVoteRequest:
                 replica.raft.step(message)
             elif (admitted := self._removal.admit(replica, message)) is not None:
                 replica.raft.step(admitted)
@@ -595,9 +619,14 @@ class MultiRaft:
         self._tick_count += 1
         # All groups tick together, so that their heartbeats to a peer share one send.
         is_beat = self._tick_count % self.settings.raft.heartbeat_tick == 0
+        sealed, is_guarded = self.sealed, self._standby_guard.is_on
+        if sealed is not None:
+            sealed.before_tick()
         for replica in self._replicas.values():
             if replica.leading and not replica.has_others:
                 continue  # it has no peer to send heartbeats to, and no lease to renew
+            if is_guarded:
+                self._standby_guard.review(replica, now_ms)
             if is_beat:
                 self._leaderships.renew(replica, now_ms)
             replica.raft.tick()
@@ -605,7 +634,7 @@ class MultiRaft:
             self._leaderships.review(replica)
             self._leaderships.count_lost(replica)
         if self._tick_count % self._check_ticks == 0:
-            self._removal.check_removals(self._replicas.values(), now_ms, self._is_busy)
+            self._removal.check_removals(self._replicas.values() if sealed is None else sealed.removable(), now_ms, self._is_busy)
             self._compactor.bound_logs(self._replicas.values())
 
     def _is_busy(self, replica: Replica) -> bool:

@@ -130,6 +130,7 @@ class Replica(AppliedGroup):
         "timeouts",
         "transferring",
         "waiting_count",
+        "works_until_ms",
     )
 
     def __init__(self, group: int, state: GroupState, raft: Raft, timeouts: StaggeredElectionTimeouts) -> None:
@@ -145,6 +146,7 @@ class Replica(AppliedGroup):
         self.led_term = 0  # the term in which this node was last seen to be the Raft leader; 0 if it is not
         self.leading = False  # whether `on_lead` was called more recently than `on_follow`
         self.lease_until_ms = 0
+        self.works_until_ms: int | None = None  # None unless `cluster.standby_lag_max_s` applies; see `standby_guard.py`
         self.acts_from_index = 0  # must be applied before this node acts for the group again in the same term
         self.transferring = 0  # the target of the leadership transfer in progress; 0 for none
         self.reads: list[asyncio.Future[None]] = []  # reads that wait for a round to start

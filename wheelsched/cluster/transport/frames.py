@@ -76,6 +76,7 @@ class Hello(FrameBody, frozen=True, array_like=True, gc=False):
     `settings`: the (key, value) pairs of the cluster-wide settings, in the order of the settings tree.
     `bulk`: the connection is for a snapshot.
     `proof`: proves knowledge of the shared secret. Only `WELCOME` has it.
+    `era`: the latest forced promotion that the sender took part in or joined after, or 0 if there was none.
     """
 
     magic: Short
@@ -95,6 +96,7 @@ class Hello(FrameBody, frozen=True, array_like=True, gc=False):
     settings: tuple[tuple[str, str], ...]
     bulk: bool = False
     proof: bytes = b""
+    era: int = 0
 
 
 class Confirm(FrameBody, frozen=True, array_like=True, gc=False):
@@ -106,12 +108,14 @@ class Confirm(FrameBody, frozen=True, array_like=True, gc=False):
 class Refusal(FrameBody, frozen=True, array_like=True, gc=False):
     """Tells the peer why its handshake was rejected, just before the connection closes.
 
-    With the code "other-raft-id", `raft_id` is the id that the cluster has for the receiver's name.
+    With the code "other-raft-id", `raft_id` is the id that the cluster has for the receiver's name. With the code "removed", `era` is
+    set if the cause was a forced promotion.
     """
 
     code: Short
     reason: Annotated[str, msgspec.Meta(max_length=4_000)]
     raft_id: int = 0
+    era: int = 0
 
 
 class RequestFrame(FrameBody, frozen=True, array_like=True, gc=False):

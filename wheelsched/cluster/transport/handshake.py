@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -42,6 +42,7 @@ class HandshakeIdentity:
     `secret`: the shared secret that each side proves to the other. If it is empty, no proof is required.
     `versions`: the lowest and highest supported protocol version. These are format numbers, from the data directory's format to the newest
         that the node offers.
+    `era`: see `Hello`.
     """
 
     cluster_name: str
@@ -57,6 +58,7 @@ class HandshakeIdentity:
     versions: tuple[int, int] = (OLDEST_SERVED, NEWEST_FORMAT)
     # The secret as release 0.1 reads it from the file, including any byte order mark. Empty if unknown.
     earlier_secret: bytes = field(default=b"", repr=False)
+    era: int = 0
 
     def secret_for(self, peer_release: str) -> bytes:
         """Return the shared secret as a peer that runs `peer_release` reads it from the secret file.
@@ -64,6 +66,33 @@ class HandshakeIdentity:
         Release 0.1 keeps a byte order mark that later releases strip. Matching that lets a rolling upgrade work with any secret file.
         """
         return self.earlier_secret if self.earlier_secret and peer_release.startswith("0.1.") else self.secret
+
+
+@dataclass(frozen=True, slots=True)
+class PromotionFence:
+    """The nodes that a forced promotion has shut out of the cluster.
+
+    `is_final`: the promotion is complete. Until then they are only rejected, because they may be all that is left if it fails.
+    """
+
+    excluded: Collection[int] = ()
+    is_final: bool = False
+
+    def refusal(self, era: int, theirs: Hello, *, is_peer: bool) -> Refusal | None:
+        """Return a refusal if the sender of `theirs` is shut out by a node of the given era.
+
+        That includes an unknown node of an earlier era, which joined the old side too late for the standby nodes to hear of it.
+        """
+        if not theirs.cluster_id or is_peer or (theirs.raft_id not in self.excluded and theirs.era >= era):
+            return None
+        if not self.is_final:
+            return Refusal("sealed", f"a forced promotion without {theirs.name} is under way")
+        return Refusal(
+            "removed",
+            f"the standby nodes were promoted without {theirs.name} (era {era}), so it is no longer a member; to use its machine again, "
+            f"add it with `wheelsched cluster add {theirs.name}` and start it with an empty data directory",
+            era=era,
+        )
 
 
 def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk: bool) -> Hello:
@@ -86,6 +115,7 @@ def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk:
         settings_hash=hashlib.blake2b(text.encode(), digest_size=16).digest(),
         settings=settings,
         bulk=bulk,
+        era=identity.era,
     )
 
 

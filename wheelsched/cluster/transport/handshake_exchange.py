@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Protocol
 
 import msgspec
@@ -14,6 +14,7 @@ from wheelsched.cluster.transport.frames import Confirm, FrameError, FrameKind, 
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     HandshakeIdentity,
+    PromotionFence,
     advertised_address,
     agreed_version,
     certificate_refusal,
@@ -24,7 +25,7 @@ from wheelsched.cluster.transport.handshake import (
     proof_of,
     secret_refusal,
 )
-from wheelsched.cluster.transport.options import Tls
+from wheelsched.cluster.transport.options import Tls, TransportCallbacks
 from wheelsched.cluster.transport.peer import Peer
 from wheelsched.core.clock import Rng
 
@@ -37,6 +38,7 @@ class LocalNode(Protocol):
     identity: HandshakeIdentity
     tls: Tls | None
     tombstones: Mapping[int, str]
+    fence: PromotionFence
     removed_because: str
     offered_raft_id: int
 
@@ -47,10 +49,11 @@ class HandshakeExchange:
     Both `run_as_*` methods raise `ConnectionEnded` or `FrameError` if the handshake fails.
     """
 
-    def __init__(self, local: LocalNode, peers: Mapping[int, Peer], admit: Callable[[Hello], Awaitable[str | None]], rng: Rng) -> None:
+    def __init__(self, local: LocalNode, peers: Mapping[int, Peer], handlers: TransportCallbacks, rng: Rng) -> None:
         self._local = local
         self._peers = peers
-        self._admit_peer = admit
+        self._admit_peer = handlers.admit
+        self._on_superseded = handlers.on_superseded
         self._rng = rng
 
     async def run_as_caller(self, link: Link) -> int:
@@ -119,6 +122,8 @@ class HandshakeExchange:
     def _membership_refusal(self, theirs: Hello) -> Refusal | None:
         """Return a refusal unless the name and raft id in the peer's `Hello` are those of a current member of the cluster."""
         peer = self._peers.get(theirs.raft_id)
+        if refusal := self._local.fence.refusal(self._local.identity.era, theirs, is_peer=peer is not None):
+            return refusal
         if peer is None or peer.address.name != theirs.name:
             namesakes = [node for node, other in self._peers.items() if other.address.name == theirs.name]
             # A node with an empty data directory derives its raft id from its settings, which may give the id of its removed predecessor.
@@ -172,15 +177,17 @@ class HandshakeExchange:
         if found == FrameKind.REFUSAL:
             refusal = decode_body(FrameKind.REFUSAL, body, Refusal)
             if is_proven:
-                self._apply_refusal(refusal)
+                await self._apply_refusal(refusal)
             raise ConnectionEnded(f"the peer rejected the connection: {refusal.reason}")
         if found != kind:
             raise FrameError(f"expected a {kind.name.lower()} frame, but received one of kind {found}")
         return body
 
-    def _apply_refusal(self, refusal: Refusal) -> None:
+    async def _apply_refusal(self, refusal: Refusal) -> None:
         """Record a refusal that this node must act on: it was removed from the cluster, or it must use a different raft id."""
         if refusal.code == "removed" and self._local.identity.cluster_id:
+            if refusal.era:
+                await self._on_superseded(refusal.reason)
             self._local.removed_because = refusal.reason
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
             self._local.offered_raft_id = refusal.raft_id

@@ -18,6 +18,10 @@ async def _admit_all(_hello: Hello) -> str | None:
     return None
 
 
+async def _ignore_notice(_reason: str) -> None:
+    pass
+
+
 def _ignore(*_arguments: object) -> None:
     pass
 
@@ -37,6 +41,7 @@ class TransportCallbacks:
     `on_not_connected(node, reason)`: reports each failed connection attempt, so that bootstrap can tell who rejects this node and why.
     `admit(hello)`: returns a reason to reject the peer, or None. Both sides call it before any traffic is exchanged. This is where a node
         durably records the id of a peer's data directory, and rejects a peer whose id has changed.
+    `on_superseded(reason)`: reports that an authenticated peer was promoted without this node, which must never run again.
     """
 
     on_raft: OnRaft
@@ -46,6 +51,7 @@ class TransportCallbacks:
     on_unreachable: Callable[[int], None] = _ignore
     on_not_connected: Callable[[int, str], None] = _ignore
     admit: Callable[[Hello], Awaitable[str | None]] = _admit_all
+    on_superseded: Callable[[str], Awaitable[None]] = _ignore_notice
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -37,7 +37,7 @@ from wheelsched.cluster.transport.frames import (
     decode_raft_batch,
     encode_body,
 )
-from wheelsched.cluster.transport.handshake import HandshakeIdentity
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionFence
 from wheelsched.cluster.transport.handshake_exchange import HandshakeExchange
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.listener import Listener
@@ -101,10 +101,11 @@ class Transport:
         self._counts = {"frames_refused": 0, "frames_unknown": 0, "messages_unsound": 0}
         # The names of removed nodes, by raft id. The handshake tells such a node that it was removed, so that it stops dialing.
         self.tombstones: Mapping[int, str] = {}
+        self.fence = PromotionFence()
         self.removed_because = ""  # set when a peer reports that this node was removed from the cluster
         self.offered_raft_id = 0  # the raft id that the cluster has for this node's name, if it differs and this node has not joined yet
         self._outbound_rpcs = OutboundRpcs(self._peers, self._numbers, clock)
-        self._handshake = HandshakeExchange(self, self._peers, handlers.admit, rng)
+        self._handshake = HandshakeExchange(self, self._peers, handlers, rng)
         self._dialer = Dialer(
             self._links,
             options,
@@ -176,6 +177,10 @@ class Transport:
         """Replace the cluster-wide settings that future handshakes send for comparison."""
         self.identity = replace(self.identity, settings=settings)
 
+    def set_fence(self, era: int, fence: PromotionFence) -> None:
+        """Announce the era of the latest forced promotion in future handshakes, and reject the nodes that it has shut out."""
+        self.identity, self.fence = replace(self.identity, era=era), fence
+
     def require_format(self, format_version: int) -> None:
         """Reject future connections with peers that do not support at least this version of the storage format."""
         lowest, highest = self.identity.versions
@@ -193,6 +198,10 @@ class Transport:
         """Replace the set of peers. Close the connections to nodes that left or changed address, and dial the new ones."""
         self._set_peers(peers)
         self._dial_new_peers()
+
+    def drop_peers(self, nodes: Collection[int]) -> None:
+        """Close the connections to these nodes, and no longer treat them as peers."""
+        self._set_peers({node: peer.address for node, peer in self._peers.items() if node not in nodes})
 
     def _set_peers(self, peers: Mapping[int, PeerAddress]) -> None:
         assert self.identity.raft_id not in peers and 0 not in peers

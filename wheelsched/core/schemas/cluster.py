@@ -50,6 +50,32 @@ class GroupTransfer(Model, kw_only=True):
     to: Name
 
 
+class PromotionRequest(Model, kw_only=True):
+    """How to promote the standby nodes. `without` and `hold` need `force`."""
+
+    force: Annotated[bool, Meta(description="Take over without the active side, and lose what has not arrived from it.")] | UnsetType = (
+        UNSET
+    )
+    without: (
+        Annotated[list[Name], Meta(max_length=256, description="Standby nodes that are down, and are given up for good.")] | UnsetType
+    ) = UNSET
+    hold: Annotated[bool, Meta(description="Start no jobs until the hold is released.")] | UnsetType = UNSET
+
+
+class PromotedGroup(msgspec.Struct, kw_only=True):
+    """A group after a forced promotion. It has kept every write that was acknowledged before `complete_until`."""
+
+    group: str
+    complete_until: Instant
+
+
+class PromotionInfo(msgspec.Struct, kw_only=True):
+    """The result of a promotion. `groups` is empty for a planned one, which loses nothing."""
+
+    era: int
+    groups: list[PromotedGroup]
+
+
 class ClusterMember(msgspec.Struct, kw_only=True):
     """A node of the cluster. `leaves` means that it is removed once it has no replicas, and `lost` that it is permanently gone. `leads` and
     `holds` count groups, excluding the meta group. `clock_offset_s` is how far its clock is ahead of the responding node's. `ready` and

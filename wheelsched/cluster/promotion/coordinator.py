@@ -1,0 +1,275 @@
+"""Runs a forced promotion from the standby node that received the operator's request.
+
+The coordinator keeps no state of its own. All that a second run needs is in the nodes' seals and logs, and two runs that see the same
+frozen logs make the same choice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+import structlog
+
+from wheelsched.cluster.membership.reconciler import Ask
+from wheelsched.cluster.membership.standby import is_switching
+from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
+from wheelsched.cluster.promotion.participant import APPEND, INSPECT, LISTEN_MS, SEAL, AppendOrder, ParticipantReport, PromotionParticipant
+from wheelsched.cluster.promotion.plan import GroupPlan, group_rows, plan_group
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionMismatch
+from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.cluster import MemberRow, MemberState
+from wheelsched.model.commands import Promote
+from wheelsched.model.keys import META_GROUP
+from wheelsched.model.promotion import Seal
+
+log = structlog.get_logger(__name__)
+
+INSPECT_TIMEOUT_MS, STEP_TIMEOUT_MS = 2_000, 10_000
+# How long a leader that was just heard, or a node that does not respond, is waited for before the promotion is refused.
+PATIENCE_MS: Final = LISTEN_MS + 500
+# If the old side needs longer than this to stop, the caller is told to repeat the request instead of being kept waiting.
+WAIT_MS_MAX: Final = 15_000
+_RETRY_MS: Final = 100
+_RUNS_MAX: Final = 5
+
+Reports = Mapping[int, ParticipantReport]
+
+
+@dataclass(frozen=True, slots=True)
+class PromotionOutcome:
+    """The result of a promotion: the new era and, for each group, the time before which it kept every acknowledged write."""
+
+    era: int
+    complete_until_ms: Mapping[int, int]
+
+
+class ForcedPromotion:
+    """Promotes the standby nodes without the active side.
+
+    `ask`: sends an RPC, like `Transport.request`.
+    """
+
+    def __init__(
+        self, own_id: int, local: PromotionParticipant, table: MemberTable, changes: MemberTableEditor, ask: Ask, clock: Clock
+    ) -> None:
+        self._own_id = own_id
+        self.local = local
+        self._table = table
+        self._changes = changes
+        self._ask = ask
+        self._clock = clock
+
+    async def promote(self, *, without: Collection[str] = (), hold: bool = False, author: Author = NOBODY) -> PromotionOutcome:
+        """Promote this node and the other standby nodes, except those named in `without`, or finish a promotion that was cut short.
+
+        Raise `InvalidRequest` if that would be unsafe. After `Unavailable` or `OutcomeUnknown`, the call must be repeated.
+        """
+        for _ in range(_RUNS_MAX):
+            try:
+                return await self._run(without, hold, author)
+            except VersionMismatch as overtaken:
+                log.info("promotion_restarts", reason=overtaken.detail)
+                await self._sleep(_RETRY_MS)
+        raise Unavailable("another promotion is in progress; repeat the command to see its result", retry_after_s=1)
+
+    async def _run(self, without: Collection[str], hold: bool, author: Author) -> PromotionOutcome:
+        seal, reports = await self._prepare(without, hold)
+        if not _is_complete(reports):
+            _plan(seal, reports)  # this refuses the promotion while nothing has changed yet
+            try:
+                reports = await self._seal_all(seal)
+                plans = _plan(seal, reports)
+                await self._outwait_old_side(reports)
+                await self._append(seal, plans, author)
+            except OutcomeUnknown as error:
+                raise OutcomeUnknown(f"the promotion was cut short: {error.detail}; repeat it to finish it") from error
+            until_ms = {plan.group: plan.complete_until_ms for plan in plans}
+            log.warning("cluster_promoted", era=seal.era, nodes=[self._table.name_of(node) for node in seal.nodes], hold=seal.hold)
+        else:
+            until_ms = {group: copy.complete_until_ms for one in reports.values() for group, copy in one.copies.items() if copy.is_promoted}
+        await self._give_up_late_failures(seal.era)
+        return PromotionOutcome(seal.era, dict(sorted(until_ms.items())))
+
+    # ---- before the seal
+
+    async def _prepare(self, without: Collection[str], hold: bool) -> tuple[Seal, Reports]:
+        """Return the seal to use and the reports of its nodes, once all of them respond and none hears the other side."""
+        until_ms = self._clock.mono_ms() + PATIENCE_MS
+        while True:
+            own = await self._call(self._own_id, INSPECT, 0)
+            seal = _leave_out(own.seal or self._new_seal(own), without, hold, self._table, self._own_id)
+            responses = await asyncio.gather(*(self._inspect(node, seal.era) for node in seal.nodes))
+            reports = {node: report for node, report in zip(seal.nodes, responses, strict=True) if report is not None}
+            self._check_table_is_newest(own, reports)
+            for earlier in [report.seal for report in reports.values() if report.seal is not None]:
+                seal = _merged(seal, earlier, self._table)
+            if self._own_id not in seal.nodes:
+                raise InvalidRequest("this node was left out of a promotion that is under way; run the command at a node that takes part")
+            reports = {node: report for node, report in reports.items() if node in seal.nodes}
+            if _is_complete(reports) or not (obstacle := self._find_obstacle(seal, reports)):
+                return seal, reports
+            if self._clock.mono_ms() >= until_ms:
+                raise InvalidRequest(obstacle)
+            await self._sleep(_RETRY_MS)
+
+    def _new_seal(self, own: ParticipantReport) -> Seal:
+        members = self._table.members
+        if (row := members.get(self._own_id)) is None:
+            raise InvalidRequest("this node has not received the member table yet; run the command at another standby node")
+        # After a planned promotion has begun, the nodes that were on standby may still depend on voters on the other side.
+        if not row.standby and not is_switching(members, self._table.groups):
+            raise InvalidRequest(f"{row.name} is not a standby node; run the command at a node of the side that is to take over")
+        side = _side_of(row.raft_id, own.members)
+        old_side = {other.raft_id: other.name for other in own.members if other.state != MemberState.REMOVED and other.raft_id not in side}
+        return Seal(own.era + 1, side, {}, old_side)
+
+    def _check_table_is_newest(self, own: ParticipantReport, reports: Reports) -> None:
+        """Raise `InvalidRequest` if another node knows of a change of sides that this node has missed."""
+        for node, report in reports.items():
+            if report.table_version <= own.table_version or (own.seal is not None and report.era <= own.seal.era):
+                continue
+            if report.era != own.era or _side_of(self._own_id, report.members) != _side_of(self._own_id, own.members):
+                name = self._table.name_of(node)
+                raise InvalidRequest(f"{name} has a newer list of the standby nodes than this node; run the command at {name}")
+
+    def _find_obstacle(self, seal: Seal, reports: Reports) -> str:
+        """Return why the nodes must not be sealed now, or an empty string."""
+        name_of = self._table.name_of
+        for node, report in reports.items():
+            if report.hears:
+                return (
+                    f"{name_of(node)} still hears from {report.hears}, which leads a group, so the active side is alive; promote without "
+                    "force, or stop the active side first"
+                )
+        if silent := [name_of(node) for node in seal.nodes if node not in reports]:
+            flags = " ".join(f"--without {name}" for name in silent)
+            return f"there is no response from {', '.join(silent)}; start every standby node, or give up for good on those with `{flags}`"
+        if starting := [name_of(node) for node, report in reports.items() if report.is_starting]:
+            return f"{', '.join(starting)} has just started, and cannot tell yet whether the active side is alive; try again"
+        return ""
+
+    async def _inspect(self, node: int, era: int) -> ParticipantReport | None:
+        try:
+            return await self._call(node, INSPECT, era, timeout_ms=INSPECT_TIMEOUT_MS)
+        except (Unavailable, OutcomeUnknown):
+            return None
+
+    # ---- from the seal on
+
+    async def _seal_all(self, seal: Seal) -> Reports:
+        """Seal every node, and return reports that were all true at one moment.
+
+        Nodes are sealed in the order of their ids, so the first node that two conflicting runs share decides between them. The reports
+        are then collected until they repeat. A single round could see one copy just before another run promotes it, and a second copy
+        just after it has received part of those entries, and would then choose the second.
+        """
+        reports = {node: await self._call(node, SEAL, seal) for node in seal.nodes}
+        while True:
+            before = reports
+            reports = dict(zip(seal.nodes, await asyncio.gather(*(self._call(node, SEAL, seal) for node in seal.nodes)), strict=True))
+            waiting = _unpromoted(reports)
+            if all(report.copies[group] == before[node].copies[group] for node, report in reports.items() for group in waiting):
+                return reports
+
+    async def _outwait_old_side(self, reports: Reports) -> None:
+        """Wait until `cluster.standby_lag_max_s` has stopped the old side, if it is set. A tenth is added for clock drift."""
+        if META_GROUP not in _unpromoted(reports):
+            return  # an earlier run has waited
+        lag_max_ms = max(report.lag_max_ms for report in reports.values())
+        wait_ms = lag_max_ms + lag_max_ms // 10 - min(report.sealed_for_ms for report in reports.values())
+        if wait_ms > WAIT_MS_MAX:
+            wait_s = math.ceil(wait_ms / 1_000)
+            raise Unavailable(
+                f"the standby nodes are sealed, but cluster.standby_lag_max_s lets the old side run for up to {wait_s} s more; repeat "
+                "the promotion then",
+                retry_after_s=wait_s,
+            )
+        await self._sleep(max(wait_ms, 0))
+
+    async def _append(self, seal: Seal, plans: Sequence[GroupPlan], author: Author) -> None:
+        """Promote the chosen copy of each group that needs it. The meta group is last, because its promotion starts all the others."""
+        orders: dict[int, AppendOrder] = {}
+        for plan in plans:
+            if not plan.is_promoted and plan.group != META_GROUP:
+                orders.setdefault(plan.node, AppendOrder(seal, [])).groups.append((plan, Promote(seal.era, plan.complete_until_ms)))
+        await asyncio.gather(*(self._send(node, APPEND, order) for node, order in orders.items()))
+        meta = next(plan for plan in plans if plan.group == META_GROUP)
+        if not meta.is_promoted:
+            command = Promote(seal.era, meta.complete_until_ms, seal.nodes, group_rows(plans), seal.hold, author)
+            await self._send(meta.node, APPEND, AppendOrder(seal, [(meta, command)]))
+
+    async def _give_up_late_failures(self, era: int) -> None:
+        """Wait until this node has the new member table, and declare lost any node that was left out after that table was written."""
+        until_ms = self._clock.mono_ms() + STEP_TIMEOUT_MS
+        while (own := await self._call(self._own_id, INSPECT, era)).era < era:
+            if self._clock.mono_ms() >= until_ms:
+                raise OutcomeUnknown("the groups are promoted, but have not elected their leaders yet; repeat the promotion to check")
+            await self._sleep(_RETRY_MS)
+        for row in list(self._table.live()):
+            if own.seal is not None and row.raft_id in own.seal.left_out:
+                await self._changes.remove(row.name, force=True)
+
+    # ---- requests
+
+    async def _call(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> ParticipantReport:
+        return msgspec.msgpack.decode(await self._send(node, method, request, timeout_ms=timeout_ms), type=ParticipantReport)
+
+    async def _send(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> bytes:
+        body = msgspec.msgpack.encode(request)
+        if node == self._own_id:
+            return await self.local.answer(method, body)
+        try:
+            return await self._ask(node, method, body, timeout_ms)
+        except Unavailable as error:
+            raise OutcomeUnknown(error.detail) from error  # other nodes may have carried out the same step
+
+    async def _sleep(self, ms: int) -> None:
+        await self._clock.sleep_until(self._clock.mono_ms() + ms)
+
+
+def _side_of(own_id: int, members: Iterable[MemberRow]) -> tuple[int, ...]:
+    """Return the raft ids of the nodes that are on the same side as `own_id`. One that never joined or was declared lost is on neither."""
+    rows = {row.raft_id: row for row in members if row.state != MemberState.REMOVED and not row.is_gone and row.incarnation}
+    return tuple(sorted(node for node, row in rows.items() if own_id in rows and row.standby == rows[own_id].standby))
+
+
+def _leave_out(seal: Seal, without: Collection[str], hold: bool, table: MemberTable, own_id: int) -> Seal:
+    """Return the seal with the operator's options added. Raise `InvalidRequest` if `without` names a node that cannot be left out."""
+    names = {table.members[node].name: node for node in seal.nodes}
+    for name in without:
+        if names.get(name) == own_id:
+            raise InvalidRequest(f"{name} cannot be left out, because it is this node; run the command at another standby node")
+        if name not in names and name not in seal.left_out.values():
+            raise InvalidRequest(f"{name} cannot be left out, because it is not one of the standby nodes: {', '.join(sorted(names))}")
+    left_out = {node: name for name, node in names.items() if name in without}
+    nodes = tuple(node for node in seal.nodes if node not in left_out)
+    return Seal(seal.era, nodes, seal.left_out | left_out, seal.old_side, seal.hold or hold)
+
+
+def _merged(seal: Seal, earlier: Seal, table: MemberTable) -> Seal:
+    """Return a seal that may replace both `seal` and `earlier`, which another run has placed. It has only the nodes that both have."""
+    nodes = tuple(node for node in earlier.nodes if node in seal.nodes)
+    dropped = {node: table.name_of(node) for node in earlier.nodes if node not in nodes}
+    left_out = seal.left_out | dropped | earlier.left_out
+    return Seal(earlier.era, nodes, left_out, seal.old_side | earlier.old_side, seal.hold or earlier.hold)
+
+
+def _plan(seal: Seal, reports: Reports) -> list[GroupPlan]:
+    groups = sorted(reports[seal.nodes[0]].copies)
+    return [plan_group(group, {node: report.copies[group] for node, report in reports.items()}, seal) for group in groups]
+
+
+def _unpromoted(reports: Reports) -> set[int]:
+    """Return the groups of which no node reports a promoted copy."""
+    copies = [(group, copy) for report in reports.values() for group, copy in report.copies.items()]
+    return {group for group, _ in copies} - {group for group, copy in copies if copy.is_promoted}
+
+
+def _is_complete(reports: Reports) -> bool:
+    return not _unpromoted(reports)

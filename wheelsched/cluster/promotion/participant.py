@@ -1,0 +1,207 @@
+"""One node's part in a forced promotion: it reports on its copies, seals itself, and promotes the copies for which it was chosen."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
+
+import msgspec
+import structlog
+
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.table import MemberTable, group_name
+from wheelsched.cluster.promotion.plan import CopyReport, GroupPlan, promotion_entries
+from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.replication.replica import Replica
+from wheelsched.core.clock import Clock
+from wheelsched.core.errors import InvalidRequest, VersionMismatch
+from wheelsched.model.cluster import MemberRow
+from wheelsched.model.commands import Promote
+from wheelsched.model.promotion import Seal
+from wheelsched.store import Store
+
+log = structlog.get_logger(__name__)
+
+INSPECT, SEAL, APPEND = "promotion-inspect", "promotion-seal", "promotion-append"
+# A leader of the other side counts as alive until it has been silent for this many election timeouts.
+SILENT_TIMEOUTS: Final = 2
+# A node that has just started cannot tell whether the other side is alive until that side has had time to dial it again.
+LISTEN_MS: Final = 3_000
+_POLL_MS: Final = 10
+
+Body = TypeVar("Body")
+
+
+class ParticipantReport(msgspec.Struct, array_like=True, frozen=True):
+    """What a node knows that a promotion depends on.
+
+    `table_version`, `era`, `members`: from its copy of the member table.
+    `copies`: its copy of each group, by group.
+    `hears`: the name of a leader on the other side from which it has just heard, or an empty string.
+    `is_starting`: it has not been running for long enough to rely on `hears`.
+    `lag_max_ms`: its `cluster.standby_lag_max_s`.
+    `sealed_for_ms`: how long it has had a seal of this era, at least.
+    """
+
+    seal: Seal | None
+    table_version: int
+    era: int
+    members: tuple[MemberRow, ...]
+    copies: dict[int, CopyReport]
+    hears: str
+    is_starting: bool
+    lag_max_ms: int
+    sealed_for_ms: int
+
+
+class AppendOrder(msgspec.Struct, array_like=True, frozen=True):
+    """Tells a node to promote its copies of some groups. It is valid only while the node still has `seal`."""
+
+    seal: Seal
+    groups: list[tuple[GroupPlan, Promote]]
+
+
+class PromotionParticipant:
+    """Serves the RPCs of a forced promotion. Each may be repeated.
+
+    A request raises `VersionMismatch` if another run of the promotion has overtaken the one that sent it.
+
+    `on_sealed()`: makes the transport reject the nodes that the identity's seal excludes.
+    `lag_max_ms()`: returns `cluster.standby_lag_max_s` in milliseconds.
+    """
+
+    METHODS: Final = frozenset((INSPECT, SEAL, APPEND))
+
+    def __init__(
+        self,
+        store: Store,
+        identity: LocalIdentity,
+        table: MemberTable,
+        replicas: MultiRaft,
+        clock: Clock,
+        *,
+        on_sealed: Callable[[], None],
+        lag_max_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self._identity = identity
+        self._table = table
+        self._replicas = replicas
+        self._clock = clock
+        self._on_sealed = on_sealed
+        self._lag_max_ms = lag_max_ms
+        self._started_mono_ms = self._sealed_mono_ms = clock.mono_ms()
+        if identity.seal is not None:
+            replicas.seal(identity.seal)
+
+    async def answer(self, method: str, body: bytes) -> bytes:
+        if method == APPEND:
+            await self._append(_decode(body, AppendOrder))
+            return b""
+        return msgspec.msgpack.encode(await self._seal(_decode(body, Seal)) if method == SEAL else self._report(_decode(body, int)))
+
+    async def _seal(self, seal: Seal) -> ParticipantReport:
+        """Accept a seal, and return a report that still holds after a crash."""
+        identity, earlier = self._identity, self._identity.seal
+        if seal != earlier:
+            if identity.raft_id not in seal.nodes or (earlier is not None and not seal.may_replace(earlier)):
+                raise self._overtaken()
+            if earlier is None or earlier.era != seal.era:
+                self._sealed_mono_ms = self._clock.mono_ms()
+            identity.record_seal(seal)
+            self._replicas.seal(seal)
+            self._on_sealed()
+            log.warning("node_sealed", era=seal.era, old_side=sorted(seal.old_side.values()), left_out=sorted(seal.left_out.values()))
+        await self._wait_applied(self._replicas.replicas.values())
+        if identity.seal != seal:
+            raise self._overtaken()
+        report = self._report(seal.era)
+        await self._make_durable()
+        return report
+
+    async def _append(self, order: AppendOrder) -> None:
+        """Promote the ordered copies, except those that already are, and return once that is durable."""
+        replicas = self._replicas.replicas
+        ordered = [replicas[plan.group] for plan, _ in order.groups]
+        await self._wait_applied(ordered)
+        sealed = self._replicas.sealed
+        if sealed is None or self._identity.seal != order.seal:
+            raise self._overtaken()
+        for replica, (plan, command) in zip(ordered, order.groups, strict=True):
+            if sealed.promotion_of(replica) is not None:
+                continue
+            if replica.raft.commit != plan.index or replica.raft.term >= plan.term:
+                raise self._overtaken()
+            entries = promotion_entries(
+                replica.raft.configuration, plan.configuration, command, group_format=replica.state.format, stamp_ms=self._clock.wall_ms()
+            )
+            dropped = replica.raft.log.last_index - plan.index
+            sealed.append_committed(replica, plan.term, entries)
+            log.info("group_promoted", group=group_name(plan.group), era=command.era, index=plan.index, uncommitted_dropped=dropped)
+        await self._wait_applied(ordered)
+        await self._make_durable()
+
+    async def _wait_applied(self, replicas: Iterable[Replica]) -> None:
+        """Wait until each of the replicas that is not promoted yet has applied all that it knows to be committed."""
+        while not all(self._is_settled(replica) for replica in replicas):
+            await self._clock.sleep_until(self._clock.mono_ms() + _POLL_MS)
+
+    def _is_settled(self, replica: Replica) -> bool:
+        sealed, raft = self._replicas.sealed, replica.raft
+        if sealed is not None and sealed.promotion_of(replica) is not None:
+            return True
+        return replica.state.applied_index == raft.commit and not raft.is_installing
+
+    async def _make_durable(self) -> None:
+        # A restart knows that an entry is committed if it was applied, so the applied rows must be on disk.
+        self._store.flush()
+        await self._store.sync()
+
+    def _overtaken(self) -> VersionMismatch:
+        return VersionMismatch(f"{self._identity.name} is taking part in another run of the promotion")
+
+    def _report(self, era_min: int) -> ParticipantReport:
+        """Return this node's report. A seal from before `era_min` belongs to an earlier promotion, and is left out."""
+        table, now_ms = self._table, self._clock.mono_ms()
+        table.refresh()
+        seal, era = self._identity.seal, table.era
+        if seal is not None and seal.era < max(era, era_min):
+            seal = None
+        return ParticipantReport(
+            seal,
+            table.version,
+            era,
+            tuple(table.members.values()),
+            {group: self._copy_of(replica, is_sealed=seal is not None) for group, replica in self._replicas.replicas.items()},
+            "" if seal is not None else self._heard_leader(),
+            seal is None and now_ms - self._started_mono_ms < LISTEN_MS,
+            self._lag_max_ms(),
+            now_ms - self._sealed_mono_ms,
+        )
+
+    def _copy_of(self, replica: Replica, *, is_sealed: bool) -> CopyReport:
+        sealed, state = self._replicas.sealed, replica.state
+        row = sealed.promotion_of(replica) if is_sealed and sealed is not None else None
+        until_ms = state.time_ms if row is None else row.complete_until_ms
+        return CopyReport(
+            state.applied_index, replica.raft.term, replica.raft.configuration, until_ms, row is not None, replica.left is not None
+        )
+
+    def _heard_leader(self) -> str:
+        members = self._table.members
+        own = members.get(self._identity.raft_id)
+        for replica in self._replicas.replicas.values():
+            raft = replica.raft
+            if raft.leader and raft.election_elapsed < SILENT_TIMEOUTS * raft.config.election_tick:
+                leader = members.get(raft.leader)
+                # During a planned promotion, some groups are led from this node's own side.
+                if own is None or leader is None or leader.standby != own.standby:
+                    return self._table.name_of(raft.leader)
+        return ""
+
+
+def _decode(body: bytes, kind: type[Body]) -> Body:
+    try:
+        return msgspec.msgpack.decode(body, type=kind)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"the request cannot be decoded: {error}") from error

@@ -1,0 +1,104 @@
+"""The decisions of a forced promotion, as pure functions of what the standby nodes report about their copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from wheelsched.cluster.membership.table import group_name
+from wheelsched.core.errors import InvalidRequest
+from wheelsched.model.cluster import GroupRow
+from wheelsched.model.commands import AnyCommand, EntryPayload, Promote, RaiseFormat, encode_entry
+from wheelsched.model.promotion import Seal
+from wheelsched.raft import Change, ChangeKind, ConfChange, Configuration, EntryKind, encode_change, make_configuration
+from wheelsched.raft.configuration import LEAVE_JOINT, ConfChangeType
+
+_FORMAT: Final = 2  # the first format that has the `Promote` command
+
+
+class CopyReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The state of one node's copy of a group.
+
+    `index`: the last entry that it has applied, or 0 if it has no data. Once the node is sealed, this is also its last committed entry.
+    `term`: the highest Raft term that it has seen.
+    `configuration`: the group's members as of `index`.
+    `complete_until_ms`: the time of the last entry that it has from the old side.
+    `is_promoted`: it has applied the `Promote` command of the seal's era.
+    `has_left`: it was removed from the group and deleted, so it does not vote.
+    """
+
+    index: int
+    term: int
+    configuration: Configuration
+    complete_until_ms: int
+    is_promoted: bool = False
+    has_left: bool = False
+
+
+class GroupPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """How one group is promoted: the copy at `node` appends entries of `term` after `index`, which lead to `configuration`.
+
+    If `is_promoted`, that copy already has them, and there is nothing to do.
+    """
+
+    group: int
+    node: int
+    index: int
+    term: int
+    configuration: Configuration
+    complete_until_ms: int
+    is_promoted: bool = False
+
+
+def plan_group(group: int, copies: Mapping[int, CopyReport], seal: Seal) -> GroupPlan:
+    """Choose the copy from which a group continues, and its new voters. `copies` has the report of every node that takes part.
+
+    Raise `InvalidRequest` unless those nodes hold a majority of the group's standby copies.
+    """
+    # Ties are broken by a hash, which spreads the leaders over the nodes and gives the same order whichever nodes take part.
+    node = max(copies, key=lambda node: (copies[node].is_promoted, copies[node].index, crc32(b"%d %d" % (group, node)), node))
+    best = copies[node]
+    if not best.index:
+        raise InvalidRequest(
+            f"no standby node at hand has a copy of group {group_name(group)}; bring back a node that has one, or restore a backup"
+        )
+    holders = best.configuration.voters if best.is_promoted else best.configuration.members()
+    standby = {node, *holders} - seal.old_side.keys()
+    at_hand = {other for other in standby if other in copies and not copies[other].has_left}
+    if 2 * len(at_hand) <= len(standby):
+        missing = ", ".join(sorted(seal.left_out.get(other, f"raft id {other}") for other in standby - at_hand))
+        raise InvalidRequest(
+            f"group {group_name(group)} has only {len(at_hand)} of its {len(standby)} standby copies at hand, and needs a majority; "
+            f"bring back {missing}, or restore a backup"
+        )
+    if best.is_promoted:
+        return GroupPlan(group, node, best.index, best.term, best.configuration, best.complete_until_ms, is_promoted=True)
+    # A copy that still waits for its snapshot stays a learner. So does one that had been moved away, so that it is removed in good order.
+    with_data = {other for other, copy in copies.items() if copy.index}
+    configuration = make_configuration(at_hand & with_data, learners=at_hand ^ with_data)
+    term = max(seal.first_term, *(copy.term for copy in copies.values())) + 1
+    return GroupPlan(group, node, best.index, term, configuration, best.complete_until_ms)
+
+
+def group_rows(plans: Iterable[GroupPlan]) -> list[GroupRow]:
+    """Return the member table's rows for the promoted groups. The chosen copy is each group's preferred leader."""
+    return [GroupRow(plan.group, plan.configuration.voters, plan.configuration.learners, plan.node) for plan in plans]
+
+
+def promotion_entries(
+    before: Configuration, after: Configuration, command: Promote, *, group_format: int, stamp_ms: int
+) -> Sequence[tuple[EntryKind, bytes]]:
+    """Return the kind and payload of each log entry that takes a group from the members `before` to `after`, and then promotes it.
+
+    Several voters change at once, so the entries enter a joint configuration and leave it. One that was under way is left first.
+    """
+    changes = [Change(ChangeKind.REMOVE, node) for node in before.members() if node not in after.members()]
+    changes += [Change(ChangeKind.ADD_VOTER, node) for node in after.voters]
+    changes += [Change(ChangeKind.ADD_LEARNER, node) for node in after.learners]
+    steps = [LEAVE_JOINT] * before.is_joint + [ConfChange(ConfChangeType.ENTER_JOINT_MANUAL, tuple(changes)), LEAVE_JOINT]
+    commands: list[AnyCommand] = [RaiseFormat(_FORMAT), command] if group_format < _FORMAT else [command]
+    payload = encode_entry(EntryPayload(max(group_format, _FORMAT), stamp_ms, commands))
+    return [*((EntryKind.CONFIGURATION, encode_change(step)) for step in steps), (EntryKind.COMMANDS, payload)]

@@ -1,0 +1,93 @@
+"""Holds this node's Raft logs still during a forced promotion, and appends the entries that make the standby copies voters.
+
+A promotion compares the copies of each group and continues from the most complete one, so no copy may change meanwhile. From the moment
+that the node is sealed, a replica is *frozen* until it has applied the new era's `Promote` command. A frozen replica starts nothing: it
+neither leads nor campaigns. It only responds to messages of the new era, and those can only come from a copy that has been promoted.
+
+The meta group is promoted last, and no data group takes part in Raft on a node until that node's meta group is promoted. So no job starts
+before the node knows the new members and whether the cluster is on hold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+from wheelsched.cluster.replication.replica import Replica
+from wheelsched.core.invariants import invariant
+from wheelsched.model import keys, promotion
+from wheelsched.model.promotion import PromotionRow, Seal
+from wheelsched.raft import AnyMessage, Append, EntryKind, make_entry
+from wheelsched.store import Store
+
+_NO_LEADER = 0
+
+
+class SealedReplicas:
+    """Tracks which of a sealed node's replicas are frozen, and filters the Raft messages that reach them.
+
+    `touch(replica)`: marks the replica's Raft core as having work.
+    """
+
+    def __init__(self, seal: Seal, replicas: Mapping[int, Replica], store: Store, touch: Callable[[Replica], None]) -> None:
+        self._seal = seal
+        self._excluded = seal.excluded()
+        self._replicas = replicas
+        self._store = store
+        self._touch = touch
+        self._frozen = {replica for replica in replicas.values() if not self._may_run(replica)}
+        for replica in replicas.values():
+            if replica in self._frozen:
+                replica.raft.step_down()
+                # A notice from the old side may refer to entries that the promotion discards.
+                replica.removal_notice, replica.leaves_at_ms = None, 0
+                touch(replica)
+
+    def promotion_of(self, replica: Replica) -> PromotionRow | None:
+        """Return the replica's record of this era's promotion, or None if it has not applied the `Promote` command yet."""
+        if replica.state.applied_term < self._seal.first_term or replica.installation is not None:
+            return None
+        data = self._store.get(keys.META, promotion.promotion_key(replica.group))
+        return row if data is not None and (row := promotion.decode(data)).era >= self._seal.era else None
+
+    def _may_run(self, replica: Replica) -> bool:
+        return self.promotion_of(replica) is not None and self.promotion_of(self._replicas[keys.META_GROUP]) is not None
+
+    def admits(self, replica: Replica, message: AnyMessage) -> bool:
+        """Return whether a message may reach the replica's Raft core."""
+        if message.term < self._seal.first_term or message.sender in self._excluded:
+            return False
+        return replica.group == keys.META_GROUP or self._replicas[keys.META_GROUP] not in self._frozen
+
+    def before_tick(self) -> None:
+        """Thaw the replicas that have been promoted since the last tick, and put off the election timeout of the others.
+
+        Frozen replicas must still see time pass, because Raft grants no vote shortly after a restart or a leader's last message.
+        """
+        for replica in self._replicas.values():
+            if replica not in self._frozen:
+                continue
+            raft = replica.raft
+            if not self._may_run(replica):
+                raft.election_timeout = max(raft.election_timeout, raft.election_elapsed + 2)
+                continue
+            self._frozen.remove(replica)
+            if not raft.leader:
+                raft.campaign()
+
+    def removable(self) -> list[Replica]:
+        """Return the replicas that may be deleted if they have left their group. A frozen one needs a notice from the new era."""
+        return [replica for replica in self._replicas.values() if replica not in self._frozen or replica.removal_notice is not None]
+
+    def append_committed(self, replica: Replica, term: int, payloads: Sequence[tuple[EntryKind, bytes]]) -> None:
+        """Replace whatever follows a frozen replica's last committed entry with new entries of `term`, and commit them.
+
+        The Raft core gets them as an ordinary append, so they are written in one atomic batch and then applied like any others.
+        """
+        raft, group = replica.raft, replica.group
+        commit, commit_term = raft.commit, raft.log.term(raft.commit)
+        is_safe = replica in self._frozen and term > raft.term and commit == replica.state.applied_index
+        invariant(is_safe, "promotes_a_frozen_log", group=group, term=term, current=raft.term, commit=commit)
+        assert commit_term is not None
+        entries = tuple(make_entry(group, index, term, kind, payload) for index, (kind, payload) in enumerate(payloads, commit + 1))
+        raft.step(Append(group, _NO_LEADER, raft.node_id, term, commit, commit_term, entries, entries[-1].index))
+        self._touch(replica)

@@ -1,0 +1,124 @@
+"""Enforces `cluster.standby_lag_max_s`: a data group stops while its standby copies are too far behind, or out of reach.
+
+The leader regularly sends each standby copy a numbered heartbeat, which tells it how much of its log is committed. The response proves
+that the copy holds everything that was committed up to some moment *before the heartbeat was sent*. The group may work until the limit has
+passed since the latest moment that a majority of its standby copies has confirmed.
+
+A forced promotion seals a majority of the standby copies, which then confirm nothing more. Once it has waited for the limit, the old side
+has therefore stopped, even if it is still running somewhere.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from wheelsched.cluster.replication.replica import Replica
+from wheelsched.model.keys import META_GROUP
+from wheelsched.raft import Heartbeat
+
+log = structlog.get_logger()
+
+PROBE_MS: Final = 200
+_PROBES_MAX: Final = 50  # unanswered heartbeats that are remembered for each copy
+_NEVER: Final = -(1 << 62)
+
+
+@dataclass(slots=True)
+class _StandbyCopy:
+    """What one standby copy has confirmed. `probes` has, for each unanswered heartbeat, its number and the moment that it would confirm."""
+
+    confirmed_ms: int
+    probes: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=_PROBES_MAX))
+
+
+@dataclass(slots=True)
+class _GuardedTerm:
+    """The guard's state for one group during one term as its leader. `commits` has recent pairs of a commit index and its time."""
+
+    term: int
+    commits: deque[tuple[int, int]] = field(default_factory=deque)
+    copies: dict[int, _StandbyCopy] = field(default_factory=dict)
+    probed_ms: int = _NEVER
+    is_stopped: bool = False
+
+
+class StandbyLagGuard:
+    """Sets each replica's `works_until_ms`, the monotonic time after which it takes no write and holds no leader lease."""
+
+    def __init__(self) -> None:
+        self._lag_max_ms = 0
+        self._is_configured = False
+        self._standby: frozenset[int] = frozenset()
+        self._terms: dict[int, _GuardedTerm] = {}
+
+    @property
+    def is_on(self) -> bool:
+        return bool(self._lag_max_ms and self._standby)
+
+    def configure(self, lag_max_ms: int, standby: Collection[int], replicas: Iterable[Replica], now_ms: int) -> None:
+        """Set the limit, which is 0 for none, and the raft ids of the standby nodes."""
+        self._lag_max_ms, self._standby = lag_max_ms, frozenset(standby)
+        for replica in replicas:
+            self.review(replica, now_ms)
+        self._is_configured = True
+
+    def review(self, replica: Replica, now_ms: int) -> None:
+        """Take in the responses of a group's standby copies, probe them again if that is due, and update `works_until_ms`."""
+        raft, group = replica.raft, replica.group
+        nodes = [node for node in raft.configuration.members() if node in self._standby]
+        if not self._lag_max_ms or not nodes or group == META_GROUP:
+            replica.works_until_ms = None
+            self._terms.pop(group, None)
+            return
+        if raft.leadership is None:
+            replica.works_until_ms = _NEVER  # a new leader knows nothing of the standby copies yet
+            self._terms.pop(group, None)
+            return
+        guarded = self._terms.get(group)
+        if guarded is None or guarded.term != raft.term:
+            guarded = self._terms[group] = _GuardedTerm(raft.term)
+        if replica.works_until_ms is not None:
+            first_ms = replica.works_until_ms - self._lag_max_ms if guarded.copies else _NEVER  # a new copy neither helps nor harms
+        else:
+            # If the limit has only just begun to apply to a working group, its copies get that long for their first response.
+            first_ms = now_ms if replica.leading and self._is_configured else _NEVER
+        guarded.copies = {node: guarded.copies.get(node) or _StandbyCopy(first_ms) for node in nodes}
+        if raft.leadership.has_committed_own and now_ms - guarded.probed_ms >= PROBE_MS:
+            self._probe(replica, guarded, now_ms)
+        for node, copy in guarded.copies.items():
+            while copy.probes and copy.probes[0][0] <= raft.leadership.peers[node].read_seq:
+                copy.confirmed_ms = max(copy.confirmed_ms, copy.probes.popleft()[1])
+        confirmed = sorted((now_ms if node == raft.node_id else copy.confirmed_ms for node, copy in guarded.copies.items()), reverse=True)
+        replica.works_until_ms = confirmed[len(confirmed) // 2] + self._lag_max_ms
+        self._report(replica, guarded, is_stopped=now_ms >= replica.works_until_ms)
+
+    def _probe(self, replica: Replica, guarded: _GuardedTerm, now_ms: int) -> None:
+        raft, commits = replica.raft, guarded.commits
+        assert raft.leadership is not None
+        guarded.probed_ms = now_ms
+        commits.append((raft.commit, now_ms))
+        while commits[0][1] < now_ms - self._lag_max_ms:
+            commits.popleft()
+        number = raft.next_read_number()
+        for node, copy in guarded.copies.items():
+            told = min(raft.commit, raft.leadership.peers[node].match)
+            if node != raft.node_id and (covered := bisect_right(commits, (told, now_ms))):
+                copy.probes.append((number, commits[covered - 1][1]))
+                raft.send_now(Heartbeat(replica.group, raft.node_id, node, raft.term, told, number))
+
+    @staticmethod
+    def _report(replica: Replica, guarded: _GuardedTerm, *, is_stopped: bool) -> None:
+        is_starting = len(guarded.commits) * PROBE_MS < 2_000  # a new leader's first confirmation takes a round trip
+        if is_stopped and not guarded.is_stopped and not is_starting:
+            guarded.is_stopped = True
+            remedy = "restore the link to the standby nodes, or set cluster.standby_lag_max_s to 0 and send SIGHUP"
+            log.warning("standby_lag_exceeded", group=replica.group, remedy=remedy)
+        elif guarded.is_stopped and not is_stopped:
+            guarded.is_stopped = False
+            log.info("standby_caught_up", group=replica.group)

@@ -1,0 +1,59 @@
+"""The rule of the `Promote` command, which begins a new era in a group after the standby nodes have taken it over by force."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.fencing import FENCING_GAP
+from wheelsched.model import cluster, keys, promotion
+from wheelsched.model.cluster import MemberState
+from wheelsched.model.commands import Promote, Reply
+from wheelsched.model.effects import Promoted
+from wheelsched.model.events import FEED_ID_KEY
+
+_MEMBERS_MAX: Final = 100_000
+_HOLD_ROW: Final = b"\x01promotion"
+
+
+def promote(context: ApplyContext, command: Promote) -> Reply:
+    """Record the new era, and move the group's fencing tokens beyond any that the old side has issued. An era begins only once."""
+    if context.group_state.format < 2:
+        return Reply(refusal="invalid-request", detail="a promotion needs data format 2")
+    txn, key = context.txn, promotion.promotion_key(context.group)
+    before = txn.get(keys.META, key)
+    if before is not None and promotion.decode(before).era >= command.era:
+        return Reply(replayed=True)
+    txn.put(keys.META, key, promotion.encode(promotion.PromotionRow(command.era, command.complete_until_ms)))
+    context.group_state.fencing += FENCING_GAP
+    if context.group == keys.META_GROUP:
+        _replace_members(context, command)
+        # The old side may have issued cursors for events that never arrived here. The feed draws a new id when it is next read.
+        txn.delete(keys.META, FEED_ID_KEY)
+        if command.hold:
+            txn.put(keys.META, keys.HOLD_KEY, _HOLD_ROW)
+        context.record_audit(command.author, "", f"era {command.era}")
+        context.effects.append(Promoted())
+    return Reply()
+
+
+def _replace_members(context: ApplyContext, command: Promote) -> None:
+    """Make the promoted nodes the cluster's only members, and record the new replicas of every group."""
+    txn = context.txn
+    if (data := txn.get(keys.META, cluster.CLUSTER_KEY)) is not None:
+        row = cluster.decode_cluster(data)
+        txn.put(keys.META, cluster.CLUSTER_KEY, cluster.encode(replace(row, version=row.version + 1, era=max(row.era, command.era))))
+    held = {node for group in command.groups for node in (*group.voters, *group.learners)}
+    for key, data in txn.scan(keys.META, cluster.MEMBERS_PREFIX, cluster.MEMBERS_END, _MEMBERS_MAX):
+        member = cluster.decode_member(data)
+        if member.state == MemberState.REMOVED:
+            continue
+        if member.raft_id not in command.nodes:
+            # A node that failed during the promotion may already be a voter. It is then replaced like any other lost node.
+            state = MemberState.DRAINING if member.raft_id in held else MemberState.REMOVED
+            member = replace(member, state=int(state), leaves=True, is_gone=True)
+        txn.put(keys.META, key, cluster.encode(replace(member, standby=False)))
+    for group in command.groups:
+        txn.put(keys.META, cluster.group_key(group.group), cluster.encode(group))
