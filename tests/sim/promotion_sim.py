@@ -7,6 +7,7 @@ fault strikes; the old side and any node that was left out come back. The invari
 - `applied_is_kept`: the promoted nodes agree on every entry that any of them has ever durably applied.
 - `rows_agree`: in the end, all copies of a group have the same rows. The nodes also compare checksums every 8 entries.
 - `acknowledged_is_kept`: every job that was acknowledged before `complete_until`, or by the new side, succeeds.
+- `the_seal_is_durable` on every node that was promoted.
 - `never_early` and `token_grows`.
 - `excluded_nodes_stop`: the old side and the nodes that were left out stop at their first contact.
 
@@ -314,6 +315,7 @@ async def _check_outcome(regions: VirtualRegions, watcher: LogWatcher, outcome: 
             regions.launch(name)
     seals = [seal for name in ("s1", "s2", "s3") if (seal := regions.identity(name).seal) is not None]
     members = [name for name in regions.number if all(regions.identity(name).raft_id in seal.nodes for seal in seals)]
+    ensure(all(regions.identity(name).seal for name in members) and members, "the_seal_is_durable")
     excluded = [name for name in regions.number if name not in members and not regions.identity(name).is_blank]
     await regions.until(lambda: all(name in regions.nodes for name in members), "nodes_start")
     await regions.until(

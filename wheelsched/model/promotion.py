@@ -10,6 +10,7 @@ from wheelsched.core.invariants import invariant
 from wheelsched.model.keys import group_prefix
 
 _FORMAT: Final = b"\x01"
+PROMOTION_LETTER: Final = b"P"
 # Each era has its own range of Raft terms, so a term alone tells whether a message was sent before or after a promotion.
 TERMS_PER_ERA: Final = 1_000_000_000
 
@@ -55,7 +56,7 @@ class PromotionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 def promotion_key(group: int) -> bytes:
     """Return the key of a group's `PromotionRow` in the `meta` family."""
-    return group_prefix(group) + b"P"
+    return group_prefix(group) + PROMOTION_LETTER
 
 
 def encode(row: PromotionRow) -> bytes:

@@ -13,6 +13,7 @@ from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import parse_instant
 from wheelsched.engine.fencing import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
+from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import GroupState
 from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFileReader, Manifest, read_manifest
 from wheelsched.services.backup.split import GroupSplitter
@@ -136,9 +137,11 @@ def _owners(chunk: RowsChunk) -> list[str]:
 def _is_of_old_cluster(family: str, key: bytes) -> bool:
     """Return whether a row describes the backed-up cluster itself. A restore skips such rows, because the new cluster writes its own.
 
-    They hold the cluster's identity, members and group placement, its event feed's id, and the flag that keeps jobs from starting after a
-    restore.
+    They hold the cluster's identity, members and group placement, its event feed's id, its groups' records of a forced promotion, and the
+    flag that keeps jobs from starting after a restore.
     """
     return family == keys.META and (
-        key in (cluster.CLUSTER_KEY, keys.HOLD_KEY, events.FEED_ID_KEY) or key.startswith((cluster.MEMBERS_PREFIX, cluster.GROUPS_PREFIX))
+        key in (cluster.CLUSTER_KEY, keys.HOLD_KEY, events.FEED_ID_KEY)
+        or key.startswith((cluster.MEMBERS_PREFIX, cluster.GROUPS_PREFIX))
+        or key[2:] == PROMOTION_LETTER
     )

@@ -1,0 +1,76 @@
+"""Forced promotions in the simulator keep their promises, and the simulator notices if the code is broken on purpose."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from tests.harness.world import ClusterBroken
+from tests.sim.promotion_sim import STEPS, History, run_history
+from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.promotion import coordinator
+from wheelsched.cluster.promotion.plan import CopyReport, GroupPlan, plan_group
+from wheelsched.engine import promotion
+from wheelsched.model.promotion import Seal
+from wheelsched.raft import RaftFault
+
+pytestmark = pytest.mark.virtual_time
+
+# Each step is combined with other faults, so that a few histories cover them all.
+OTHER_FAULTS: tuple[dict[str, Any], ...] = (
+    {"rivals": True},
+    {"left_out": "s4", "adding": "s4"},
+    {"stays_down": True, "cuts_link": True},
+    {"rivals": True, "adding": "n4"},
+    {"left_out": "s3"},
+)
+
+
+@pytest.mark.parametrize("step", STEPS)
+async def test_a_promotion_survives_the_loss_of_a_standby_node_at_any_step(step: str) -> None:
+    number = STEPS.index(step)
+    faults = OTHER_FAULTS[number % len(OTHER_FAULTS)]
+    victim = f"s{1 + number % (2 if 'left_out' in faults else 3)}"
+    seen = await run_history(History(number, kill_at=step, victim=victim, **faults))
+    assert seen["promoted"]
+
+
+def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
+    def plan(group: int, copies: Mapping[int, CopyReport], seal: Seal) -> GroupPlan:
+        node = min(copies, key=lambda node: copies[node].index)
+        right = plan_group(group, copies, seal)
+        return right if right.is_promoted else replace(right, node=node, index=copies[node].index)
+
+    patch.setattr(coordinator, "plan_group", plan)
+
+
+def _forgets_the_seal_at_a_restart(patch: pytest.MonkeyPatch) -> None:
+    def record_seal(identity: LocalIdentity, seal: Seal) -> None:
+        identity._row = replace(identity._row, era=seal.era, seal=seal)
+
+    patch.setattr(LocalIdentity, "record_seal", record_seal)
+
+
+def _keeps_the_fencing_counter(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(promotion, "FENCING_GAP", 0)
+
+
+@pytest.mark.parametrize(
+    ("plant", "history", "noticed_as"),
+    [
+        (_chooses_the_shortest_copy, History(0), "acknowledged_is_kept|applied_is_kept|committed_is_in_the_log|acknowledged_was_sent"),
+        (_forgets_the_seal_at_a_restart, History(0, kill_at="meta done", victim="s1"), "the_seal_is_durable"),
+        (_keeps_the_fencing_counter, History(0), "token_grows"),
+    ],
+    ids=["choice", "seal", "fencing"],
+)
+async def test_a_planted_bug_is_noticed(
+    plant: Callable[[pytest.MonkeyPatch], None], history: History, noticed_as: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises((ClusterBroken, RaftFault, ExceptionGroup)) as caught:
+        await run_history(history)
+    assert any(name in repr(caught.value) for name in noticed_as.split("|")), caught.value
