@@ -65,6 +65,7 @@ async def test_a_cluster_is_held_and_released_and_goes_back_to_the_old_machine()
 
         # The old node stops at its first contact, and then no longer needs any.
         await regions.start("n1")
+        await regions.until(lambda: "n1" in regions.ended, "the_old_side_stops", within_s=5)
         assert "promoted without n1 (era 1)" in regions.ended["n1"]
         regions.cut(["n1"], ["s1"])
         await regions.start("n1")
@@ -156,7 +157,7 @@ async def test_the_lag_limit_stops_the_active_side_until_it_is_lifted() -> None:
 async def test_a_long_lag_limit_tells_the_caller_when_to_come_back() -> None:
     async with open_regions(active=1, standby=1, group_count=1, lag_max_s=20) as regions:
         await regions.kill("n1")
-        with pytest.raises(Unavailable, match="sealed, but .* up to 22 s more"):
+        with pytest.raises(Unavailable, match=r"sealed, but .* up to 22 s more"):
             await promote(regions, "s1")
         # Until the promotion is complete, the old side is rejected but not told to stop, for it may be all that is left.
         await regions.start("n1")

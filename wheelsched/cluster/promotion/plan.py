@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
 from typing import Final
-from zlib import crc32
 
 import msgspec
 
@@ -59,7 +59,7 @@ def plan_group(group: int, copies: Mapping[int, CopyReport], seal: Seal) -> Grou
     Raise `InvalidRequest` unless those nodes hold a majority of the group's standby copies.
     """
     # Ties are broken by a hash, which spreads the leaders over the nodes and gives the same order whichever nodes take part.
-    node = max(copies, key=lambda node: (copies[node].is_promoted, copies[node].index, crc32(b"%d %d" % (group, node)), node))
+    node = max(copies, key=lambda node: (copies[node].is_promoted, copies[node].index, sha256(b"%d %d" % (group, node)).digest()))
     best = copies[node]
     if not best.index:
         raise InvalidRequest(

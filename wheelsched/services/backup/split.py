@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.replication.snapshots import RowsChunk
 from wheelsched.core.ids import ID_BYTES, PARTITION_COUNT, partition_of, schedule_partition
 from wheelsched.model import events, keys
+from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rate_limit_rows import LAST_START
 from wheelsched.model.rows import QueueCounts, decode_state, encode_row
 from wheelsched.model.states import Status
@@ -99,7 +100,7 @@ class GroupSplitter:
         if kind == _DUE_PER_MINUTE:  # each group enforces an equal share of this quota
             share, extra = divmod(int.from_bytes(value), self._factor)
             return [(group, (share + (index < extra)).to_bytes(8)) for index, group in enumerate(self._groups)]
-        if family == keys.COUNTS:
+        if family == keys.COUNTS or kind == (keys.META, PROMOTION_LETTER):
             return []
         raise BackupUnusable(
             f"the backup has a {family} row of kind {key[2:3]!r}, which this release cannot move to another group; use the release that "

@@ -1031,6 +1031,29 @@ export interface Problem {
   requestId: string;
 }
 
+/** A group after a forced promotion. It has kept every write that was acknowledged before `completeUntil`. */
+export interface PromotedGroup {
+  group: string;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  completeUntil: string;
+}
+
+/** The result of a promotion. `groups` is empty for a planned one, which loses nothing. */
+export interface PromotionInfo {
+  era: number;
+  groups: Array<PromotedGroup>;
+}
+
+/** How to promote the standby nodes. `without` and `hold` need `force`. */
+export interface PromotionRequest {
+  /** Take over without the active side, and lose what has not arrived from it. */
+  force?: boolean | undefined;
+  /** Standby nodes that are down, and are given up for good. */
+  without?: ReadonlyArray<string> | undefined;
+  /** Start no jobs until the hold is released. */
+  hold?: boolean | undefined;
+}
+
 export interface Queue {
   name: string;
   /** Jobs by status and priority. */
