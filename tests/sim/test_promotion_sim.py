@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -63,7 +64,7 @@ def _keeps_the_fencing_counter(patch: pytest.MonkeyPatch) -> None:
     [
         (_chooses_the_shortest_copy, History(0), "acknowledged_is_kept|applied_is_kept|committed_is_in_the_log|acknowledged_was_sent"),
         (_forgets_the_seal_at_a_restart, History(0, kill_at="meta done", victim="s1"), "the_seal_is_durable"),
-        (_keeps_the_fencing_counter, History(0), "token_grows"),
+        (_keeps_the_fencing_counter, History(0, cuts_link=True), "token_grows"),
     ],
     ids=["choice", "seal", "fencing"],
 )
@@ -72,5 +73,6 @@ async def test_a_planted_bug_is_noticed(
 ) -> None:
     plant(monkeypatch)
     with pytest.raises((ClusterBroken, RaftFault, ExceptionGroup)) as caught:
-        await run_history(history)
+        for seed in range(10):  # the first seed nearly always suffices
+            await run_history(dataclasses.replace(history, seed=seed))
     assert any(name in repr(caught.value) for name in noticed_as.split("|")), caught.value

@@ -91,8 +91,8 @@ async def test_a_planned_promotion_that_loses_the_old_side_halfway_is_finished_b
         old = Load(regions, OLD).start()
         await regions.until(lambda: old.claims, "jobs_run")
         await regions.call("s1", "POST", "/v1/cluster:promote")
-        s1 = regions.nodes["s1"].replicas
-        await regions.until(lambda: s1.configuration(0).is_voter(s1.node_id), "voters_move")
+        copies = [regions.nodes[name].replicas for name in NEW]
+        await regions.until(lambda: any(one.configuration(0).is_voter(one.node_id) for one in copies), "voters_move")
         await regions.kill(*OLD)
         old.stop()
         outcome = await promote(regions, "s1")
