@@ -75,9 +75,10 @@ soak: $(VENV)/.extra-test
 	E2E_CRASH_ROUNDS=$(or $(ROUNDS),60) E2E_SCHEMA_EXAMPLES=100 E2E_HANGUP_ROUNDS=1000 E2E_WAITERS=1000 E2E_SOCKET_ROUNDS=20000 \
 	  E2E_FLOW_KILLS=20 E2E_DROPPED_JOBS=400 WHEELSCHED_TEST_ALL=1 $(PYTHON) -m pytest --maxfail=5 tests/e2e
 
-# make demo DEMO=cluster: three nodes, and the one that leads most is killed. DEMO=watch: the node stays, for a look at its console.
+# make demo DEMO=cluster: three nodes, and the one that leads most is killed.
+# DEMO=region: all three are killed, and three standby nodes take over. DEMO=watch: the node stays, for a look at its console.
 demo: setup
-	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter watch,$(DEMO)),--watch)
+	@$(PYTHON) -m wheelsched.cli demo $(if $(filter cluster,$(DEMO)),--cluster) $(if $(filter region,$(DEMO)),--region) $(if $(filter watch,$(DEMO)),--watch)
 
 # make chaos FAULTS=100 NODES=5 SEED=7
 chaos: $(VENV)/.extra-test

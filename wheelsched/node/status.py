@@ -6,7 +6,9 @@ import time
 from typing import Any
 
 from wheelsched import __version__
+from wheelsched.cluster.membership.table import group_name
 from wheelsched.cluster.transport.stats import PeerStatistics
+from wheelsched.model.rows import GroupState
 from wheelsched.node.node import Node
 
 
@@ -45,8 +47,14 @@ def node_status(node: Node) -> dict[str, Any]:
         },
         "groups_without_leader": 0 if node.network is None else node.leaders.reach.missed_count,
         "led": list(node.dispatcher.led),
+        "replicas": {group_name(group): _replica_status(replica.state) for group, replica in node.replicas.replicas.items()},
         "peers": [] if node.network is None else [_peer_status(peer) for peer in node.network.statistics()],
     }
+
+
+def _replica_status(state: GroupState) -> dict[str, int]:
+    """Render how far a replica has applied its log, and its running checksum, which all replicas share at the same entry."""
+    return {"applied": state.applied_index, "checksum": state.digest}
 
 
 def _peer_status(peer: PeerStatistics) -> dict[str, Any]:

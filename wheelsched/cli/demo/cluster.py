@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -33,7 +34,7 @@ from wheelsched.cli.errors import CommandFailed
 from wheelsched.client import Client
 from wheelsched.core.errors import WheelschedError
 
-_NODES: Final = ("n1", "n2", "n3")
+NODES: Final = ("n1", "n2", "n3")
 _BACK_AFTER_S: Final = 6.0
 _POLL_S: Final = 0.02
 _CALL_S: Final = 5.0
@@ -43,18 +44,30 @@ class ClusterDemo(Demo):
     """The demo scenario with three nodes and three workers."""
 
     def _start(self, stack: ExitStack) -> None:
+        self._found(stack, node_addresses(NODES))
+        self._start_workers(stack)
+
+    def _write_settings(self, listed: list[dict[str, str]], **cluster: object) -> None:
         self._file = self.data / "cluster.yaml"
-        addresses = _free_addresses(2 * len(_NODES))
-        listed = [{"id": name, "http": addresses[2 * number], "peer": addresses[2 * number + 1]} for number, name in enumerate(_NODES)]
-        document = {"cluster": {"name": "demo", "replication_factor": 3, "nodes": listed}, "node": {"data_dir": str(self.data / "{id}")}}
-        document["executor"] = {"allow_networks": ["127.0.0.0/8"]}
+        document = {
+            "cluster": {"name": "demo", "replication_factor": 3, "nodes": listed, **cluster},
+            "node": {"data_dir": str(self.data / "{id}")},
+            "executor": {"allow_networks": ["127.0.0.0/8"]},
+        }
         self._file.write_text(yaml.safe_dump(document, sort_keys=False), encoding="utf-8")
+
+    def _found(self, stack: ExitStack, listed: list[dict[str, str]], **cluster: object) -> None:
+        """Start a new cluster of the listed nodes, with further `cluster` settings."""
+        self._write_settings(listed, **cluster)
         # Start all nodes before waiting for any, because a new cluster's first start needs all of them.
-        processes = {name: self._spawn(stack, name) for name in _NODES}
+        processes = {name: self._spawn(stack, name) for name in NODES}
         self._nodes = {name: self._wait_up(name, process) for name, process in processes.items()}
         urls = [node.url for node in self._nodes.values()]
         self.url = ",".join(urls)
         self.output.say(f"3 nodes from one file, {self._file}: {', '.join(urls)}")
+
+    def _start_workers(self, stack: ExitStack) -> None:
+        urls = [node.url for node in self._nodes.values()]
         self._remote().client.queues.put(QUEUE, lease_s=LEASE_S)
         for number in range(len(urls)):
             stack.enter_context(worker_process(self.url, self.data, number))
@@ -74,8 +87,8 @@ class ClusterDemo(Demo):
 
     def _outage(self, stack: ExitStack) -> Outage:
         led = {name: _led(node.url) for name, node in self._nodes.items()}
-        victim = max(_NODES, key=lambda name: len(led[name]))
-        others = [name for name in _NODES if name != victim]
+        victim = max(NODES, key=lambda name: len(led[name]))
+        others = [name for name in NODES if name != victim]
         group_count = sum(len(groups) for groups in led.values())
         node = self._nodes[victim]
         node.process.send_signal(signal.SIGKILL)
@@ -105,13 +118,14 @@ def _led(url: str) -> list[int]:
         return []
 
 
-def _free_addresses(count: int) -> list[str]:
-    """Return loopback addresses whose ports are currently free."""
-    sockets = [socket.socket() for _ in range(count)]
+def node_addresses(names: Sequence[str]) -> list[dict[str, str]]:
+    """Return an entry of `cluster.nodes` for each name, with loopback addresses whose ports are currently free."""
+    sockets = [socket.socket() for _ in range(2 * len(names))]
     try:
         for one in sockets:
             one.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
+        addresses = (f"127.0.0.1:{one.getsockname()[1]}" for one in sockets)
+        return [{"id": name, "http": next(addresses), "peer": next(addresses)} for name in names]
     finally:
         for one in sockets:
             one.close()

@@ -14,6 +14,7 @@ from typing import Final
 import click
 
 from wheelsched.cli.demo.cluster import ClusterDemo
+from wheelsched.cli.demo.region import RegionDemo
 from wheelsched.cli.demo.report import DemoResults, draw_lateness, print_report
 from wheelsched.cli.demo.runner import Demo
 from wheelsched.cli.errors import FAILURE, OK
@@ -32,11 +33,12 @@ _FAST: Final = 0.3
     help="The directory for the chart, logs and data.",
 )
 @click.option("--cluster", "is_cluster", is_flag=True, help="Run three nodes, and kill the one that leads the most groups.")
+@click.option("--region", "is_region", is_flag=True, help="Add three standby nodes, kill all active nodes, and promote the others.")
 @click.option("--fast", is_flag=True, help="Run in about 15 seconds.")
 @click.option("--keep", is_flag=True, help="Keep the data and logs even if the demo succeeds.")
 @click.option("--watch", is_flag=True, help="Keep the node running until Ctrl-C, so you can explore its console.")
 @json_option
-def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: bool, watch: bool) -> int:
+def demo(output: Output, output_dir: Path, is_cluster: bool, is_region: bool, fast: bool, keep: bool, watch: bool) -> int:
     """Run jobs, kill -9 the node midway, and check that none is lost.
 
     This takes about a minute.
@@ -45,11 +47,14 @@ def demo(output: Output, output_dir: Path, is_cluster: bool, fast: bool, keep: b
     Example:
       wheelsched demo
       wheelsched demo --cluster --watch
+      wheelsched demo --region
       wheelsched demo --output-dir /tmp/demo --json
     """
+    if is_cluster and is_region:
+        raise click.UsageError("--cluster and --region are different demos; choose one")
     output_dir.mkdir(parents=True, exist_ok=True)
     data = Path(tempfile.mkdtemp(prefix="run-", dir=output_dir)).absolute()
-    show = (ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0)
+    show = (RegionDemo if is_region else ClusterDemo if is_cluster else Demo)(data, output, pace=_FAST if fast else 1.0)
     try:
         with show.run() as account:
             _report(account, output, output_dir / "lateness.png")

@@ -38,7 +38,7 @@ class Outage:
     """The Unix times of the kill, the restart and the return of service (`ready_s`).
 
     In a cluster, service returns when other nodes take over, and `back_s` is when the killed node is ready again. `node` is then its name,
-    and `groups` is how many groups it led.
+    and `groups` is how many groups it led. `era` is set if all active nodes were killed, and the standby nodes were promoted.
     """
 
     killed_s: float
@@ -47,6 +47,7 @@ class Outage:
     node: str = ""
     groups: int = 0
     back_s: float = 0.0
+    era: int = 0
 
     @property
     def start_s(self) -> float:
@@ -55,6 +56,11 @@ class Outage:
 
     def marks(self) -> list[tuple[float, str, str]]:
         """Return the events to mark on the charts, as (time, label, style)."""
+        if self.era:
+            return [
+                (self.killed_s, f"kill -9 of {self.node}", "bold red"),
+                (self.ready_s, "the standby nodes have taken over", "bold green"),
+            ]
         if not self.node:
             return [(self.killed_s, "kill -9", "bold red"), (self.ready_s, "ready again", "bold green")]
         return [
@@ -113,6 +119,9 @@ class DemoResults:
     replay_mistakes: int
     unknown_jobs: int
     flow: dict[str, Any]  # the flow as the node reports it; its tasks' jobs are in `finished`
+    # A forced promotion may lose the last moments. These count the creates and the starts of jobs that had to be repeated for that reason.
+    creates_lost: int = 0
+    starts_lost: int = 0
     by_kind: dict[str, list[JobOutcome]] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -170,7 +179,7 @@ class DemoResults:
             "outage_s": round(self.outage.ready_s - self.outage.killed_s, 3),
             "restart_to_ready_s": round(self.outage.start_s, 3),
             "late_during_outage_s": _summary(self.lateness(self.finished, during_outage=True)),
-        }
+        } | ({"era": self.outage.era, "creates_lost": self.creates_lost, "starts_lost": self.starts_lost} if self.outage.era else {})
 
 
 def read_runs(folder: Path) -> dict[str, list[HandlerStart]]:
@@ -318,7 +327,13 @@ def _verdict(account: DemoResults) -> Text:
     down = account.lateness(account.finished, during_outage=True)
     outage = account.outage
     text = Text()
-    if outage.node:
+    if outage.era:
+        text.append(f"{outage.node} were killed; the standby nodes were ready {outage.start_s:.1f} s after the command to promote them\n")
+        text.append(f"{len(down)} jobs came due in between, the last one started {seconds(down[-1] if down else 0.0)} late\n")
+        text.append(
+            f"{account.creates_lost} creates and {account.starts_lost} starts had not reached the standby nodes, and were repeated\n"
+        )
+    elif outage.node:
         text.append(
             f"{outage.node} was killed while leading {outage.groups} groups; failover took {outage.ready_s - outage.killed_s:.1f} s "
             f"and it was back after {outage.back_s - outage.killed_s:.1f} s (ready {outage.start_s:.1f} s after its restart)\n"
@@ -377,7 +392,7 @@ def draw_lateness(account: DemoResults, path: Path) -> bool:
     outage = account.outage
     shaded = f"{outage.node} killed: {outage.groups} groups without a leader" if outage.node else "node killed"
     axes.axvspan(at(outage.killed_s), at(outage.ready_s), color="tab:red", alpha=0.13, label=shaded)
-    if outage.node:
+    if outage.back_s:
         axes.axvline(at(outage.back_s), color="tab:green", linestyle="--", linewidth=1, label=f"{outage.node} is back")
     for colour, (name, jobs) in zip(_COLOURS, account.by_kind.items(), strict=False):
         points = [(at(one.fire_at_s), max(late * 1_000, 0.1)) for one in jobs if (late := one.lateness_s) is not None]

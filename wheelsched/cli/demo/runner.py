@@ -48,6 +48,7 @@ class Demo:
     output: Output
     pace: float = 1.0
     acknowledged: dict[str, tuple[PlannedJob, str]] = field(default_factory=dict)
+    acknowledged_at_s: dict[str, float] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)
     start_s: float = 0.0
     url: str = ""
@@ -131,6 +132,7 @@ class Demo:
     def _acknowledge(self, job: PlannedJob, job_id: str) -> None:
         with self.lock:
             self.acknowledged[job.key] = (job, job_id)
+            self.acknowledged_at_s[job.key] = time.time()
 
     def _kill(self, node: DemoNode) -> tuple[float, float]:
         """Kill the node and wait out the downtime. Return the Unix times of the kill and of the end of the wait."""
