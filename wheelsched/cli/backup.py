@@ -151,7 +151,7 @@ def verify(output: Output, path: Path) -> int:
             f"{manifest.row_count:,} rows of {len(manifest.groups)} groups, {_size(manifest.byte_count)}"
         )
     for fault in faults:
-        output.say(click.style("problem: ", fg="red") + fault)
+        output.say(fault, mark=click.style("problem: ", fg="red"))
     output.say("the backup is damaged; do not rely on it" if faults else "the backup is intact")
     return FAILURE if faults else OK
 

@@ -7,6 +7,7 @@ from typing import IO
 import click
 
 from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.output import printable_lines
 from wheelsched.core.limits import BLOB_BYTES_MAX
 
 
@@ -48,12 +49,15 @@ def put(session: Session, file: IO[bytes]) -> None:
 def get(session: Session, payload_ref: str, file: IO[bytes]) -> None:
     """Download a blob to FILE, or to stdout.
 
+    On a terminal, unprintable characters are escaped. A file or a pipe gets the exact bytes.
+
     \b
     Example:
       wheelsched blobs get blob_019a52b7c3f04e1d8a6b90c2d7e35f18 scan.pdf
     """
     if session.output.as_json and file.name == "<stdout>":
         raise click.UsageError("--json writes to stdout, so the blob needs a FILE")
-    size = file.write(session.remote.call_sdk(session.client.get_blob, payload_ref))
+    blob = session.remote.call_sdk(session.client.get_blob, payload_ref)
+    file.write(printable_lines(blob.decode(errors="backslashreplace")).encode() if file.isatty() else blob)
     if session.output.as_json:
-        session.output.document({"payload_ref": payload_ref, "size": size})
+        session.output.document({"payload_ref": payload_ref, "size": len(blob)})

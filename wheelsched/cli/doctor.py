@@ -68,7 +68,9 @@ def doctor(output: Output, file: Path | None, node_id: str | None) -> int:
         output.document({"findings": [asdict(finding) for finding in findings]})
     for finding in findings:
         mark = click.style(f"{finding.verdict:<9}", fg=_COLOURS[finding.verdict])
-        output.say(f"{mark}{finding.check:<16}{finding.found}" + (f"\n{'':25}-> {finding.advice}" if finding.advice else ""))
+        output.say(f"{finding.check:<16}{finding.found}", mark=mark)
+        if finding.advice:
+            output.say(f"{'':25}-> {finding.advice}")
     return FAILURE if any(finding.verdict == "bad" for finding in findings) else OK
 
 

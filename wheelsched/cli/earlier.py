@@ -101,7 +101,7 @@ def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) ->
     if list_only:
         if output.as_json:
             output.document({"benchmarks": found})
-        output.say("\n".join(found))
+        output.say(*found)
         return OK
     if unknown := [name for name in names if name not in found]:
         raise CommandFailed(f"no benchmark is called {', '.join(unknown)}; choose from {', '.join(found)}", exit_code=USAGE, code="usage")

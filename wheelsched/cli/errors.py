@@ -15,12 +15,15 @@
 
 from __future__ import annotations
 
+import io
 import json
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
+from wheelsched.cli.output import printable_lines
 from wheelsched.core.errors import WheelschedError
 
 OK: Final = 0
@@ -82,7 +85,9 @@ def run_and_report(invoke: Callable[[], Any], *, as_json: bool) -> int:
         if as_json:
             _report(CommandFailed(error.format_message(), exit_code=error.exit_code, code="usage"), as_json=True)
         else:
-            error.show()
+            shown = io.StringIO()
+            error.show(shown)
+            click.echo(printable_lines(shown.getvalue()), nl=False, err=True)
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         click.echo("interrupted", err=True)
@@ -103,4 +108,5 @@ def _report(failure: CommandFailed, *, as_json: bool) -> None:
         click.echo(json.dumps({"error": {"code": failure.code, "detail": failure.message}}), err=True)
     else:
         click.secho("error: ", fg="red", bold=True, nl=False, err=True)
-        click.echo(failure.message, err=True)
+        # Indent further lines, so that a line break in user text cannot pass for the start of another message.
+        click.echo(re.sub(r"\n(?!  )", "\n  ", printable_lines(failure.message)), err=True)

@@ -7,7 +7,7 @@ from typing import Any, Final, get_args
 import click
 
 from wheelsched.cli.options import Session, Timestamp, remote_options
-from wheelsched.cli.output import printable, short
+from wheelsched.cli.output import short
 from wheelsched.client.events import FOLLOW_WAIT_S
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.schemas.enums import EventTypeName
@@ -54,7 +54,7 @@ def _line(event: dict[str, Any]) -> str:
         words = f"{data['code']} is resolved" if data["until"] else f"{data['code']}: {data['detail']}"
     else:
         words = f"{data['job_id']}  v{data['version']}  {short(data.get('error')) or ''}"
-    return printable(f"{event['time']:24}  {kind:16}  {data['queue']}  {words}".rstrip())
+    return f"{event['time']:24}  {kind:16}  {data['queue']}  {words}".rstrip()
 
 
 @click.group()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from wheelsched.cli.node_client import Remote
-from wheelsched.cli.output import Output
+from wheelsched.cli.output import Output, printable
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.client.access import AccessOptions
 from wheelsched.core import exact_json
@@ -104,7 +104,7 @@ def require_confirmation(yes: bool, what: str) -> None:
         return
     if not sys.stdin.isatty():
         raise click.UsageError(f"cannot ask for confirmation without a terminal; pass --yes to {what}")
-    click.confirm(f"{what}?", abort=True, err=True)
+    click.confirm(f"{printable(what)}?", abort=True, err=True)
 
 
 DURATION: Final = Duration()

@@ -1,8 +1,14 @@
-"""What commands print: a table or lines for people, one JSON document for programs."""
+"""What commands print: a table or lines for people, one JSON document for programs.
+
+Payloads, errors, keys and notes are written by users, and must not control the terminal or reorder a line. So everything that is printed
+here has its unprintable characters escaped, which include the control and bidirectional formatting characters.
+"""
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,6 +29,7 @@ if TYPE_CHECKING:
 _WIDTH_PIPED: Final = 240
 _GAP: Final = "  "
 _CUT_MIN: Final = 12
+_NOT_PLAIN_ASCII: Final = re.compile(r"[^\n -~]+")
 
 _COLOURS: Final = {
     "SCHEDULED": "cyan",
@@ -64,22 +71,22 @@ class Output:
     def document(self, value: Any) -> None:
         """Print a JSON value in full: compact with `--json`, and otherwise indented."""
         indent = None if self.as_json else 2
-        text = exact_json.write(value, indent=indent)
+        text = _NOT_PLAIN_ASCII.sub(lambda run: _printable_json(run[0]), exact_json.write(value, indent=indent))
         try:
             text.encode(sys.stdout.encoding or "utf-8")
-        except UnicodeEncodeError:  # a lone surrogate, which JSON allows but UTF-8 does not, or a terminal without UTF-8
+        except UnicodeEncodeError:  # a terminal without UTF-8
             text = exact_json.write(value, indent=indent, ascii_only=True)
         self._print(text)
 
-    def say(self, text: str) -> None:
-        """Print a line for people. It is omitted with `--json`."""
+    def say(self, *lines: str, mark: str = "") -> None:
+        """Print lines for people. They are omitted with `--json`. `mark` comes first and is not escaped, so it may have colours."""
         if not self.as_json:
-            self._print(text)
+            self._print(mark + "\n".join(map(printable, lines)))
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str | None = None) -> None:
         if not self.as_json:
             width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-            self._print("\n".join([*([title] if title else ()), *table_lines(columns, rows, width=width)]))
+            self._print("\n".join([*([printable(title)] if title else ()), *table_lines(columns, rows, width=width)]))
 
     def _print(self, text: str) -> None:
         try:
@@ -113,7 +120,7 @@ def table_lines(columns: Sequence[str], rows: Iterable[Sequence[object]], *, wid
     A column whose name begins with `>` is right-aligned. One that begins with `~` is truncated if the lines would exceed `width`. Other
     columns are never truncated, because half an id is useless.
     """
-    cells = [[column.lstrip(">~") for column in columns], *([printable(value) for value in row] for row in rows)]
+    cells = [[printable(column.lstrip(">~")) for column in columns], *([printable(value) for value in row] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     over = 0 if width is None else sum(widths) + len(_GAP) * (len(widths) - 1) - width
     for index, column in enumerate(columns):
@@ -142,3 +149,13 @@ def printable(value: object) -> str:
     """Return a value as a string, with control and other unprintable characters escaped."""
     text = "-" if value is None else str(value)
     return text if text.isprintable() else "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
+
+
+def printable_lines(text: str) -> str:
+    """Return a text with its unprintable characters escaped, except for line feeds."""
+    return "\n".join(map(printable, text.split("\n")))
+
+
+def _printable_json(text: str) -> str:
+    """Escape the unprintable characters in a part of a JSON string, in a way that does not change the string's value."""
+    return text if text.isprintable() else "".join(one if one.isprintable() else json.dumps(one)[1:-1] for one in text)

@@ -7,7 +7,7 @@ from typing import Any, Final, get_args
 import click
 
 from wheelsched.cli.options import DURATION, TIME, Session, json_option, remote_options
-from wheelsched.cli.output import Output
+from wheelsched.cli.output import Output, printable
 from wheelsched.core.schemas.enums import ScopeName
 from wheelsched.core.tokens import new_token
 
@@ -92,7 +92,8 @@ def _show(session: Session, made: dict[str, Any]) -> None:
         return
     click.echo(made["token"])
     whose = "the cluster" if made["tenant"] is None else f"tenant {made['tenant']}"
-    click.echo(f"{made['token_id']}: {made['name']}, for {whose}, scopes {', '.join(made['scopes'])}; it cannot be shown again", err=True)
+    about = f"{made['token_id']}: {made['name']}, for {whose}, scopes {', '.join(made['scopes'])}; it cannot be shown again"
+    click.echo(printable(about), err=True)
 
 
 @tokens.command("list")

@@ -56,9 +56,9 @@ def _show(session: Session, overview: dict[str, Any], queues: list[dict[str, Any
         output.table(("SEVERITY", "PROBLEM", "QUEUE", "SINCE", "~DETAIL"), rows)
     if len(trouble) > _TROUBLE_LINES:
         output.say(f"and {len(trouble) - _TROUBLE_LINES} more")
-    output.say("\n" + ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))
+    output.say("", ", ".join(f"{count:,} {name}" for name, count in overview["jobs"].items()))
     oldest, p99 = seconds(overview["oldest_ready_age_s"]), seconds(overview["lateness"]["precise"]["p99_s"])
-    output.say(f"oldest due job: {oldest or 'none'}; lateness of precise jobs, p99: {p99 or 'none started'}\n")
+    output.say(f"oldest due job: {oldest or 'none'}; lateness of precise jobs, p99: {p99 or 'none started'}", "")
     output.table(_COLUMNS, map(_cells, queues))
 
 
