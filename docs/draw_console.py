@@ -16,6 +16,7 @@ from pathlib import Path
 from playwright.async_api import Browser
 
 from tests.harness.browser import EMPTY_PAGES, SATURDAY, User, every_page, nights_before, open_browser, open_page, things_go_wrong, work
+from tests.harness.console_scenes import developer_pages
 from wheelsched.testing import TestNode, open_test_node
 
 STEP_S = 10
@@ -37,23 +38,28 @@ async def an_hour(node: TestNode) -> None:
         await node.advance(s=STEP_S - 0.004)
 
 
-async def draw_pages(browser: Browser, node: TestNode, pages: dict[str, str], folder: Path) -> None:
+async def draw_pages(browser: Browser, node: TestNode, pages: dict[str, tuple[str, str]], folder: Path) -> None:
     async with open_page(browser) as page:
-        for address, text in pages.items():
+        for name, (address, text) in pages.items():
             await page.goto(f"{node.url}/ui/#/{address}")
             await User(page).sees(text)
-            name = re.sub(r"(s/|\?).*", "", address) or "overview"
             for is_dark, width in product((False, True), (320, 1280)):
                 await page.emulate_media(color_scheme="dark" if is_dark else "light")
                 await page.set_viewport_size({"width": width, "height": 800})
                 await page.screenshot(path=folder / f"{name}-{'dark' if is_dark else 'light'}-{width}.png", full_page=True)
 
 
+def by_name(pages: dict[str, str]) -> dict[str, tuple[str, str]]:
+    return {re.sub(r"(s/|\?).*", "", address) or "overview": (address, text) for address, text in pages.items()}
+
+
 async def draw_all(folder: Path) -> None:
     async with open_test_node(start=SATURDAY, serve=True) as node, open_browser() as browser:
-        await draw_pages(browser, node, EMPTY_PAGES, folder / "empty")
+        await draw_pages(browser, node, by_name(EMPTY_PAGES), folder / "empty")
         await an_hour(node)
-        await draw_pages(browser, node, await every_page(node), folder / "full")
+        await draw_pages(browser, node, by_name(await every_page(node)), folder / "full")
+        pages = await developer_pages(node) | {"busy-queue": ("queues/orders", "Attempts per second")}
+        await draw_pages(browser, node, pages, folder / "full")
 
 
 async def draw_overview() -> None:

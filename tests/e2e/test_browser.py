@@ -16,7 +16,6 @@ import aiohttp
 import pytest
 import pytest_asyncio
 from aiohttp import test_utils, web
-from axe_playwright_python.base import AXE_SCRIPT
 from playwright.async_api import Browser, Page, Route, expect
 
 from tests.harness.browser import (
@@ -25,11 +24,14 @@ from tests.harness.browser import (
     NINE_O_ONE,
     SATURDAY,
     User,
+    ask_now,
+    axe_faults,
     every_page,
     nights_before,
     open_browser,
     open_page,
     things_go_wrong,
+    visit,
     work,
 )
 from tests.harness.callers import ADMIN
@@ -103,34 +105,8 @@ async def cluster(page: Page, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         yield cluster
 
 
-async def visit(page: Page, node: TestNode, address: str, *texts: str) -> User:
-    await page.goto(f"{node.url}/ui/#/{address}")
-    await User(page).sees(*texts)
-    return User(page)
-
-
 async def count(node: TestNode, queue: str, status: str) -> int:
     return sum((await node.client.queues.get(queue)).depth.get(status, {}).values())
-
-
-async def ask_now(page: Page) -> None:
-    """Spares the wait for the next poll."""
-    await page.evaluate("dispatchEvent(new Event('online'))")
-
-
-async def axe_faults(page: Page) -> list[str]:
-    if not await page.evaluate("'axe' in window"):
-        await page.evaluate(AXE_SCRIPT)
-    found = []
-    for scheme, width in (("dark", 320), ("light", 1280)):
-        await page.emulate_media(color_scheme=scheme)
-        await page.set_viewport_size({"width": width, "height": 800})
-        assert await page.evaluate("document.documentElement.scrollWidth") == width, page.url
-        # The forecast's rows are all alike, and their 1,440 cells take axe longer than all other pages together.
-        run = "axe.run({exclude: '.heat tr:nth-child(n+3)'}, {resultTypes: ['violations'], rules: {'target-size': {enabled: true}}})"
-        violations = await page.evaluate(f"{run}.then(result => result.violations)")
-        found += [f"{page.url} {scheme} {one['id']}: {one['nodes'][0]['html']}" for one in violations]
-    return found
 
 
 # --- what people come for ---------------------------------------------------------------------------------------------------------
@@ -139,7 +115,7 @@ async def axe_faults(page: Page) -> list[str]:
 async def test_see_what_is_late_and_since_when(user: User) -> None:
     await user.sees("4 problems", "thumbnails no worker 56 jobs queued", "since 08:58:02 (3 min ago)", "Late now 3 min")
     fetched = await user.page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
-    assert 1 + len(set(fetched)) <= 12
+    assert 1 + len(set(fetched)) <= 13
 
 
 async def test_tell_no_workers_a_full_cap_and_a_pause_apart(user: User) -> None:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
+from axe_playwright_python.base import AXE_SCRIPT
 from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
 from wheelsched.testing import TestNode
@@ -22,6 +23,8 @@ EMPTY_PAGES: Final = {
     "jobs": "Jobs of all queues",
     "schedules": "No schedules found",
     "queues": "No queues found",
+    "workers": "No workers seen",
+    "callbacks": "No sinks",
     "dead-letters": "No dead letters",
     "forecast": "Nothing is due",
 }
@@ -44,7 +47,7 @@ async def open_browser() -> AsyncIterator[Browser]:
 @asynccontextmanager
 async def open_page(browser: Browser, **options: Any) -> AsyncIterator[Page]:
     """In Berlin. Fails at its end if a script has thrown, or the content security policy had to step in."""
-    async with await browser.new_context(timezone_id="Europe/Berlin", locale="en-GB", **options) as context:
+    async with await browser.new_context(**{"timezone_id": "Europe/Berlin", "locale": "en-GB", **options}) as context:
         context.set_default_timeout(PATIENCE_MS)
         page = await context.new_page()
         faults: list[str] = []
@@ -105,6 +108,33 @@ class User:
             await target.click()
 
 
+async def visit(page: Page, node: TestNode, address: str, *texts: str) -> User:
+    await page.goto(f"{node.url}/ui/#/{address}")
+    await User(page).sees(*texts)
+    return User(page)
+
+
+async def ask_now(page: Page) -> None:
+    """Spares the wait for the next poll."""
+    await page.evaluate("dispatchEvent(new Event('online'))")
+
+
+async def axe_faults(page: Page) -> list[str]:
+    if not await page.evaluate("'axe' in window"):
+        await page.evaluate(AXE_SCRIPT)
+    found = []
+    for scheme, width in (("dark", 320), ("light", 1280)):
+        await page.emulate_media(color_scheme=scheme)
+        await page.set_viewport_size({"width": width, "height": 800})
+        assert await page.evaluate("document.documentElement.scrollWidth") == width, page.url
+        # The rows of the forecast and of long lists are all alike, and would take axe longer than all other pages together.
+        alike = ".heat tr:nth-child(n+3), .list tr:nth-child(n+16)"
+        run = f"axe.run({{exclude: '{alike}'}}, {{resultTypes: ['violations'], rules: {{'target-size': {{enabled: true}}}}}})"
+        violations = await page.evaluate(f"{run}.then(result => result.violations)")
+        found += [f"{page.url} {scheme} {one['id']}: {one['nodes'][0]['html']}" for one in violations]
+    return found
+
+
 async def work(node: TestNode, queue: str, outcome: Any = "succeeded", *, most: int = 100, **end: Any) -> None:
     """Claim what is due, and end it so."""
     for job in await node.client.claim(queue, jobs_max=most, worker="host-9"):
@@ -121,7 +151,7 @@ async def every_page(node: TestNode) -> dict[str, str]:
         "schedules": "digest",
         "queues": "p99 late",
         "schedules/nightly-rollup": "Next runs",
-        "queues/mail": "Weight of",
+        "queues/mail": "Attempts per second",
         "forecast": "Busiest",
         "cluster": "all have a leader",
         "search?for=m": "View jobs",

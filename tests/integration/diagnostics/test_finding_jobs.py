@@ -41,9 +41,9 @@ async def test_the_scan_of_ids_is_bounded_and_continues_from_its_cursor(monkeypa
     async with open_test_node() as node:
         jobs = [await node.client.jobs.create("mail", job_key="one group") for _ in range(12)]
         for job in jobs:
-            pages = [await node.client.jobs.search(job.job_id[-8:])]
+            pages = [await node.client.jobs.search(job.job_id[-16:])]
             while pages[-1].next_cursor:
-                pages.append(await node.client.jobs.search(job.job_id[-8:], cursor=pages[-1].next_cursor))
+                pages.append(await node.client.jobs.search(job.job_id[-16:], cursor=pages[-1].next_cursor))
             assert len(pages) == 3
             assert [found.job_id for page in pages for found in page.jobs] == [job.job_id]
 

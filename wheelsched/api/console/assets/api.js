@@ -76,14 +76,18 @@ function queryString(query = {}) {
 
 // --- calls
 
-export const get = (path, query, signal) => request("GET", path + queryString(query), undefined, signal).then(parse);
-export const send = (method, path, body) => request(method, path, body).then(parse);
+export const get = (path, query, signal) => request("GET", path + queryString(query), { signal }).then(parse);
+export const send = (method, path, body, headers) => request(method, path, { body, headers }).then(parse);
 export const post = (path, body = {}) => send("POST", path, body);
 
 /** The response. Throws an Error with `title`, and `status` and `request_id` where the node has answered. */
-export async function request(method, path, body, signal) {
+export async function request(method, path, { body, signal, headers: extra } = {}) {
   const tenant = path !== "session" && address().query.get("tenant");
-  const headers = { ...(body && { "Content-Type": "application/json" }), ...(tenant && { "Wheelsched-Tenant": encodeURI(tenant) }) };
+  const headers = {
+    ...extra,
+    ...(body && { "Content-Type": "application/json" }),
+    ...(tenant && { "Wheelsched-Tenant": encodeURI(tenant) }),
+  };
   const limited = signal && AbortSignal.any([signal, AbortSignal.timeout(READ_TIMEOUT_MS)]);
   const response = await fetch(API + path, { method, headers, body: JSON.stringify(body), signal: limited }).catch(() => null);
   signal?.throwIfAborted();

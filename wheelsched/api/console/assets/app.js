@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.js";
 import { useEffect, useErrorBoundary, useState } from "./vendor/hooks.js";
-import { address, href, openDialog, prefer, state, update, usePoll } from "./api.js";
+import { address, get, href, openDialog, prefer, state, update, usePoll } from "./api.js";
 import { LOCAL_ZONE, clock, viewerZone } from "./format.js";
 import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 
@@ -12,6 +12,8 @@ const SECTIONS = [
   { path: "jobs", title: "Jobs", letter: "j", list: "jobs", one: "job" },
   { path: "schedules", title: "Schedules", letter: "s", list: "schedules", one: "schedule" },
   { path: "queues", title: "Queues", letter: "q", list: "queues", one: "queue" },
+  { path: "workers", title: "Workers", letter: "w", list: "workers" },
+  { path: "callbacks", title: "Callbacks", letter: "b", list: "callbacks" },
   { path: "dead-letters", title: "Dead letters", letter: "d", list: "dead-letters" },
   { path: "forecast", title: "Forecast", letter: "f", list: "forecast" },
   { path: "cluster", title: "Cluster", letter: "c", list: "cluster" },
@@ -47,7 +49,7 @@ function Tools() {
   return html`
     <div class="tools">
       <form role="search" onSubmit=${submitting(search)}>
-        <input id="search" name="text" type="search" aria-label="Search" placeholder="Job id, queue/key, label:value, name" autocomplete="off" />
+        <input id="search" name="text" type="search" aria-label="Search" placeholder="Job id or key, label:value, name" autocomplete="off" />
       </form>
       <button class="quiet" title="Switch times to ${isUtc ? LOCAL_ZONE : "UTC"}" onClick=${() => prefer("zone", isUtc ? "local" : "UTC")}>
         ${viewerZone()}
@@ -58,14 +60,22 @@ function Tools() {
   `;
 }
 
-function search(values, form) {
+async function search(values, form) {
   const text = values.text.trim();
-  const inQueue = /^([A-Za-z0-9][\w.-]*)\/(.+)$/.exec(text); // a queue's name has no slash or colon, but a job key may
-  if (/^job_[0-9a-z]{20,}$/.test(text)) location.assign(href(`jobs/${text}`));
-  else if (inQueue) location.assign(href("jobs", { queue: inQueue[1], job_key: inQueue[2] }));
-  else if (text.includes(":")) location.assign(href("jobs", { label: text }));
-  else if (text) location.assign(href("search", { for: text }));
   form.reset();
+  if (text) location.assign(await searchTarget(text));
+}
+
+async function searchTarget(text) {
+  if (/^job_[0-9a-z]{20,}$/.test(text)) return href(`jobs/${text}`);
+  // A job key may contain a slash or a colon too, so it is tried before queue/key and label:value.
+  const isAmbiguous = /[/:]/.test(text);
+  if (isAmbiguous && !(await get("jobs:search", { text }).catch(() => null))?.jobs.length) {
+    const inQueue = /^([A-Za-z0-9][\w.-]*)\/(.+)$/.exec(text);
+    if (inQueue) return href("jobs", { queue: inQueue[1], job_key: inQueue[2] });
+    if (text.includes(":")) return href("jobs", { label: text });
+  }
+  return href("search", { for: text });
 }
 
 async function openSettings() {

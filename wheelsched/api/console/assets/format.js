@@ -1,4 +1,4 @@
-// Numbers, durations and instants as text. An instant is RFC 3339 or Unix milliseconds.
+// Numbers, durations, instants and user data as text. An instant is RFC 3339 or Unix milliseconds.
 
 import { state } from "./api.js";
 
@@ -6,8 +6,19 @@ export const NONE = "–";
 export const LOCAL_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 export const viewerZone = () => (state.zone === "UTC" ? "UTC" : LOCAL_ZONE);
 
+// Control, formatting and separator characters, and lone surrogates. Tabs and line ends are fine. So is a joiner after a non-ASCII
+// character, which emoji and some scripts need.
+const UNPRINTABLE = /(?![\t\n]|\r\n|(?<=[^\0-\x7f\p{C}])[\u200c\u200d])[\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}]/gu;
+const escapeUnit = (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
+
+/** Returns the text with JSON escapes in place of the characters that are invisible or that reorder their neighbours. */
+export const printable = (text) => text.replace(UNPRINTABLE, (found) => found.split("").map(escapeUnit).join(""));
+
+// Right-to-left locales put direction marks in numbers and dates, and those would be shown as escapes.
+const withoutMarks = (text) => text.replace(/\p{Cf}/gu, "");
+
 const NUMBER = new Intl.NumberFormat(undefined, { maximumFractionDigits: 1 });
-export const number = (value) => (value == null ? NONE : NUMBER.format(value));
+export const number = (value) => (value == null ? NONE : withoutMarks(NUMBER.format(value)));
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
 export const sum = (values) => values.reduce((total, value) => total + (value ?? 0), 0);
 export const spaced = (code) => code.replaceAll(/[-_]/g, " ");
@@ -37,7 +48,7 @@ function formatter(options) {
   return (instant, timeZone = viewerZone()) => {
     const key = timeZone + JSON.stringify(options);
     if (!formats.has(key)) formats.set(key, new Intl.DateTimeFormat(undefined, { ...options, hourCycle: "h23", timeZone }));
-    return formats.get(key).format(new Date(instant));
+    return withoutMarks(formats.get(key).format(new Date(instant)));
   };
 }
 
@@ -67,4 +78,21 @@ export function errorText(error) {
   if (error == null || typeof error === "string") return error;
   if (typeof error.message !== "string") return JSON.stringify(error);
   return typeof error.type === "string" ? `${error.type}: ${error.message}` : error.message;
+}
+
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
+const INDENT_DEPTH_MAX = 16; // so that deep nesting cannot multiply the size of the text
+
+/** Indents JSON text. Only the space between tokens changes, so every number and string stays as it was written. */
+export function indented(json) {
+  let depth = 0;
+  const newline = () => `\n${"  ".repeat(Math.min(depth, INDENT_DEPTH_MAX))}`;
+  const spaced = (token) => {
+    if (token === "{" || token === "[") return (depth++, token + newline());
+    if (token === "}" || token === "]") return (depth--, newline() + token);
+    if (token === ",") return token + newline();
+    if (token === ":") return ": ";
+    return token[0] === '"' ? token : token.replace(/\s/g, "");
+  };
+  return (json.match(JSON_TOKEN) ?? []).map(spaced).join("");
 }

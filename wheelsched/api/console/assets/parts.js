@@ -1,16 +1,24 @@
 // What pages are made of.
 
-import { h } from "./vendor/preact.js";
+import { h, options } from "./vendor/preact.js";
 import { useLayoutEffect, useRef } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
 import { address, announce, href, hrefWith, state } from "./api.js";
-import { NONE, fromInput, time, toInput } from "./format.js";
+import { NONE, fromInput, printable, time, toInput } from "./format.js";
 
 // `this[0] = 3` switches off the cache of htm: elements that it reuses would not follow the shared state.
 export const html = htm.bind(function (...element) {
   this[0] = 3;
   return h(...element);
 });
+
+// Every text node and element passes through this hook, so no page has to remember to escape user text.
+const TEXT_ATTRIBUTES = ["title", "aria-label", "placeholder"];
+options.vnode = (vnode) => {
+  if (typeof vnode.props === "string") vnode.props = printable(vnode.props);
+  if (typeof vnode.type !== "string") return;
+  for (const name of TEXT_ATTRIBUTES) if (typeof vnode.props[name] === "string") vnode.props[name] = printable(vnode.props[name]);
+};
 
 // --- layout
 
@@ -19,7 +27,7 @@ let isFirstPage = true;
 export function Page({ title, heading = title, note, actions, children }) {
   const element = useRef();
   useLayoutEffect(() => {
-    document.title = `${title} · wheelsched`;
+    document.title = printable(`${title} · wheelsched`);
     if (!isFirstPage) element.current.focus();
     isFirstPage = false;
   }, []);
@@ -71,13 +79,14 @@ export function Table({ label, columns, rows, rowKey }) {
   `;
 }
 
-export function Pager({ next }) {
-  const isFirst = !address().query.has("cursor");
+/** `name`: the parameter of the address that holds the cursor, for a page with several lists. */
+export function Pager({ next, name = "cursor" }) {
+  const isFirst = !address().query.has(name);
   if (isFirst && !next) return null;
   return html`
     <div class="row end" onClick=${() => scrollTo(0, 0)}>
-      ${!isFirst && html`<a class="button" href=${hrefWith({})}>First page</a>`}
-      ${next && html`<a class="button" href=${hrefWith({ cursor: next })}>Next page</a>`}
+      ${!isFirst && html`<a class="button" href=${hrefWith({ [name]: null })}>First page</a>`}
+      ${next && html`<a class="button" href=${hrefWith({ [name]: next })}>Next page</a>`}
     </div>
   `;
 }

@@ -1,10 +1,12 @@
 // One job: why it waits, where its time went, and what it carries.
 
-import { useEffect, useState } from "../vendor/hooks.js";
-import { curl, href, openDialog, post, request, state, usePoll } from "../api.js";
+import { useEffect, useMemo, useState } from "../vendor/hooks.js";
+import { curl, href, openDialog, post, request, send, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { Confirm } from "../dialogs.js";
-import { NONE, count, duration, errorText, relative, secondsBetween, spaced, time } from "../format.js";
+import { FlowGraph } from "../flow-graph.js";
+import { NONE, count, duration, errorText, fromInput, indented, relative, secondsBetween } from "../format.js";
+import { spaced, time, toInput, viewerZone } from "../format.js";
 import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
 import { ScheduleLink, STATUS_TONES, Status, Table, Time, html } from "../parts.js";
 
@@ -45,19 +47,40 @@ function age(job, { since }) {
   return since && seconds > 0 && `for ${duration(seconds)}`;
 }
 
-function Actions({ job: { job_id, queue, status } }) {
+function Actions({ job }) {
+  const { job_id, queue, status } = job;
   const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
   const verbs = finished ? ["discard"] : Object.keys(VERBS).filter((verb) => VERBS[verb].statuses.includes(status));
   const selection = { job_ids: [job_id], ...(finished && { finished }) };
-  return verbs.map(
-    (verb) => html`<${BulkButton} verb=${verb} selection=${selection} what="…${job_id.slice(-8)} of ${queue}" />`,
-  );
+  const reschedule = () => openDialog(html`<${Reschedule} job=${job} />`);
+  return html`
+    ${status === "SCHEDULED" && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
+    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what="…${job_id.slice(-8)} of ${queue}" />`)}
+  `;
+}
+
+function Reschedule({ job }) {
+  const [chosen, choose] = useState(toInput(job.run_at));
+  const runAt = fromInput(chosen);
+  async function save() {
+    // With the version, the node rejects the change if somebody else has changed the job since this form was opened.
+    const { fire_at } = await send("PATCH", `jobs/${job.job_id}`, { run_at: runAt }, { "If-Match": `"v${job.version}"` });
+    return `Rescheduled for ${time(fire_at)}.`;
+  }
+  const hint =
+    runAt && (secondsBetween(state.now, runAt) > 0 ? `That is ${relative(runAt)}.` : "That has passed, so the job is due at once.");
+  return html`
+    <${Confirm} title="Reschedule the job" verb="Reschedule" action=${save} disabled=${!runAt || chosen === toInput(job.run_at)}>
+      <p>It is now due at <${Time} at=${job.fire_at} withDay /> (${relative(job.fire_at)}). Times are in ${viewerZone()}.</p>
+      <${Field} label="Run at" type="datetime-local" required value=${toInput(job.run_at)} hint=${hint} onInput=${({ target }) => choose(target.value)} />
+    <//>
+  `;
 }
 
 function Body({ job, waiting, events, attempts }) {
   return html`
     <${Why} job=${job} ...${waiting} />
-    ${job.tasks && html`<${Tasks} flow=${job} />`}
+    ${job.tasks && html`<${FlowGraph} tasks=${job.tasks} />`}
     <div class="columns">
       <div class="stack">
         <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>
@@ -70,12 +93,13 @@ function Body({ job, waiting, events, attempts }) {
         <${Details} job=${job} events=${events} />
       </div>
     </div>
+    ${job.tasks && html`<${Tasks} flow=${job} />`}
     ${attempts.length > 0 && html`<${Card} title="Attempts"><${Table} label="Attempts" columns=${ATTEMPTS} rows=${attempts} /><//>`}
   `;
 }
 
 function Why({ job, reasons, until, ahead }) {
-  if (!reasons.length) return null;
+  if (!reasons.length || (job.tasks && job.status === "RUNNING")) return null; // the graph says more
   const lead = reasons[0].code === "running" ? "In progress:" : "Waiting because";
   return html`
     <div class="notice ${STATUS_TONES[job.status]}">
@@ -148,13 +172,15 @@ function Value({ of }) {
 function Payload({ job }) {
   if (job.target?.body != null) return html`<${Card} title="Request body"><${Value} of=${job.target.body} /><//>`;
   if (job.payload != null || job.payload_ref) return html`<${Bytes} title="Payload" job=${job} part="payload" blob=${job.payload_ref} />`;
-  const why = "payload" in job ? "None." : "The queue is private: payloads, results and errors are visible only to tokens with the operate scope.";
+  const why =
+    "payload" in job ? "None." : "The queue is private: payloads, results and errors are visible only to tokens with the operate scope.";
   return html`<${Card} title="Payload"><p class="muted">${why}</p><//>`;
 }
 
-/** A payload or a result, byte for byte. A `blob` may be large and no text: it is fetched only to be saved. */
+/** A payload or a result: shown indented, but copied and saved byte for byte. A `blob` may be large and no text: it is fetched only to be saved. */
 function Bytes({ title, job, part, blob }) {
   const [{ text, error }, setResult] = useState({});
+  const shown = useMemo(() => text && indented(text), [text]);
   const read = () => request("GET", `jobs/${job.job_id}/${part}`).then((response) => response.blob());
   const fail = (error) => setResult({ text, error });
   useEffect(() => {
@@ -171,7 +197,7 @@ function Bytes({ title, job, part, blob }) {
     ${text && html`<${Copy} text=${text} what=${part} />`}
     <button class="small" aria-label="Download ${part}" onClick=${() => read().then(save, fail)}>Download</button>
   `;
-  return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? text}</pre><${Problem} error=${error} /><//>`;
+  return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? shown}</pre><${Problem} error=${error} /><//>`;
 }
 
 function Details({ job, events }) {
@@ -182,7 +208,7 @@ function Details({ job, events }) {
     Queue: html`<${QueueLink} name=${job.queue} />`,
     Schedule: job.schedule && html`<${ScheduleLink} name=${job.schedule} /> <span class="muted">${spaced(job.trigger ?? "")}</span>`,
     Flow: job.flow_run && html`<${JobLink} id=${job.flow_run} />, task ${job.flow_task}`,
-    "Job key": job.job_key && html`<a href=${href("jobs", { queue: job.queue, job_key: job.job_key })}><code>${job.job_key}</code></a>`,
+    "Job key": job.job_key && html`<a href=${href("search", { for: job.job_key, queue: job.queue })}><code>${job.job_key}</code></a>`,
     Due: html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
     Covers: interval && html`<${Time} at=${interval.from} /> to <${Time} at=${interval.to} />`,
     Priority: job.priority,

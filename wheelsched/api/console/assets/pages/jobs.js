@@ -1,18 +1,31 @@
-// Jobs by the filters of GET /v1/jobs, and what can be done to many at once.
+// Jobs by status and by the filters of GET /v1/jobs, and what can be done to many at once.
 
 import { useState } from "../vendor/hooks.js";
-import { href, pick, state, usePoll } from "../api.js";
+import { href, hrefWith, pick, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
-import { NONE, relative } from "../format.js";
-import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, STATUS_TONES, Status, Table, Time, html } from "../parts.js";
+import { NONE, number, relative, sum } from "../format.js";
+import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, Status, Table, Time, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
 const PAGE_SIZE = 50;
 const CALLS_MAX = 20;
-const FILTERS = ["queue", "status", "label", "schedule", "job_key", "from", "to"];
-const STATUSES = { "": "Any", ...Object.fromEntries(Object.keys(STATUS_TONES).map((status) => [status, status])) };
+// The node counts jobs by queue and status, but not by these filters.
+const UNCOUNTED = ["label", "schedule", "job_key", "from", "to"];
+const FILTERS = ["queue", "status", ...UNCOUNTED];
+// `total` is the tab's name in the overview's counts.
+const TABS = [
+  { title: "Scheduled", statuses: ["SCHEDULED"], total: "scheduled" },
+  { title: "Queued", statuses: ["QUEUED"], total: "ready" },
+  { title: "Running", statuses: ["RUNNING", "CANCEL_REQUESTED"], total: "running" },
+  { title: "Retrying", statuses: ["RETRYING"], total: "retrying" },
+  { title: "Succeeded", statuses: ["SUCCEEDED"], total: "succeeded" },
+  { title: "Dead", statuses: ["DEAD"], total: "dead" },
+  { title: "Cancelled", statuses: ["CANCELLED"], total: "cancelled" },
+  { title: "Skipped", statuses: ["SKIPPED"], total: "skipped" },
+];
+const ORDERS = { activity: "Recent activity", near: "Just due, then upcoming", desc: "Latest due first", asc: "Earliest due first" };
 
-const COLUMNS = [
+export const JOB_COLUMNS = [
   { title: "Job", cell: (job) => html`<${JobLink} id=${job.job_id} />` },
   { title: "Queue", cell: (job) => html`<${QueueLink} name=${job.queue} />` },
   { title: "Status", cell: (job) => html`<${Status} of=${job.status} />` },
@@ -22,11 +35,7 @@ const COLUMNS = [
     cell: (job) => (job.attempt ? `${job.attempt} of ${Math.max(job.attempt, job.retry.max_attempts)}` : NONE),
   },
   { title: "When", look: "tight long", cell: when },
-  {
-    title: "Error, labels",
-    look: "rest",
-    cell: (job) => html`${job.error_summary && `${job.error_summary} `}<${Labels} of=${job.labels} />`,
-  },
+  { title: "Details", look: "rest", cell: details },
 ];
 
 function when({ status, fire_at, next_attempt_at, started_at, finished_at }) {
@@ -35,47 +44,132 @@ function when({ status, fire_at, next_attempt_at, started_at, finished_at }) {
   return html`${word} <${Time} at=${at} /> <span class="muted">(${relative(at)})</span>`;
 }
 
+function details({ payload_preview, payload_ref, target, error_summary, job_key, schedule, flow_task, labels }) {
+  const preview = payload_preview ?? payload_ref ?? (target.url && `${target.method} ${target.url}`);
+  const tags = [job_key && `key ${job_key}`, schedule && `schedule ${schedule}`, flow_task && `task ${flow_task}`].filter(Boolean);
+  return html`
+    ${preview && html`<code class="preview" title=${preview}>${preview}</code>`}
+    ${error_summary && html`<p class="bad toned">${error_summary}</p>`}
+    ${tags.map((tag) => html`<span class="label">${tag}</span> `)}<${Labels} of=${labels} />
+  `;
+}
+
 export default function Jobs({ query }) {
   const [selected, select] = useSelection();
+  const filters = [...query].filter(([name, value]) => FILTERS.includes(name) && value);
+  // Listing by activity has no index for filters, so it could miss the jobs of a quiet queue.
+  const order = query.get("order") ?? (filters.length ? "near" : "activity");
   // A search that took many calls is repeated that much less often.
   const poll = usePoll(
-    (get) => load(get, query),
+    (get) => load(get, query, order),
     ({ calls }) => 5 * calls,
     { hold: selected.length > 0 },
   );
-  const filters = [...query].filter(([name, value]) => FILTERS.includes(name) && value);
 
-  function list({ jobs, next }) {
-    if (!jobs.length) return html`<${NoJobs} isFiltered=${filters.length > 0} goesOn=${next} /><${Pager} next=${next} />`;
+  function list({ jobs, next, isByActivity }) {
+    const older =
+      isByActivity &&
+      !next &&
+      html`<small>Older jobs, whose events have expired, are listed <a href=${hrefWith({ order: "near" })}>by due time</a>.</small>`;
+    if (!jobs.length)
+      return html`<${NoJobs} query=${query} isFiltered=${filters.length > 0} goesOn=${next} />${older}<${Pager} next=${next} />`;
     const fresh = poll.newest.jobs.filter((job) => !jobs.some(({ job_id }) => job_id === job.job_id)).length;
     return html`
       <${BulkBar} filters=${filters} selected=${selected} fresh=${fresh} clear=${() => select([])} />
-      <${Table} label="Jobs" columns=${[checkboxes(jobs, selected, select), ...COLUMNS]} rows=${jobs} rowKey="job_id" />
-      <${Pager} next=${next} />
+      <${Table} label="Jobs" columns=${[checkboxes(jobs, selected, select), ...JOB_COLUMNS]} rows=${jobs} rowKey="job_id" />
+      ${older}<${Pager} next=${next} />
     `;
   }
 
   return html`
     <${Page} title="Jobs" actions=${filters.length > 0 && html`<a href=${href("jobs")}>Clear filters</a>`}>
-      <div class="filters">
-        <${QueueFilter} />
-        <${Filter} label="Status" name="status" options=${STATUSES} />
-        <${Filter} label="Label" name="label" placeholder="name:value" />
-        <${Filter} label="Schedule" name="schedule" placeholder="Any" />
-        <${Filter} label="Job key" name="job_key" placeholder="Needs a queue" />
-        <${Filter} label="Due from" name="from" type="datetime-local" />
-        <${Filter} label="Due before" name="to" type="datetime-local" />
-        <${Filter} label="Order" name="order" options=${{ "": "Newest first", asc: "Oldest first" }} />
-      </div>
+      <${Tabs} query=${query} />
+      <${Filters} query=${query} order=${order} />
       <${Loaded} poll=${poll}>${list}<//>
     <//>
   `;
 }
 
-/** Labels and schedules have no index: the node's page may be short and still go on. */
-async function load(get, query) {
-  const wanted = { ...pick(query, ...FILTERS), order: query.get("order") ?? "desc", view: "basic" };
-  const found = { jobs: [], next: query.get("cursor"), calls: 0 };
+function Filters({ query, order }) {
+  // On a phone, the fields that are used less would push the list off the screen.
+  const [isOpen, setOpen] = useState(false);
+  const showsAll = isOpen || UNCOUNTED.some((name) => query.get(name));
+  return html`
+    <div class=${showsAll ? "filters" : "filters folded"}>
+      <${QueueFilter} />
+      <${Filter} label="Order" name="order" value=${order} options=${ORDERS} />
+      <${Filter} label="Label" name="label" placeholder="name:value" />
+      <${Filter} label="Schedule" name="schedule" placeholder="Any" />
+      <${Filter} label="Job key" name="job_key" placeholder="Needs a queue" />
+      <${Filter} label="Due from" name="from" type="datetime-local" />
+      <${Filter} label="Due before" name="to" type="datetime-local" />
+      ${!showsAll && html`<button class="small" onClick=${() => setOpen(true)}>More filters</button>`}
+    </div>
+  `;
+}
+
+function Tabs({ query }) {
+  const { data, error } = usePoll((get) => loadCounts(get, query), 5);
+  const counts = error ? null : data;
+  const chosen = query.getAll("status");
+  function tab({ title, statuses }, jobs) {
+    const isCurrent = statuses.length ? statuses.some((status) => chosen.includes(status)) : !chosen.length;
+    return html`<a href=${hrefWith({ status: statuses })} aria-current=${isCurrent || null}>${title} ${counts && html`<b>${number(jobs)}</b>`}</a>`;
+  }
+  return html`
+    <nav class="tabs" aria-label="Statuses">
+      ${tab({ title: "All", statuses: [] }, counts && sum(counts))} ${TABS.map((each, index) => tab(each, counts?.[index]))}
+    </nav>
+  `;
+}
+
+/** Returns the number of jobs for each of `TABS`, or null if the filters cannot be counted. */
+async function loadCounts(get, query) {
+  if (UNCOUNTED.some((name) => query.get(name))) return null;
+  if (query.get("queue")) {
+    const { depth } = await get(`queues/${encodeURIComponent(query.get("queue"))}`);
+    return TABS.map(({ statuses }) => sum(statuses.flatMap((status) => Object.values(depth[status] ?? {}))));
+  }
+  const { jobs, finished } = await get("overview");
+  return TABS.map(({ total }) => jobs[total] ?? finished[total]);
+}
+
+async function load(get, query, order) {
+  const wanted = { ...pick(query, ...FILTERS), view: "preview" };
+  const cursor = query.get("cursor");
+  if (order === "near") return loadNear(get, wanted, cursor);
+  // The first page of an unfiltered list falls back to that order if all events have expired.
+  const mayFallBack = order === "activity" && !query.has("order");
+  if (mayFallBack && cursor?.includes(".")) return loadNear(get, wanted, cursor);
+  const found = await fill(get, { ...wanted, order }, { jobs: [], next: cursor, calls: 0 });
+  if (mayFallBack && !cursor && !found.jobs.length && !found.next) return loadNear(get, wanted, null);
+  return { ...found, isByActivity: order === "activity" };
+}
+
+/**
+ * Lists the jobs that are already due, the latest first, and then the upcoming ones, the soonest first. The cursor has the form
+ * "order.instant.cursor", where the instant divides the two parts.
+ */
+async function loadNear(get, wanted, cursor) {
+  let [order, nowMs, next] = cursor?.split(".") ?? [];
+  if (!cursor) {
+    await get("session"); // for the node's current time, which is known to the second
+    [order, nowMs] = ["desc", state.now + 1000];
+  }
+  const now = new Date(Number(nowMs));
+  const [[from], [to]] = [wanted.from, wanted.to];
+  const found = { jobs: [], next, calls: 0 };
+  if (order === "desc") {
+    await fill(get, { ...wanted, order, to: to && !(new Date(to) > now) ? to : now.toJSON() }, found);
+    if (!found.next) order = "asc";
+  }
+  const hasRoom = found.jobs.length < PAGE_SIZE;
+  if (order === "asc" && hasRoom) await fill(get, { ...wanted, order, from: from && !(new Date(from) < now) ? from : now.toJSON() }, found);
+  return { ...found, calls: Math.max(1, found.calls - 1), next: (found.next || !hasRoom) && `${order}.${nowMs}.${found.next ?? ""}` };
+}
+
+/** Adds jobs to `found` until it is a full page. Labels and schedules have no index, so the node's page may be short and still go on. */
+async function fill(get, wanted, found) {
   do {
     const page = await get("jobs", { ...wanted, limit: PAGE_SIZE - found.jobs.length, cursor: found.next });
     found.jobs.push(...page.jobs);
@@ -84,8 +178,14 @@ async function load(get, query) {
   return found;
 }
 
-function NoJobs({ isFiltered, goesOn }) {
-  if (goesOn) return html`<${Empty} title="No match so far">The next page continues the search. Filter by queue, status or time to narrow it.<//>`;
+function NoJobs({ query, isFiltered, goesOn }) {
+  if (goesOn)
+    return html`<${Empty} title="No match so far">The next page continues the search. Filter by queue, status or time to narrow it.<//>`;
+  if (query.get("job_key")) {
+    const search = href("search", { for: query.get("job_key"), queue: query.get("queue") });
+    return html`<${Empty} title="No unfinished job has this key"><a href=${search}>Search the finished jobs too</a><//>`;
+  }
+  if (query.has("cursor")) return html`<${Empty} title="No more jobs">The previous page was the last.<//>`;
   if (isFiltered) return html`<${Empty} title="No job matches">Finished jobs are deleted when their queue's retention expires.<//>`;
   return html`<${Empty} title="No jobs yet" command="wheelsched jobs create mail --delay 10s">Jobs of all queues are listed here.<//>`;
 }
@@ -123,7 +223,7 @@ function BulkBar({ filters, selected, fresh, clear }) {
   }
 
   return html`
-    <div class="bulk-bar">
+    <div class=${nothing ? "bulk-bar unused" : "bulk-bar"}>
       <div class="row">
         ${isByHand ? html`<strong>${selected.length} selected</strong>` : html`<p class="muted">${scope}</p>`}
         ${isByHand && html`<button class="small" onClick=${clear}>${inWords ? "or all that match" : "Select none"}</button>`}

@@ -2,12 +2,12 @@
 
 import { useState } from "../vendor/hooks.js";
 import { curl, href, usePoll } from "../api.js";
-import { NONE, clock, count, duration, minute, number, relative, spaced, sum, time, viewerZone } from "../format.js";
-import { Badge, Card, Empty, Facts, Loaded, Page, Time, html } from "../parts.js";
+import { Charts, instantOf } from "../charts.js";
+import { NONE, count, duration, number, relative, spaced, sum, time, viewerZone } from "../format.js";
+import { Badge, Empty, Facts, Loaded, Page, Time, html } from "../parts.js";
 
 const TROUBLES_SHOWN = 5;
 const BACKLOG_S = 60;
-const CHART_STEPS_MIN = 25;
 
 export default function Overview() {
   const poll = usePoll(load, 2);
@@ -40,8 +40,6 @@ function note({ trouble, history }) {
   return `The last ${backlog > death ? "backlog" : "dead letter"} was at ${time(instantOf(history, Math.max(backlog, death)))}. ${zone}`;
 }
 
-const instantOf = (history, step) => Date.parse(history.from) + step * history.step_s * 1000;
-
 function FirstJob() {
   const command = curl(
     "jobs",
@@ -72,7 +70,7 @@ function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
   return html`
     ${trouble.length > 0 && html`<${Troubles} all=${trouble} />`}
     <${Facts} look="figures" of=${figures} />
-    ${history && html`<${Charts} history=${knownPart(history)} />`}
+    ${history && html`<${Charts} history=${history} />`}
   `;
 }
 
@@ -107,76 +105,4 @@ function Trouble({ code, severity, queue, since, detail }) {
 function remedy(code, queue) {
   if (!queue) return [href("cluster"), "Open cluster"];
   return code === "dying" ? [href("dead-letters", { queue }), "View dead letters"] : [href(`queues/${queue}`), "Open queue"];
-}
-
-// --- the last hour
-
-/** The first minutes of a node that has just started would be a few pixels of an hour. */
-function knownPart(history) {
-  const firstKnown = history.ready.findIndex((value) => value !== null);
-  const first = Math.max(0, Math.min(firstKnown, history.ready.length - CHART_STEPS_MIN));
-  const series = ["ready", "running", "started", "failed"].map((name) => [name, history[name].slice(first)]);
-  return { ...Object.fromEntries(series), from: new Date(instantOf(history, first)).toJSON(), step_s: history.step_s };
-}
-
-function Charts({ history }) {
-  const perSecond = (values) => values.slice(0, -1).map((value) => value && value / history.step_s);
-  const depth = [
-    { name: "queued", tone: "warn", values: history.ready },
-    { name: "running", tone: "busy dashed", values: history.running },
-  ];
-  const rates = [
-    { name: "started", tone: "busy", values: perSecond(history.started) },
-    { name: "failed", tone: "bad dashed", values: perSecond(history.failed) },
-  ];
-  return html`
-    <div class="columns">
-      <${Chart} title="Queue depth" history=${history} series=${depth} />
-      <${Chart} title="Attempts per second" history=${history} series=${rates} />
-    </div>
-  `;
-}
-
-function Chart({ title, history, series }) {
-  const [pointed, setPointed] = useState(null);
-  const last = series[0].values.length - 1;
-  const peak = Math.max(0, ...series.flatMap(({ values }) => values));
-  const top = roundUp(peak);
-  const point = ({ offsetX, currentTarget }) => setPointed(Math.round((offsetX / currentTarget.clientWidth) * last));
-  const legend = html`
-    ${pointed !== null && html`<small>${clock(instantOf(history, pointed))}</small>`}
-    ${series.map(({ name, tone, values }) => html`<span class="legend ${tone}">${name} <b>${number(values[pointed ?? last])}</b></span>`)}
-  `;
-  return html`
-    <${Card} title=${title} actions=${legend}>
-      <div class="chart" role="img" aria-label="${title} in the last hour: at most ${number(peak)}">
-        <div class="y">${[top, top / 2, 0].map((value) => html`<span>${number(value)}</span>`)}</div>
-        <svg viewBox="0 0 ${last} 100" preserveAspectRatio="none" onPointerMove=${point} onPointerLeave=${() => setPointed(null)}>
-          <path class="grid" d="M0 0H${last}M0 50H${last}M0 100H${last}${pointed === null ? "" : `M${pointed} 0V100`}" />
-          ${series.map(({ tone, values }) => html`<g class=${tone}><${Curve} values=${values} top=${top} /></g>`)}
-        </svg>
-        <div class="x">${[0, 1, 2, 3, 4].map((quarter) => html`<span>${minute(instantOf(history, (last * quarter) / 4))}</span>`)}</div>
-      </div>
-    <//>
-  `;
-}
-
-/** A line with the area below it, and a gap where nothing is known. */
-function Curve({ values, top }) {
-  let line = "";
-  let area = "";
-  values.forEach((value, x) => {
-    if (value === null) return;
-    const point = `${x} ${(100 - (100 * value) / top).toFixed(1)}`;
-    const [begins, ends] = [values[x - 1] == null, values[x + 1] == null];
-    line += `${begins ? `M${point}` : ""}L${point}`;
-    area += `${begins ? `M${x} 100` : ""}L${point}${ends ? "V100Z" : ""}`;
-  });
-  return html`<path class="area" d=${area} /><path class="line" d=${line} />`;
-}
-
-/** The next round number whose half is round, too. */
-function roundUp(value) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(1, value)));
-  return [2, 4, 6, 8, 10].find((factor) => factor * power >= value) * power;
 }

@@ -1,8 +1,9 @@
-// One queue: how it stands, what helps, and its settings.
+// One queue: how it stands, its last hour, what helps, and its settings.
 
-import { href, send, usePoll } from "../api.js";
-import { PauseButton, pauseText, useAction } from "../dialogs.js";
-import { duration } from "../format.js";
+import { href, openDialog, send, usePoll } from "../api.js";
+import { Charts } from "../charts.js";
+import { Confirm, PauseButton, pauseText, useAction } from "../dialogs.js";
+import { count, duration, sum } from "../format.js";
 import { Button, Card, Facts, Field, Loaded, Page, Problem, html, submitting } from "../parts.js";
 import { FIGURES, badges, workers } from "./queues.js";
 
@@ -16,23 +17,42 @@ const ADVICE = {
 export default function Queue({ name }) {
   const poll = usePoll((get) => get(`queues/${name}`), 2);
   const queue = poll.data;
+  const history = usePoll((get) => get(`queues/${name}/history`), 5).data;
   const actions = html`
     <a class="button" href=${href("jobs", { queue: name })}>View jobs</a>
     <a class="button" href=${href("dead-letters", { queue: name })}>View dead letters</a>
-    ${queue && html`<${PauseButton} kind="queue" of=${queue} />`}
+    ${queue && html`<${PauseButton} kind="queue" of=${queue} /><${DeleteButton} ...${queue} />`}
   `;
   return html`
     <${Page} title=${name} heading=${queue && [name, badges(queue)]} note=${queue && ["Workers: ", workers(queue)]} actions=${actions}>
-      <${Loaded} poll=${poll}>${body}<//>
+      <${Loaded} poll=${poll}>${() => body(queue, history)}<//>
     <//>
   `;
 }
 
-function body(queue) {
+function DeleteButton({ name, depth, waiting_workers }) {
+  const jobs = sum(Object.values(depth).flatMap(Object.values));
+  const inUse = jobs ? `has ${count(jobs, "job")}, including finished ones` : waiting_workers > 0 && "has waiting workers";
+  async function remove() {
+    await send("DELETE", `queues/${name}`);
+    location.assign(href("queues"));
+    return `Deleted ${name}.`;
+  }
+  const ask = () =>
+    openDialog(html`
+      <${Confirm} title="Delete ${name}" verb="Delete queue" action=${remove}>
+        <p>This deletes the queue's settings. A later job or worker creates the queue again, with default settings.</p>
+      <//>
+    `);
+  return html`<${Button} needs="operate" refusal=${inUse && `Only an unused queue can be deleted. This one ${inUse}.`} onClick=${ask}>Delete…<//>`;
+}
+
+function body(queue, history) {
   const notices = [queue.pause && pauseText(queue.pause), ...queue.trouble.map((code) => ADVICE[code])];
   return html`
     ${notices.map((text) => text && html`<p class="notice warn">${text}</p>`)}
     <${Facts} look="figures" of=${Object.fromEntries(Object.entries(FIGURES).map(([title, figure]) => [title, figure(queue)]))} />
+    ${history && html`<${Charts} history=${history} />`}
     <${Card} title="Settings"><${Settings} ...${queue} /><//>
   `;
 }

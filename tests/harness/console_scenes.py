@@ -1,0 +1,96 @@
+"""Realistic data for the console's pages: a shop's jobs, flows, workers, callback targets and sinks. Nothing here uses the network."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from tests.harness.browser import work
+from wheelsched.client import Job
+from wheelsched.core.schemas.callbacks import decode_target
+from wheelsched.model.states import Outcome
+from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.services.callbacks.service import CallbackResult, CallbackService
+from wheelsched.testing import TestNode
+
+DOWN: Final = "https://billing.example.com:443"
+ORDER_FLOW: Final[dict[str, Any]] = {
+    "validate": {},
+    "charge": {"after": ["validate"]},
+    "reserve-stock": {"after": ["validate"]},
+    "check-fraud": {"after": ["validate"]},
+    "ship": {"after": ["charge", "reserve-stock", "check-fraud"]},
+    "refund": {"after": ["charge"], "when": "failed"},
+    "notify": {"after": ["ship", "validate"], "when": "ended"},
+}
+
+
+async def order_flow(node: TestNode) -> Job:
+    """Start a flow whose charge has failed, whose refund is queued, and whose fraud check is running."""
+    payload = {"order": 9_007_199_254_740_993, "customer": {"id": 4711, "email": "ada@example.com"}, "lines": [{"sku": "A-12", "count": 2}]}
+    flow = await node.client.jobs.create("checkout", payload=payload, tasks=ORDER_FLOW)
+    for queue in ("validate", "reserve-stock"):
+        await work(node, queue)
+    await work(node, "charge", "fatal_failure", error={"type": "CardDeclined", "message": "insufficient funds"})
+    await node.client.claim("check-fraud", lease_s=3_600, worker="risk-0")
+    return flow
+
+
+async def wide_flow(node: TestNode) -> Job:
+    """Start a flow with the most tasks allowed: one fan-out to 197, of which two have died and six are running."""
+    shards = {f"shard-{number}": {"queue": "shards", "after": ["split"]} for number in range(197)}
+    tasks = {"split": {}, **shards, "merge": {"after": list(shards)}, "publish": {"after": ["merge", "split"]}}
+    flow = await node.client.jobs.create("reindex", tasks=tasks)
+    await work(node, "split")
+    await work(node, "shards")
+    await work(node, "shards", "fatal_failure", most=2, error="out of memory")
+    await node.client.claim("shards", jobs_max=6, lease_s=3_600, worker="index-1")
+    return flow
+
+
+async def reminder(node: TestNode) -> Job:
+    """Create a job with a key that is due in a day, after an earlier one with that key has succeeded."""
+    payload = {"invoice": 7, "to": "grace@example.com", "amount": "129.00", "template": "reminder-de"}
+    await node.client.jobs.create("reminders", job_key="invoice-7", payload=payload)
+    await work(node, "reminders", result={"message_id": "m-1"})
+    return await node.client.jobs.create("reminders", job_key="invoice-7", payload=payload, delay_s=86_400)
+
+
+async def callbacks_fail(node: TestNode, error: str = "http-status: answered 503") -> None:
+    """Act as the executor: the target `DOWN` fails until its breaker opens, another succeeds, and the sink `oncall` fails."""
+    await node.client.sinks.put("warehouse", "https://etl.example.com/events", types=["skipped"])
+    await node.client.sinks.put("oncall", "https://alerts.example.com/hooks/wheelsched", types=["dead"], queues=["webhooks"])
+    for url, count in ((f"{DOWN}/paid", 14), ("https://crm.example.com/sync", 3)):
+        job = {"queue": "webhooks", "target": {"type": "http", "url": url}, "retry": {"max_attempts": 1}}
+        await node.client.jobs.create_many(job | {"payload": {"invoice": number}} for number in range(count))
+    inner = node.node
+    service = CallbackService(inner, inner.dispatcher.callbacks, inner.metrics, lambda _: None)
+    while jobs := await service.claim(jobs_max=1, wait_ms=0, worker="executor"):
+        state = jobs[0].state
+        end: tuple[Any, ...] = (Outcome.SUCCEEDED, b"", b"", -1, TargetHealth.SUCCESS)
+        if decode_target(jobs[0].spec.target).url.startswith(DOWN):
+            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, TargetHealth.FAILURE, "http-status", error)
+        await service.complete_many([CallbackResult(state.job_id, state.attempt, state.fencing, *end)])
+    while not (await node.client.sinks.get("oncall")).last_error:
+        for number in await inner.sinks.outbox.take(service, 0.2):
+            inner.sinks.outbox.report(number, error, http_status=503, retry_after_s=None)
+
+
+async def developer_pages(node: TestNode) -> dict[str, tuple[str, str]]:
+    """Create all of the above. Return, by a name for each page, its address and a text that shows that its data has arrived."""
+    wide = await wide_flow(node)
+    await node.advance(s=20)
+    await callbacks_fail(node)
+    await node.advance(s=0.3)
+    flow = await order_flow(node)
+    await node.advance(s=0.3)
+    job = await reminder(node)
+    return {
+        "recent-jobs": ("jobs", "key invoice-7"),
+        "found-jobs": ("search?for=invoice-7", "key invoice-7"),
+        "scheduled-job": (f"jobs/{job.job_id}", "reminder-de"),
+        "flow": (f"jobs/{flow.job_id}", "9007199254740993"),
+        "wide-flow": (f"jobs/{wide.job_id}", "197 tasks in parallel"),
+        "workers": ("workers", "risk-0"),
+        "callbacks": ("callbacks", "oncall"),
+    }

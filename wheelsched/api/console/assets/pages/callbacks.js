@@ -1,0 +1,81 @@
+// The URLs that the cluster calls: callback targets with their circuit breakers, and event sinks.
+
+import { pick, usePoll } from "../api.js";
+import { act } from "../dialogs.js";
+import { NONE, duration, number, relative } from "../format.js";
+import { Badge, Button, Card, Filter, Loaded, Page, Pager, Table, Time, html } from "../parts.js";
+
+const PAGE_SIZE = 50;
+const BEHIND_AFTER_S = 60;
+const BREAKERS = {
+  open: { tone: "bad", meaning: "Calls are held back." },
+  failing: { tone: "bad", meaning: "No response for a day." },
+  probing: { tone: "warn", meaning: "One call is testing it." },
+  closed: { tone: "good", meaning: "Calls go through." },
+};
+
+const TARGET_COLUMNS = [
+  { title: "Target", look: "long url", cell: ({ target }) => html`<code>${target}</code>` },
+  { title: "Breaker", look: "tight long", cell: breaker },
+  { title: "Waiting", look: "number", cell: ({ waiting }) => number(waiting) },
+  { title: "In flight", look: "number", cell: ({ in_flight }) => number(in_flight) },
+  { title: "Failures", look: "number", cell: ({ failures }) => number(failures) },
+  { title: "Last error", look: "rest", cell: ({ last_error }) => last_error },
+  { title: "Actions", look: "actions", cell: resetButton },
+];
+
+function breaker({ state, next_probe_at }) {
+  const { tone, meaning } = BREAKERS[state] ?? {};
+  return html`<${Badge} tone=${tone}>${state}<//><small>${meaning} ${next_probe_at && `Next probe ${relative(next_probe_at)}.`}</small>`;
+}
+
+function resetButton({ target, state }) {
+  const reset = () => act("targets:reset", { target }, `Closed the breaker of ${target}.`);
+  return state !== "closed" && html`<${Button} needs="operate" class="small" aria-label="Reset ${target}" onClick=${reset}>Reset<//>`;
+}
+
+const SINK_COLUMNS = [
+  { title: "Sink", look: "long url", cell: ({ name, url }) => html`<strong>${name}</strong><small><code>${url}</code></small>` },
+  { title: "State", cell: sinkState },
+  { title: "Lag", look: "number", cell: ({ lag_s }) => (lag_s ? duration(lag_s) : NONE) },
+  {
+    title: "Events",
+    look: "long names",
+    cell: ({ types, queues }) => html`${types?.join(", ") ?? "All"}<small>from ${queues?.join(", ") ?? "all queues"}</small>`,
+  },
+  { title: "Problem", look: "rest", cell: sinkProblem },
+];
+
+function sinkState({ last_error, lag_s }) {
+  if (last_error) return html`<${Badge} tone="bad">retrying<//>`;
+  return lag_s > BEHIND_AFTER_S ? html`<${Badge} tone="warn">behind<//>` : html`<${Badge} tone="good">up to date<//>`;
+}
+
+function sinkProblem({ last_error, missed_until }) {
+  return [last_error, missed_until && html`<p>Events up to <${Time} at=${missed_until} /> expired before they were delivered.</p>`];
+}
+
+export default function Callbacks({ query }) {
+  const targets = usePoll((get) => get("targets", { ...pick(query, "state", "cursor"), limit: PAGE_SIZE }), 5);
+  const sinks = usePoll((get) => get("sinks", { cursor: query.get("sinks"), limit: PAGE_SIZE }), 5);
+  const states = { "": "Any", ...Object.fromEntries(Object.keys(BREAKERS).map((name) => [name, name])) };
+  const noTargets = query.get("state") ? "No breaker is in this state." : "No URL has been called recently. A job with a target calls one.";
+  const noSinks = "No sinks. A sink receives job events; create one with wheelsched sinks put.";
+  return html`
+    <${Page} title="Callbacks" note="The hosts that jobs call, and the webhooks that receive events."
+      actions=${html`<${Filter} label="Breaker state" name="state" options=${states} />`}>
+      <${Listing} title="Targets" poll=${targets} member="targets" columns=${TARGET_COLUMNS} rowKey="target" none=${noTargets} />
+      <${Listing} title="Event sinks" poll=${sinks} member="sinks" columns=${SINK_COLUMNS} rowKey="name" none=${noSinks} cursor="sinks" />
+    <//>
+  `;
+}
+
+function Listing({ title, poll, member, none, cursor, ...table }) {
+  const body = (page) => html`
+    <${Card} title=${title}>
+      ${page[member].length ? html`<${Table} label=${title} rows=${page[member]} ...${table} />` : html`<p class="muted">${none}</p>`}
+    <//>
+    <${Pager} next=${page.next_cursor} name=${cursor} />
+  `;
+  return html`<${Loaded} poll=${poll}>${body}<//>`;
+}

@@ -1,0 +1,51 @@
+// The workers that were seen recently.
+
+import { href, pick, state, usePoll } from "../api.js";
+import { number, relative, secondsBetween } from "../format.js";
+import { Badge, Empty, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
+
+const QUEUES_SHOWN = 8;
+// An idle worker starts a new long poll at least once a minute.
+const SILENT_AFTER_S = 90;
+
+const COLUMNS = [
+  { title: "Worker", look: "long names", cell: ({ worker }) => html`<strong>${worker}</strong>` },
+  { title: "State", cell: condition },
+  { title: "Running", look: "number", cell: ({ running }) => number(running) },
+  {
+    title: "Last seen",
+    look: "tight long",
+    cell: ({ last_seen_at: at }) => html`<${Time} at=${at} /> <span class="muted">(${relative(at)})</span>`,
+  },
+  { title: "Queues", look: "rest", cell: queueLinks },
+];
+
+function condition({ running, last_seen_at }) {
+  if (running) return html`<${Badge} tone="busy">busy<//>`;
+  const isSilent = secondsBetween(last_seen_at, state.now) > SILENT_AFTER_S;
+  return html`<${Badge} tone=${isSilent ? "warn" : "good"}>${isSilent ? "not polling" : "idle"}<//>`;
+}
+
+function queueLinks({ queues }) {
+  const more = queues.length - QUEUES_SHOWN;
+  const links = queues.slice(0, QUEUES_SHOWN).map((name, index) => html`${index > 0 && ", "}<${QueueLink} name=${name} />`);
+  return [links, more > 0 && ` and ${number(more)} more`];
+}
+
+export default function Workers({ query }) {
+  const poll = usePoll((get) => get("workers", { ...pick(query, "cursor"), limit: 100 }), 5);
+  const running = html`<a class="button" href=${href("jobs", { status: "RUNNING" })}>View running jobs</a>`;
+  return html`
+    <${Page} title="Workers" note="Named workers that asked for jobs in the last 10 minutes, or are running one." actions=${running}>
+      <${Loaded} poll=${poll}>${list}<//>
+    <//>
+  `;
+}
+
+function list({ workers, next_cursor }) {
+  const none = html`
+    <${Empty} title="No workers seen" command="wheelsched worker shop.tasks:app">A worker appears here when it first asks for jobs.<//>
+  `;
+  const table = workers.length ? html`<${Table} label="Workers" columns=${COLUMNS} rows=${workers} rowKey="worker" />` : none;
+  return html`${table}<${Pager} next=${next_cursor} />`;
+}
