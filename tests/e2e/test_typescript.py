@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
 import subprocess
@@ -14,11 +15,14 @@ from typing import Any
 import pytest
 
 from sdk.conformance import check_worker
+from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.pages import ROOT, blocks_of
-from tests.harness.process import NodeProcess
+from tests.harness.process import MakeNode, NodeProcess
+from tests.harness.releases import RELEASES, release_tree
 from tests.harness.typescript import NO_NODE, SDK, has_node, install_packed, run
 from wheelsched.client import Client
+from wheelsched.core.tokens import new_token
 from wheelsched.worker import App, Job
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(600)]
@@ -33,6 +37,24 @@ async function relay({ payload }) {
   return { inTypeScript: typeof payload.id, inPython: (await client.jobs.wait(job)).result };
 }
 new Worker(client, { typescript: byName({ relay, other: () => "the wrong handler" }) }).run();
+"""
+# Creates and runs three jobs, each of which needs a heartbeat to finish. It takes the client's options as JSON.
+ROUND_TRIP = """
+const { setTimeout: sleep } = require("node:timers/promises");
+const { Client, Worker } = require("wheelsched");
+const client = new Client(JSON.parse(process.argv[1]));
+async function trip(job) {
+  job.updateProgress("sent with a heartbeat");
+  while (!(await client.jobs.get(job)).progress) await sleep(20);
+  return job.payload;
+}
+Promise.all([0, 1, 2].map((number) => client.jobs.create("trip", number))).then(async (jobs) => {
+  const worker = new Worker(client, { trip }).on("error", (error) => console.log(error.message.replaceAll("\\n", " ")));
+  worker.run();
+  const finished = await Promise.all(jobs.map((job) => client.jobs.wait(job)));
+  await worker.close();
+  console.log(finished.map((job) => job.result).join());
+});
 """
 
 
@@ -131,15 +153,23 @@ def test_every_job_is_completed_when_a_node_is_killed_under_load(project: Path, 
 def test_a_worker_without_its_thread_file_warns_and_still_sends_heartbeats(project: Path, url: str, tmp_path: Path) -> None:
     """A bundler leaves that file behind."""
     shutil.copytree(project / "node_modules", tmp_path / "node_modules", ignore=shutil.ignore_patterns("heartbeat-thread-main.js"))
-    program = """
-    const { Client, Worker } = require("wheelsched");
-    const client = new Client();
-    async function bundled(job) {
-      job.updateProgress("sent with a heartbeat");
-      while (!(await client.request("GET", `/v1/jobs/${job.jobId}`, { query: { waitS: 0.05 } })).progress);
-    }
-    const worker = new Worker(client, { bundled }).on("error", (error) => console.log(error.message));
-    worker.run();
-    client.jobs.create("bundled", null).then((job) => client.jobs.wait(job)).then(() => worker.close());
-    """
-    assert "no thread could be started" in run("node", "-e", program, cwd=tmp_path)
+    warning, *results = run("node", "-e", ROUND_TRIP, "{}", cwd=tmp_path).splitlines()
+    assert "no thread could be started" in warning and results[-1] == "0,1,2"
+
+
+def test_requests_and_heartbeats_use_the_token_and_mutual_tls(project: Path, make_node: MakeNode, tmp_path: Path) -> None:
+    authority, token_file = Authority(tmp_path), tmp_path / "token"
+    served, shown = authority.issue("node", "IP:127.0.0.1"), authority.issue("client", "DNS:client")
+    token_file.write_text(new_token())
+    tls = {"http.tls.cert_file": served.cert_file, "http.tls.key_file": served.key_file, "http.tls.client_ca_file": authority.ca_file}
+    url = make_node(settings={"auth.mode": "token", "auth.admin_token_file": token_file, **tls}).start()
+    options = {"urls": url, "tokenFile": str(token_file), "certFile": shown.both_file}
+    assert run("node", "-e", ROUND_TRIP, json.dumps(options | {"caFile": authority.ca_file}), cwd=project).splitlines()[-1] == "0,1,2"
+    with pytest.raises(RuntimeError, match=r"cannot connect to https://.*certificate"):
+        run("node", "-e", ROUND_TRIP, json.dumps(options | {"retries": 0}), cwd=project)
+
+
+def test_the_sdk_works_with_the_previous_release(project: Path, make_node: MakeNode) -> None:
+    node = make_node()
+    node.release = release_tree(RELEASES[-1])
+    assert run("node", "-e", ROUND_TRIP, json.dumps({"urls": node.start()}), cwd=project).splitlines()[-1] == "0,1,2"
