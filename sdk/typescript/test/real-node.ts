@@ -45,6 +45,7 @@ test("an idempotency key means the same alone and in a batch", async () => {
 });
 
 test("concurrent creates use the node's place, and an invalid one fails alone", async () => {
+  await client.jobs.create("placed", "this response names the place");
   const numbers = Array.from({ length: 50 }, (_, index) => index);
   const jobs = await client.jobs.createMany(numbers.map((payload) => ({ queue: "placed", payload })));
   // The id of a job with a placed key begins with the time in that place.

@@ -20,12 +20,12 @@ interface Setup extends WorkerOptions {
 /** Starts a worker on a fake node that has one job for each element of `jobs`. A job's lease token is its index. */
 async function work(t: TestContext, jobs: object[], handler: Handler, { intercept, ...options }: Setup = {}) {
   const waiting = jobs.map((job, index) => ({ queue: "q", lease_token: `${index}`, labels: {}, timeout_s: 3600, attempt: 1, ...job }));
-  const completions: Completion[] = [];
+  const completions = new Map<string, Completion>();
   const node = await fakeNode(t, (request) => {
     const { path, body } = request;
     const intercepted = intercept?.(request);
     if (intercepted) return intercepted;
-    completions.push(...(body?.completions ?? []));
+    for (const completion of body?.completions ?? []) completions.set(completion.token, completion);
     const results = (body?.completions ?? body?.heartbeats ?? []).map(() => ({ status: 200 }));
     if (path !== "/v1/claims") return { body: { results } };
     return waiting.length === 0 && body.wait_s > 0 ? "hang" : { body: { jobs: waiting.splice(0, body.max), results } };
@@ -35,10 +35,10 @@ async function work(t: TestContext, jobs: object[], handler: Handler, { intercep
   worker.on("error", (error) => problems.push(error.message)).on("failed", () => {});
   const running = worker.run();
   t.after(() => worker.close());
-  const outcomes = async (count = jobs.length) => {
-    await until(() => completions.length >= count);
+  const outcomes = async () => {
+    await until(() => completions.size === jobs.length);
     await worker.close();
-    return completions.sort((one, other) => Number(one.token) - Number(other.token));
+    return [...completions.values()].sort((one, other) => Number(one.token) - Number(other.token));
   };
   return { worker, running, problems, outcomes, requests: node.requests };
 }
@@ -51,7 +51,7 @@ test("a busy worker never exceeds its concurrency, and its claims carry the outc
     running--;
   };
   const { outcomes, requests } = await work(t, Array(1000).fill({}), handler, { concurrency: 50 });
-  assert.equal(new Set((await outcomes()).map(({ token }) => token)).size, 1000);
+  assert.equal((await outcomes()).length, 1000);
   assert.equal(most, 50);
   assert.ok(requests.length < 100, `${requests.length} requests`);
   assert.ok(requests.some(({ body }) => body.max && body.completions));

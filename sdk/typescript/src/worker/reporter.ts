@@ -78,10 +78,13 @@ export class Reporter {
   #enqueue(queue: Report[], report: Report): void {
     if (this.#closing.signal.aborted) return;
     queue.push(report);
-    this.#timer ??= setTimeout(() => {
-      this.#timer = undefined;
-      for (const each of [this.#fresh, this.#retries]) while (each.length > 0) void this.#send(takeBatch(each));
-    }, LINGER_MS);
+    // On a busy event loop the timer can fire before a claim that is already scheduled. `setImmediate` lets that claim go first.
+    this.#timer ??= setTimeout(() => setImmediate(() => this.#flush()), LINGER_MS);
+  }
+
+  #flush(): void {
+    this.#timer = undefined;
+    for (const queue of [this.#fresh, this.#retries]) while (queue.length > 0) void this.#send(takeBatch(queue));
   }
 
   async #send(reports: Report[]): Promise<void> {
