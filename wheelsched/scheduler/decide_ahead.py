@@ -24,7 +24,7 @@ from wheelsched.scheduler.upcoming_occurrences import DueSecond, UpcomingOccurre
 # Fewer occurrences than this in one second are decided at their time, which then takes under 30 ms.
 CROWD_MIN = 200
 IDLE_S: Final = 0.5
-# The pauses between slices stretch the work over this share of the remaining time, and leave the rest as a reserve.
+# The pauses between slices may stretch the work over this share of the remaining time, and leave the rest as a reserve.
 _TIME_SHARE: Final = 0.6
 _PAUSE_S_MAX: Final = 0.02
 
@@ -67,9 +67,8 @@ class DecideAheadLoop:
                 await asyncio.sleep(IDLE_S)
                 continue
             began_ms = self._clock.mono_ms()
-            await self._yield_to_due_jobs()
             await self._decide_slice(PATIENCE_S)
-            await asyncio.sleep(self._pause_s(self._clock.mono_ms() - began_ms))
+            await self._pause(self._clock.mono_ms() - began_ms)
 
     async def run_once(self) -> None:
         """Decide all occurrences that may be decided ahead now, without pausing, and wait until the commands are applied."""
@@ -98,12 +97,19 @@ class DecideAheadLoop:
     def _is_upgraded(self, group: int) -> bool:
         return self._replicas.group_state(group).format >= 2
 
-    def _pause_s(self, spent_ms: int) -> float:
-        """Return how long to pause after a slice that took `spent_ms`, so that the work is spread out but still done in time."""
-        if not self._slices:
-            return 0
-        left_ms = self._slices[0].due_s * 1_000 - self._clock.wall_ms()
-        return min(max((_TIME_SHARE * left_ms / len(self._slices) - spent_ms) / 1_000, 0), _PAUSE_S_MAX)
+    async def _pause(self, spent_ms: int) -> None:
+        """Pause after a slice that took `spent_ms`, and wait for a gap between due jobs, but only as long as there is time to spare.
+
+        Work that is left at the instant would delay other jobs just as much, and make the runs late too.
+        """
+        left_ms = self._slices[0].due_s * 1_000 - self._clock.wall_ms() if self._slices else 0
+        spare_s = (_TIME_SHARE * left_ms / max(len(self._slices), 1) - spent_ms) / 1_000
+        await asyncio.sleep(0)
+        if spare_s > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(spare_s):
+                    await asyncio.sleep(min(spare_s / 4, _PAUSE_S_MAX))
+                    await self._yield_to_due_jobs()
 
     async def _decide_slice(self, patience_s: float | None) -> None:
         """Propose the next planned slice, and wait up to `patience_s` for its commands to be applied."""

@@ -22,6 +22,7 @@ from wheelsched.model.rows import decode_state
 from wheelsched.model.schedules import NextOccurrence, RunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler import decide_ahead
+from wheelsched.scheduler.firing import FireLoop
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 # The second occurrence of an hourly schedule. Tests begin 20 seconds before it, when the first has run.
@@ -338,3 +339,15 @@ async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_a
             assert not claimed["jobs"] or clock.wall_ms() >= due_ms
             ran += [job["schedule"] for job in claimed["jobs"]]
         assert sorted(ran) == names[1:]
+
+
+@pytest.mark.virtual_time
+async def test_deciding_ahead_does_not_wait_for_a_gap_between_due_jobs_beyond_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FireLoop, "yield_to_due_jobs", lambda _: asyncio.sleep(3_600))
+    monkeypatch.setattr(decide_ahead, "SLICE", 1)
+    async with open_test_cluster(1) as cluster:
+        due_ms = cluster.face(1).clock.wall_ms() + 5_000
+        body = {"every_s": 3_600, "anchor_at": format_instant(due_ms), "job_template": {"queue": "q"}}
+        await cluster.call(1, "POST", "/v1/schedules:batch", {"schedules": [{"name": f"s{number}", **body} for number in range(10)]})
+        await asyncio.sleep(4.7)  # of virtual time
+        assert len((await cluster.call(1, "GET", "/v1/jobs?queue=q&limit=100"))["jobs"]) == 20
