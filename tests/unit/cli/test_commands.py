@@ -401,3 +401,18 @@ def test_demo_plan_is_the_same_every_time_and_its_keys_differ() -> None:
     first, second = (list(planned_jobs(1_000.0, "http://127.0.0.1:9/")) for _ in range(2))
     assert first == second
     assert len({job.key for job in first}) == len(first) >= 300
+
+
+def test_queue_history_is_shown_by_minute(call: Call, fake: ScriptedNode) -> None:
+    series = {name: [None] * 7 + [1, 4, 2, 0, 0] for name in ("ready", "running", "started", "failed", "dead")}
+    fake.answers["GET", "/v1/queues/q/history"] = (200, {"from": "2026-01-01T00:00:00Z", "step_s": 10, **series})
+    _, out, _ = call("queues", "history", "q", "--url", fake.url)
+    assert [line.split() for line in out.splitlines()[1:]] == [["2026-01-01T00:01:00Z", "4", "4", "7", "7", "7"]]
+
+
+def test_search_follows_the_cursor_and_says_if_jobs_may_be_missing(call: Call, fake: ScriptedNode) -> None:
+    job = {"job_id": "job_9", "queue": "q", "status": "DEAD", "fire_at": "2026-01-01T00:00:00Z", "attempt": 1, "priority": "default"}
+    first, last = {"jobs": [], "is_exact": False, "next_cursor": "c"}, {"jobs": [job], "is_exact": True, "next_cursor": None}
+    fake.answers["GET", "/v1/jobs:search"] = (200, lambda path: last if "cursor=c" in path else first)
+    _, out, _ = call("jobs", "search", "1bf000f2", "--url", fake.url)
+    assert "job_9" in out and "use --queue to search further back" in out
