@@ -35,6 +35,7 @@ from tests.harness.browser import (
     work,
 )
 from tests.harness.callers import ADMIN
+from tests.harness.links import free_ports
 from tests.harness.process import size
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory, member
 from wheelsched.api import serve
@@ -461,6 +462,21 @@ async def test_it_tells_of_a_leader_that_dies_and_is_replaced(page: Page, cluste
     old = page.get_by_role("table", name="Nodes").get_by_role("row").filter(has_text=f"{name}/1")
     await expect(old).to_contain_text("lacks a copy")
     await expect(old.get_by_role("button")).to_have_count(0)
+
+
+async def test_it_shows_zones_standby_nodes_and_warnings(page: Page, cluster: SocketCluster) -> None:
+    (cluster.ports["s1"],), cluster.places["s1"] = free_ports(1), ("west-1", "rack-7")
+    await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
+    await cluster.add("s1", standby=True)
+    await cluster.stop("n3")
+    cluster.places["n3"] = ("east-1", "")
+    await cluster.start("n3", ["n1", "n2", "n3", "s1"])
+    await cluster.wait(lambda view: bool(view.warnings) and member(view, "s1").state == "active")
+    user = User(page)
+    await user.follow("Cluster")
+    await user.sees("node.zone is not set on n1, n2", "1 standby node")
+    row = page.get_by_role("table", name="Nodes").get_by_role("row").last
+    await expect(row).to_contain_text(re.compile(r"s1.*west-1rack-7standby\d"))
 
 
 async def test_behind_a_path_of_a_proxy_it_outlives_its_node(node: TestNode, page: Page) -> None:

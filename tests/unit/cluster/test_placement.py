@@ -8,12 +8,11 @@ from itertools import combinations
 from zlib import crc32
 
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
-from wheelsched.cluster.membership.initial_placement import InitialCluster, InitialNode
+from tests.support.placement_table import PlacementTable
 from wheelsched.cluster.membership.placement import STANDBY_CHANGES_MAX, plan_changes
 from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
-from wheelsched.cluster.membership.reconciler import first_rows
 from wheelsched.cluster.membership.risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.rpcs import GroupReport, NodeReport
 from wheelsched.cluster.membership.spread import FailureDomain, Spread
@@ -21,63 +20,11 @@ from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberSta
 from wheelsched.model.keys import META_GROUP
 
 
-class Table:
-    """A cluster that was just founded. Each place is a zone, or `zone/machine`; the nodes are numbered from 1 in that order."""
-
-    def __init__(self, places: list[str], *, group_count: int = 32, factor: int = 3) -> None:
-        self.factor, self.down = factor, set[int]()
-        self.members: dict[int, MemberRow] = {}
-        self.add(*places)
-        nodes = tuple(InitialNode(row.name, row.raft_id, "", "") for row in self.members.values())
-        self.groups = {row.group: row for row in first_rows(InitialCluster("c", group_count, 1_024, factor, nodes), {})[1]}
-
-    def add(self, *places: str, standby: bool = False) -> None:
-        for place in places:
-            node, (zone, _, machine) = len(self.members) + 1, place.partition("/")
-            self.members[node] = MemberRow(node, f"n{node}", "", "", MemberState.ACTIVE, b"i", zone=zone, machine=machine, standby=standby)
-
-    def edit(self, *nodes: int, **fields: object) -> None:
-        self.members |= {node: replace(self.members[node], **fields) for node in nodes}
-
-    def lose(self, *nodes: int) -> None:
-        self.edit(*nodes, state=MemberState.DRAINING, leaves=True, is_gone=True)
-        self.down.update(nodes)
-
-    def plan(self) -> list[GroupRow]:
-        reports = {node: NodeReport(node, "", 0, ()) for node in self.members if node not in self.down}
-        return plan_changes(PlanInput(self.members, self.groups, self.factor, reports), slots=CHANGES_MAX)
-
-    def settle(self) -> list[GroupChange]:
-        """Carry out the plans until there are none, and return the changes made to data groups."""
-        made = []
-        for _ in range(2_000):
-            if not (planned := self.plan()):
-                return made
-            for row in planned:
-                change = row.change
-                voters, learners = ({*nodes} - {change.enter, change.leave} for nodes in (row.voters, row.learners))
-                (learners if change.as_learner else voters).update({change.enter} - {0})
-                if change.leave in row.voters and self.members[change.leave].standby:
-                    learners.add(change.leave)
-                self.groups[row.group] = GroupRow(row.group, tuple(sorted(voters)), tuple(sorted(learners)))
-                made += [change] * (row.group != META_GROUP)
-        raise AssertionError(f"the plans never end: {planned}")
-
-    def data(self) -> list[GroupRow]:
-        return [row for row in self.groups.values() if row.group != META_GROUP]
-
-    def zones(self, nodes: tuple[int, ...]) -> str:
-        return "".join(sorted(self.members[node].zone for node in nodes))
-
-    def risks(self) -> dict[FailureDomain, int]:
-        return {risk.domain: risk.group_count for risk in find_risks(self.members, self.groups, self.factor)}
-
-
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("founders", [9, 3])
 def test_nine_nodes_in_three_zones_have_one_voter_per_zone_and_even_load(seed: int, founders: int) -> None:
     places = random.Random(seed).sample("aaabbbccc", 9)
-    table = Table(places[:founders])
+    table = PlacementTable(places[:founders])
     for place in places[founders:]:
         table.settle()
         table.add(place)
@@ -92,7 +39,7 @@ def test_nine_nodes_in_three_zones_have_one_voter_per_zone_and_even_load(seed: i
 def test_every_group_is_spread_as_well_as_any_choice_of_nodes_allows(seed: int) -> None:
     rng = random.Random(seed)
     places = [f"{rng.choice(['', *'abcd'][: 1 + seed % 5])}/{rng.choice(['', 'x', 'y', 'z'])}" for _ in range(rng.randint(5, 9))]
-    table = Table(places, group_count=8, factor=rng.choice((3, 5)))
+    table = PlacementTable(places, group_count=8, factor=rng.choice((3, 5)))
     table.settle()
 
     def shared_pairs(nodes: tuple[int, ...]) -> tuple[int, int]:
@@ -105,7 +52,7 @@ def test_every_group_is_spread_as_well_as_any_choice_of_nodes_allows(seed: int) 
 
 
 def test_processes_of_one_machine_never_share_a_group_if_there_are_three_machines() -> None:
-    table = Table([f"/{machine}" for machine in "xxxxyyyyzzzz"])
+    table = PlacementTable([f"/{machine}" for machine in "xxxxyyyyzzzz"])
     assert table.risks() == {FailureDomain.MACHINE: 33}
     table.settle()
     assert all(len({table.members[node].machine for node in row.voters}) == 3 for row in table.data())
@@ -113,7 +60,7 @@ def test_processes_of_one_machine_never_share_a_group_if_there_are_three_machine
 
 
 def test_the_meta_group_keeps_three_voters_if_five_would_depend_on_one_zone() -> None:
-    table = Table(list("aaabc"))
+    table = PlacementTable(list("aaabc"))
     table.settle()
     assert table.zones(table.groups[META_GROUP].voters) == "abc" and table.risks() == {}
     table.add("b")
@@ -122,7 +69,7 @@ def test_the_meta_group_keeps_three_voters_if_five_would_depend_on_one_zone() ->
 
 
 def test_a_zone_is_waited_for_until_it_is_given_up_and_its_replicas_move_back_later() -> None:
-    table = Table(list("abcabc"))
+    table = PlacementTable(list("abcabc"))
     table.settle()
     table.down = {3, 6}
     assert table.plan() == []
@@ -137,31 +84,33 @@ def test_a_zone_is_waited_for_until_it_is_given_up_and_its_replicas_move_back_la
 
 
 def test_a_drained_node_is_replaced_within_its_zone_however_full_that_is() -> None:
-    table = Table(list("aabbbccc"))
+    table = PlacementTable(list("aabbbccc"))
     table.settle()
     table.edit(1, state=MemberState.DRAINING)
     assert {(change.enter, change.leave) for change in table.settle()} == {(2, 1)}
 
 
 def test_warnings_name_the_cause() -> None:
-    def detail(table: Table) -> str:
+    def detail(table: PlacementTable) -> str:
         (risk,) = find_risks(table.members, table.groups, table.factor)
         return risk.detail
 
-    assert Table(["", "", ""]).risks() == {}
-    assert "33 of 33 groups" in detail(Table(list("aab"))) and "at least three zones" in detail(Table(list("aab")))
-    assert "replication_factor is 1" in detail(Table(list("abc"), factor=1))
-    assert "move by themselves" in detail(Table(list("aabbcc")))
-    table = Table(list("abca"))
+    assert PlacementTable(["", "", ""]).risks() == {}
+    assert "33 of 33 groups" in detail(PlacementTable(list("aab"))) and "at least three zones" in detail(PlacementTable(list("aab")))
+    assert "replication_factor is 1" in detail(PlacementTable(list("abc"), factor=1))
+    assert "move by themselves" in detail(PlacementTable(list("aabbcc")))
+    table = PlacementTable(list("abca"))
     table.settle()
     table.edit(3, state=MemberState.DRAINING)
     assert "once the draining nodes are empty" in detail(table)
     assert [*unnamed_places(table.members)] == []
-    assert [*unnamed_places(Table(["a", "b", ""]).members)] == ["node.zone is not set on n3; each such node counts as a zone of its own"]
+    assert [*unnamed_places(PlacementTable(["a", "b", ""]).members)] == [
+        "node.zone is not set on n3; each such node counts as a zone of its own"
+    ]
 
 
 def test_a_settled_cluster_with_unequal_zones_is_planned_without_trying_every_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    table = Table(list("abc" * 4 + "ab" * 4 + "a" * 12), group_count=128)
+    table = PlacementTable(list("abc" * 4 + "ab" * 4 + "a" * 12), group_count=128)
     table.settle()
     calls, sharing = Counter[None](), Spread.sharing
     monkeypatch.setattr(Spread, "sharing", lambda *arguments: calls.update([None]) or sharing(*arguments))
@@ -172,8 +121,8 @@ def test_a_settled_cluster_with_unequal_zones_is_planned_without_trying_every_mo
 # Standby nodes.
 
 
-def with_standby(places: str, *, active: str = "abc") -> Table:
-    table = Table(list(active))
+def with_standby(places: str, *, active: str = "abc") -> PlacementTable:
+    table = PlacementTable(list(active))
     table.settle()
     table.add(*places, standby=True)
     return table

@@ -10,19 +10,23 @@ export default function Cluster() {
   // Whoever drains a node waits for it.
   const poll = usePoll(
     (get) => get("cluster"),
-    ({ nodes, groups }) => (nodes.some((node) => isHandingOver(node, groups)) ? 2 : 10),
+    ({ nodes, groups, promoting }) => (promoting || nodes.some((node) => isHandingOver(node, groups)) ? 2 : 10),
   );
-  const note = poll.data && `${poll.data.name}, replication factor ${poll.data.replication_factor}`;
+  const era = poll.data?.era ? `, era ${poll.data.era}` : "";
+  const note = poll.data && `${poll.data.name}, replication factor ${poll.data.replication_factor}${era}`;
   return html`<${Page} title="Cluster" note=${note}><${Loaded} poll=${poll}>${(cluster) => html`<${Body} ...${cluster} />`}<//><//>`;
 }
 
 // By the groups: `leads` does not count the meta group.
 const isHandingOver = (node, groups) => node.state === "draining" && groups.some(({ leader }) => leader === node.id || !leader);
 
-function Body({ nodes: all, groups }) {
-  const nodes = all.filter((node) => node.state !== "removed");
+// A node of an older release sends no warnings.
+function Body({ nodes: all, groups, promoting, warnings = [] }) {
+  const nodes = all.filter((node) => node.state !== "removed").sort(byPlace);
+  const hasStandby = nodes.some(({ standby }) => standby);
   const columns = [
     { title: "Node", cell: ({ id, http }) => html`<strong>${id}</strong><small>${http}</small>` },
+    ...placeColumns(nodes),
     { title: "State", cell: (node) => html`<${State} node=${node} groups=${groups} />` },
     { title: "Leads", look: "number", cell: ({ leads }) => leads },
     { title: "Replicas", look: "number", cell: ({ holds }) => holds },
@@ -32,18 +36,50 @@ function Body({ nodes: all, groups }) {
     { title: "Uptime", look: "number", cell: ({ uptime_s }) => duration(uptime_s) },
     {
       title: "Release",
-      cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>zones ${node.time_zone_data}</small>`}`,
+      cell: (node) => html`${node.release ?? NONE}${node.time_zone_data && html`<small>time zones ${node.time_zone_data}</small>`}`,
     },
     { title: "Actions", look: "actions", cell: (node) => html`<${Drain} node=${node} isAlone=${nodes.length === 1} />` },
   ];
   return html`
+    ${warnings.map((text) => html`<p class="notice warn">${text}</p>`)}
+    ${hasStandby && html`<${Standby} nodes=${nodes} groups=${groups} promoting=${promoting} />`}
     <${LeaderChanges} groups=${groups} />
     <${Table} label="Nodes" columns=${columns} rows=${nodes} rowKey="id" />
     <details class="card">
       <summary>${summary(groups)}</summary>
-      <${Table} label="Groups" columns=${GROUP_COLUMNS} rows=${groups} rowKey="group" />
+      <${Table} label="Groups" columns=${groupColumns(hasStandby)} rows=${groups} rowKey="group" />
     </details>
   `;
+}
+
+// The active nodes come first, and nodes that share a zone or a machine stand together. The sort is stable, so names break ties.
+function byPlace(one, other) {
+  const place = ({ standby, zone, machine }) => `${standby ? 1 : 0} ${zone ?? ""} ${machine ?? ""}`;
+  return place(one).localeCompare(place(other));
+}
+
+/** One column for zones and machines, if any node names either. */
+function placeColumns(nodes) {
+  if (nodes.some(({ zone }) => zone)) return [{ title: "Zone", cell: ({ zone, machine }) => html`${zone ?? NONE}<small>${machine}</small>` }];
+  return nodes.some(({ machine }) => machine) ? [{ title: "Machine", cell: ({ machine }) => machine ?? NONE }] : [];
+}
+
+// From this lag on, the overview reports `standby-behind`.
+const STANDBY_BEHIND_S = 60;
+
+function Standby({ nodes, groups, promoting }) {
+  const standby = nodes.filter((node) => node.standby);
+  if (promoting) {
+    const isOld = ({ node, role }) => role === "voter" && standby.some(({ id }) => id === node);
+    const moved = groups.filter(({ replicas }) => !replicas.some(isOld)).length;
+    return html`<p class="notice warn">A planned promotion is under way: ${moved} of ${count(groups.length, "group")} have moved.</p>`;
+  }
+  const lags = groups.map(({ standby_lag_s }) => standby_lag_s).filter((lag) => lag != null);
+  const lag = Math.max(...lags);
+  const down = standby.filter(({ up }) => !up).length;
+  const behind = !lags.length ? "lag not known yet" : lag ? `up to ${duration(lag)} behind` : "up to date";
+  const text = [count(standby.length, "standby node"), down && `${down} down`, behind].filter(Boolean).join(" · ");
+  return html`<p class="notice ${down || lag >= STANDBY_BEHIND_S ? "warn" : ""}">${text}</p>`;
 }
 
 function clockOffset({ clock_offset_s: offset, clock_off }) {
@@ -53,10 +89,12 @@ function clockOffset({ clock_offset_s: offset, clock_off }) {
 
 function State({ node, groups }) {
   if (node.lost) return html`<${Badge} tone="bad">lost<//><small>each group that still lists it lacks a copy</small>`;
-  if (!node.up) return html`<${Badge} tone="bad">down<//>`;
-  const note = node.state === "draining" ? drainNote(node, groups) : node.reasons.join("; ");
-  const text = node.state === "active" && !node.ready ? "not ready" : node.state;
-  return html`<${Badge} tone=${text === "active" ? "good" : "warn"}>${text}<//><small>${note}</small>`;
+  if (!node.up) return html`<${Badge} tone="bad">down<//>${node.standby && html`<small>standby</small>`}`;
+  const reasons = node.reasons.filter((reason) => reason !== "standby");
+  const note = node.state === "draining" ? drainNote(node, groups) : reasons.join("; ");
+  const state = node.state === "active" && reasons.length ? "not ready" : node.state;
+  const text = !node.standby ? state : state === "active" ? "standby" : `standby, ${state}`;
+  return html`<${Badge} tone=${{ active: "good", standby: "" }[text] ?? "warn"}>${text}<//><small>${note}</small>`;
 }
 
 function drainNote(node, groups) {
@@ -88,11 +126,12 @@ function Drain({ node: { id, http, peer, leaves, state: standing }, isAlone }) {
 
 // --- groups
 
-const GROUP_COLUMNS = [
+const groupColumns = (hasStandby) => [
   { title: "Group", cell: ({ group }) => group },
   { title: "Leader", cell: ({ leader }) => leader ?? html`<${Badge} tone="bad">none<//>` },
   { title: "Term", look: "number", cell: ({ term }) => number(term) },
   { title: "Committed", look: "number", cell: ({ commit }) => number(commit) },
+  ...(hasStandby ? [{ title: "Standby lag", look: "number", cell: ({ standby_lag_s }) => duration(standby_lag_s) }] : []),
   {
     title: "Replicas",
     look: "rest",
