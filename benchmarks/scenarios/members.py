@@ -138,7 +138,7 @@ def starts(cluster: ClusterProcesses, name: str) -> Callable[[str], None]:
     """For `operate`: start a node when there is a place for it."""
 
     def on_line(line: str) -> None:
-        if "place" in line and not cluster.nodes[name].is_alive:
+        if line.startswith(("added", "replaced")) and not cluster.nodes[name].is_alive:
             cluster.nodes[name].spawn()
 
     return on_line

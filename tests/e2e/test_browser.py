@@ -465,18 +465,16 @@ async def test_it_tells_of_a_leader_that_dies_and_is_replaced(page: Page, cluste
 
 
 async def test_it_shows_zones_standby_nodes_and_warnings(page: Page, cluster: SocketCluster) -> None:
-    (cluster.ports["s1"],), cluster.places["s1"] = free_ports(1), ("west-1", "rack-7")
+    (cluster.ports["s1"], cluster.ports["s2"]), cluster.places["s1"] = free_ports(2), ("west-1", "rack-7")
     await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
     await cluster.add("s1", standby=True)
-    await cluster.stop("n3")
-    cluster.places["n3"] = ("east-1", "")
-    await cluster.start("n3", ["n1", "n2", "n3", "s1"])
+    await cluster.add("s2", standby=True)
     await cluster.wait(lambda view: bool(view.warnings) and member(view, "s1").state == "active")
     user = User(page)
     await user.follow("Cluster")
-    await user.sees("node.zone is not set on n1, n2", "1 standby node")
+    await user.sees("node.zone is not set on s2", "2 standby nodes")
     row = page.get_by_role("table", name="Nodes").get_by_role("row").last
-    await expect(row).to_contain_text(re.compile(r"s1.*west-1rack-7standby\d"))
+    await expect(row).to_contain_text(re.compile(r"s1.*west-1rack-7standby"))
 
 
 async def test_behind_a_path_of_a_proxy_it_outlives_its_node(node: TestNode, page: Page) -> None:

@@ -49,7 +49,7 @@ def find_risks(members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow],
 def _remedy(word: str, replication_factor: int) -> str:
     if replication_factor == 1:
         return "cluster.replication_factor is 1, so each group has a single copy"
-    return f"add nodes until there are at least three {word}s, and none needs more than {replication_factor // 2} of a group's voters"
+    return f"add nodes until at least three {word}s have {replication_factor // 2} or more each"
 
 
 def unnamed_places(members: Mapping[int, MemberRow]) -> Iterator[str]:
