@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import sys
 import time
 from collections import Counter
@@ -12,6 +13,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
+
+import structlog
 
 from benchmarks.harness.common import BenchmarkFailed, Figure
 from tests.harness.regions import SiteCluster
@@ -67,6 +70,7 @@ class SteadyLoad:
 @asynccontextmanager
 async def steady_load(cluster: SiteCluster, names: Sequence[str], queue: str, per_s: float) -> AsyncIterator[SteadyLoad]:
     """Create and run jobs while the block runs, and account for them afterwards. The SDK is given the addresses of all `names`."""
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))  # the worker logs every attempt
     load, is_over = SteadyLoad(), asyncio.Event()
     app = App([cluster.nodes[name].url for name in names], slots=50, lease_s=LEASE_S, wait_s=5)
 
