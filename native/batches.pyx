@@ -13,7 +13,7 @@ from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeASCII
 from libc.math cimport ceil, fmax
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport qsort
-from libc.string cimport memcmp, memcpy, strncmp
+from libc.string cimport memcmp, memcpy, strlen, strncmp, strstr
 
 from fields cimport field
 
@@ -35,6 +35,7 @@ cdef enum:
     SPREAD_MS_MAX = 86400000
     ZERO = 48  # the digit
 
+cdef const char* RETRY_KEY_PREFIX = "wheelsched-retry:"
 cdef int64_t DELAY_MS_MAX = 31622400000
 cdef int64_t INSTANT_S_MAX = 253402300799
 
@@ -696,7 +697,7 @@ cdef inline int priority_of(Text at, Text end) noexcept nogil:
 cdef Text skip_placed_key(Text key) noexcept nogil:
     """Return the end of the placed key (`core/placed_keys.py`) that starts at `key`, or `key` itself if none does."""
     cdef Text at = key + PLACE_AT
-    if strncmp(<const char*>key, "wheelsched-retry:", PLACE_AT) != 0:
+    if strncmp(<const char*>key, RETRY_KEY_PREFIX, PLACE_AT) != 0:
         return key
     while b"0" <= at[0] <= b"9" or b"a" <= at[0] <= b"f":
         at += 1
@@ -918,14 +919,46 @@ def scan_jobs(bytes body not None, int64_t payload_max, int64_t run_at_max_ms, d
     return items, spread_ms
 
 
+cdef inline int hex_value(unsigned char digit) noexcept nogil:
+    return digit - ZERO if digit <= b"9" else digit - 87
+
+
+cdef bytes keyed_job_id(tenant_hash, Text key, Py_ssize_t key_size):
+    """Return what `core.ids.keyed_job_id` returns. `tenant_hash` is the result of `core.ids.tenant_key_hash`."""
+    cdef unsigned char[16] job_id
+    cdef Text digit = key + PLACE_AT
+    cdef int index
+    hashing = tenant_hash.copy()
+    hashing.update(PyBytes_FromStringAndSize(<const char*>key, key_size))
+    cdef bytes hashed = hashing.digest()
+    if key_size <= PLACE_END or skip_placed_key(key) != key + key_size:
+        return hashed
+    if len(hashed) != 16:
+        raise ValueError(f"the hash of a key has 16 bytes, not {len(hashed)}")
+    for index in range(8):
+        job_id[index if index < 6 else index + 8] = hex_value(digit[2 * index]) << 4 | hex_value(digit[2 * index + 1])
+    memcpy(&job_id[6], PyBytes_AS_STRING(hashed), 8)
+    return PyBytes_FromStringAndSize(<const char*>&job_id[0], 16)
+
+
+cdef bytes fingerprint_of(bytes form, sha256, digest):
+    """Return `digest(form)`, without calling it unless the form may name a blob."""
+    if strstr(PyBytes_AS_STRING(form), "blob_") != NULL or strlen(PyBytes_AS_STRING(form)) != <size_t>len(form):
+        return digest(form)
+    return (<bytes?>sha256(form).digest())[:16]
+
+
 def draft_many(
-    list items not None, list ids not None, str tenant not None, int64_t spread_ms, int64_t order, create, draft, id_of_key, digest
+    list items not None, list ids not None, str tenant not None, int64_t spread_ms, int64_t order, create, draft,
+    tenant_hash, sha256, digest, bytes mark not None,
 ):
     """Turn each item from `scan_jobs` into `draft(create(...), spec)`, taking job ids from `ids` in order.
 
-    An item with an idempotency key gets the id `id_of_key(tenant, key)` and the fingerprint `digest(canonical form)`. `order` is the
-    creation order of the first item, and the others follow it.
+    An item with an idempotency key gets the id that follows from its key, and the fingerprint `digest(canonical form)`, followed by `mark`
+    if the key is short-lived. `order` is the creation order of the first item, and the others follow it.
     """
+    cdef Py_ssize_t key_size
+    cdef const char* key
     cdef Py_ssize_t place, used = 0
     cdef tuple item, spec
     spread = spread_ms
@@ -935,7 +968,10 @@ def draft_many(
         item = <tuple>items[place]
         spec = tuple_of(item[5])
         if len(item) == 8:
-            job_id, fingerprint = id_of_key(tenant, item[6]), digest(item[7])
+            key = PyUnicode_AsUTF8AndSize(<str?>item[6], &key_size)
+            job_id, fingerprint = keyed_job_id(tenant_hash, <Text>key, key_size), fingerprint_of(<bytes?>item[7], sha256, digest)
+            if strncmp(key, RETRY_KEY_PREFIX, PLACE_AT) == 0:
+                fingerprint += mark
         else:
             assert used < len(ids)
             job_id, fingerprint = ids[used], b""

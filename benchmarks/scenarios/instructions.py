@@ -1,6 +1,6 @@
 """Machine instructions a job, which do not depend on what else the machine does.
 
-`python -m benchmarks.scenarios.instructions [jobs] [groups]`.
+`python -m benchmarks.scenarios.instructions [jobs] [groups] [--own-keys]`. Without the option, keys are placed as the SDK's are.
 
 Needs valgrind, and about a minute. A node on RocksDB is called through its whole API without sockets, on a virtual clock: on the real one
 the timers of the slowed run would count in. Counts underrate what waits for memory, RocksDB above all.
@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,9 @@ from benchmarks.harness.client import a_job
 from benchmarks.harness.common import ROOT, BenchmarkFailed, print_table, temporary_directory
 from tests.harness.http import Body
 from wheelsched.api import Api
+from wheelsched.api.context.request import Response
+from wheelsched.core.limits import RETRY_KEY_PREFIX
+from wheelsched.core.placed_keys import PLACE_HEADER
 from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.node.build import open_alone
@@ -34,9 +38,10 @@ from wheelsched.store.rocks import RocksStore
 
 LONE_SHARE: Final = 10  # one by one, a tenth of the jobs will do
 _TOKEN: Final = re.compile(rb'"lease_token":("[^"]+")')
+_PLACE: Final = re.compile(PLACE_HEADER.encode() + rb": (\w+)")
 
 
-def main(jobs: int = 4_000, groups: int = 8) -> None:
+def main(jobs: int = 4_000, groups: int = 32, *, own_keys: bool = False) -> None:
     if shutil.which("valgrind") is None:
         sys.exit("this needs valgrind; on Debian: apt-get install valgrind")
     with temporary_directory() as folder:
@@ -48,7 +53,8 @@ def main(jobs: int = 4_000, groups: int = 8) -> None:
             "--dump-before=getppid",
             f"--callgrind-out-file={folder}/count",
         ]
-        code = f"import uvloop, benchmarks.scenarios.instructions as it; uvloop.run(it.run_phases({str(folder)!r}, {jobs}, {groups}))"
+        arguments = f"{str(folder)!r}, {jobs}, {groups}, own_keys={own_keys}"
+        code = f"import uvloop, benchmarks.scenarios.instructions as it; uvloop.run(it.run_phases({arguments}))"
         told = subprocess.check_output(
             [*valgrind, sys.executable, "-c", code], cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "1"}, text=True
         )
@@ -57,10 +63,15 @@ def main(jobs: int = 4_000, groups: int = 8) -> None:
             count, _, name = line.partition(" ")
             (total,) = re.findall(r"^totals: (\d+)", (folder / f"count.{2 * number}").read_text(), re.MULTILINE)
             cells.append((name, f"{int(total) / int(count) / 1_000:.1f}"))
-    print_table(f"{jobs:,} jobs with keys, {groups} groups", ("", "thousand instructions a job"), cells, right=(1,))
+    print_table(
+        f"{jobs:,} jobs with {'their own' if own_keys else 'placed'} keys, {groups} groups",
+        ("", "thousand instructions a job"),
+        cells,
+        right=(1,),
+    )
 
 
-async def run_phases(folder: str, jobs: int, groups: int) -> None:
+async def run_phases(folder: str, jobs: int, groups: int, *, own_keys: bool) -> None:
     """Under valgrind, which writes a count at each `getppid`: before a phase and after it. Prints jobs and name of each."""
     setup_logs(level="error", format="text")
     settings = msgspec.convert(
@@ -68,20 +79,23 @@ async def run_phases(folder: str, jobs: int, groups: int) -> None:
     )
     store = RocksStore(Path(folder, "data"), settings.store)
     node = await open_alone(settings, store=store, clock=VirtualClock(1_800_000_000_000))
-    running, api = asyncio.create_task(node.run()), Api(node)
+    running, api, prefix = asyncio.create_task(node.run()), Api(node), ""
 
-    async def call(path: str, body: bytes, key: str = "") -> bytes:
+    async def call(path: str, body: bytes, key: str = "") -> Response:
         response, _ = await api.handle("POST", path, CIMultiDict({"Idempotency-Key": key} if key else {}), Body(body))
         if response.status >= 300:
             raise BenchmarkFailed(response.body.decode())
-        return response.body
+        return response
 
-    async def create(calls: Iterator[tuple[str, bytes, str]], _size: int) -> None:
-        for each in calls:
-            await call(*each)
+    async def create(names: Iterator[str], size: int) -> None:
+        nonlocal prefix
+        for name in names:
+            response = await call(*_creating(prefix + name, size))
+            if not own_keys and (found := _PLACE.search(b"".join(response.headers))):
+                prefix = f"{RETRY_KEY_PREFIX}{found[1].decode()} "
 
-    async def work(_calls: object, size: int) -> None:
-        while tokens := _TOKEN.findall(await call("/v1/queues/q:claim", b'{"max":%d}' % size)):
+    async def work(_names: object, size: int) -> None:
+        while tokens := _TOKEN.findall((await call("/v1/queues/q:claim", b'{"max":%d}' % size)).body):
             await call(
                 "/v1/attempts:complete",
                 b'{"completions":[%b]}' % b",".join([b'{"token":%b,"outcome":"succeeded"}' % each for each in tokens]),
@@ -91,14 +105,15 @@ async def run_phases(folder: str, jobs: int, groups: int) -> None:
         ("", 200, 100, 1),
         ("", 20, 1, 1),
         ("batches of 100", jobs, 100, 8),
+        ("batches of 10", jobs // 2, 10, 3),
         ("one by one", jobs // LONE_SHARE, 1, 32),
     ):
-        calls = iter([_creating(f"{count}-{size}-{number}", size) for number in range(count // size)])
+        names = iter([f"{count}-{size}-{number}" for number in range(count // size)])
         for name, phase in (("create", create), ("claim and complete", work)):
             if way:  # else it only warms up
                 await asyncio.to_thread(subprocess.run, ["vgdb", f"--pid={os.getpid()}", "instrumentation", "on"], capture_output=True)
                 os.getppid()
-            await asyncio.gather(*(phase(calls, size) for _ in range(callers)))
+            await asyncio.gather(*(phase(names, size) for _ in range(callers)))
             store.scan(keys.STATE, b"", b"", 1)  # so that rows which wait are written, and counted
             if way:
                 os.getppid()
@@ -108,12 +123,16 @@ async def run_phases(folder: str, jobs: int, groups: int) -> None:
 
 
 def _creating(key: str, size: int) -> tuple[str, bytes, str]:
-    job = a_job("q", 0)
     if size == 1:
-        return "/v1/jobs", job, key
-    jobs = [b'%b,"idempotency_key":"%b-%d"}' % (job[:-1], key.encode(), place) for place in range(size)]
-    return "/v1/jobs:batch", b'{"jobs":[%b]}' % b",".join(jobs), ""
+        return "/v1/jobs", a_job("q", 0), key
+    return "/v1/jobs:batch", _batch(size).replace(b"KEY", key.encode()), ""
+
+
+@cache
+def _batch(size: int) -> bytes:
+    jobs = [b'%b,"idempotency_key":"KEY-%d"}' % (a_job("q", 0)[:-1], index) for index in range(size)]
+    return b'{"jobs":[%b]}' % b",".join(jobs)
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main(*(int(word) for word in sys.argv[1:] if word != "--own-keys"), own_keys="--own-keys" in sys.argv)

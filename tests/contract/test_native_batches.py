@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -18,7 +19,9 @@ from wheelsched.api.codec.fast_path import BATCHES, claimed_json
 from wheelsched.api.codec.idempotency import digest, plain_canonical
 from wheelsched.api.codec.job_spec import PendingCreate, parsed_spec
 from wheelsched.api.handlers import attempts, create_jobs
-from wheelsched.core.ids import keyed_job_id
+from wheelsched.core.ids import keyed_job_id, tenant_key_hash
+from wheelsched.core.limits import RETRY_KEY_PREFIX
+from wheelsched.core.placed_keys import PLACED_KEY_PATTERN
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState
@@ -120,13 +123,28 @@ def test_drafts_with_keys_and_without() -> None:
         "an error",
         ("x", 2, -1, 9, b"3", spec),
     ]
-    native.draft_many(items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, PendingCreate, keyed_job_id, digest)
+    native.draft_many(
+        items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, PendingCreate, tenant_key_hash("acme"), sha256, digest, b"r"
+    )
     assert items == [
         PendingCreate(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
         PendingCreate(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),
         "an error",
         PendingCreate(Create(b"b" * 16, "acme", "x", 2, -1, 9, 0, 60_000, spec.row, b"3", b"", 10), spec),
     ]
+
+
+@SETTINGS
+@given(
+    tenant=st.sampled_from(["a", "t" * 128]),
+    key=st.from_regex(PLACED_KEY_PATTERN, fullmatch=True) | st.from_regex("(wheelsched-retry:)?[0-9a-g]{0,17} ?[ -~]{1,3}", fullmatch=True),
+    form=st.sampled_from([b"{}", b'{"payload_ref":"blob_0123456789abcd"}', b'{"a":"\0","payload_ref":"blob_0123456789abcd"}']),
+)
+def test_ids_and_fingerprints_of_keyed_items(tenant: str, key: str, form: bytes) -> None:
+    items: list[Any] = [("mail", 0, 5, 0, b"2", parsed_spec(JobSpec()), key, form)]
+    native.draft_many(items, [], tenant, 0, 7, Create, PendingCreate, tenant_key_hash(tenant), sha256, digest, b"r")
+    assert items[0].command.job_id == keyed_job_id(tenant, key)
+    assert items[0].command.fingerprint == digest(form) + b"r" * key.startswith(RETRY_KEY_PREFIX)
 
 
 def written(value: Any, draw: Callable[[st.SearchStrategy[Any]], Any]) -> str:

@@ -58,15 +58,22 @@ class PartitionPicker:
         return [moment + chance + partition for chance in chances]
 
 
+def tenant_key_hash(tenant: str) -> hashlib.blake2b:
+    """Return a new hash object that has been fed the tenant's name, and is ready for one of its idempotency keys."""
+    hashing = _KEYED.copy()  # twice as fast as creating a new hash object
+    # A tenant's name cannot contain NUL, so different (tenant, key) pairs never give the same bytes.
+    hashing.update(f"{tenant}\0".encode())
+    return hashing
+
+
 def keyed_job_id(tenant: str, key: str) -> bytes:
     """Derive a job id from an idempotency key, so that a duplicate request reaches the same partition and row as the original.
 
     The id is a hash of the tenant and key. For a placed key (`placed_keys.py`), it is 64 bits of that hash between the time and the
     partition that the key names.
     """
-    # A tenant's name cannot contain NUL, so different (tenant, key) pairs never give the same bytes.
-    hashing = _KEYED.copy()  # twice as fast as creating a new hash object
-    hashing.update(f"{tenant}\0{key}".encode())
+    hashing = tenant_key_hash(tenant)
+    hashing.update(key.encode())
     if " " not in key or not is_placed(key):
         return hashing.digest()
     place = bytes.fromhex(key[PLACE_IN_KEY])

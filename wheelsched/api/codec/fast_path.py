@@ -7,6 +7,7 @@ name or a number with an exponent. If a function here returns None, the caller t
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -68,7 +69,7 @@ def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: di
 
 
 def build_creates(
-    items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes]
+    items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes], mark: bytes
 ) -> None:
     """Replace each tuple that `scan_jobs` left in `items` with a `PendingCreate`, in place.
 
@@ -77,9 +78,12 @@ def build_creates(
         spread_ms: The length of the window over which the batch's jobs are spread.
         order: The creation sequence number of the first item.
         digest: Computes the fingerprint of an item that has an idempotency key, from its canonical JSON.
+        mark: The suffix for the fingerprint of an item whose key is short-lived.
     """
     assert BATCHES is not None
-    BATCHES.draft_many(items, new_ids, tenant, spread_ms, order, Create, PendingCreate, ids.keyed_job_id, digest)
+    BATCHES.draft_many(
+        items, new_ids, tenant, spread_ms, order, Create, PendingCreate, ids.tenant_key_hash(tenant), hashlib.sha256, digest, mark
+    )
 
 
 def scan_completions(body: bytes, result_bytes_max: int, error_bytes_max: int, outcomes: tuple[int, ...]) -> Any:

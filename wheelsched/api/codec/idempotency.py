@@ -93,21 +93,6 @@ def lifetime_mark(node: Node, key: str) -> bytes:
     return SHORT_LIVED_MARK if _is_retry_key(key) and _cluster_format(node) >= 2 else b""
 
 
-def digest_for_keys(node: Node, keys: Iterable[str]) -> Callable[[bytes], bytes]:
-    """Return a function that fingerprints the items of a batch, whose idempotency keys are `keys`.
-
-    The function takes an item's canonical JSON, and returns its `digest` followed by the `lifetime_mark` of the item's key. Call it exactly
-    once per key, in the order of `keys`.
-    """
-    are_short_lived = [*map(_is_retry_key, keys)]
-    if not any(are_short_lived) or _cluster_format(node) < 2:
-        return digest
-    if all(are_short_lived):  # as the SDK sends a batch
-        return lambda form: digest(form) + SHORT_LIVED_MARK
-    marks = iter([SHORT_LIVED_MARK * is_short_lived for is_short_lived in are_short_lived])
-    return lambda form: digest(form) + next(marks)
-
-
 def digest(form: bytes) -> bytes:
     """Return the fingerprint of a body that is already in canonical form."""
     if form.find(b"blob_") >= 0:  # with `in`, or a longer pattern, the search would cost as much as the hash

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from itertools import compress
-from operator import itemgetter
 from typing import Any, Final
 
 from msgspec import UnsetType
@@ -16,7 +14,7 @@ from msgspec.structs import astuple, replace
 
 from wheelsched.api.codec import blob_refs, credential_detection, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
-from wheelsched.api.codec.idempotency import checked_key, digest_for_keys, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
+from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
@@ -37,8 +35,6 @@ _BATCH_OPAQUE: Final = frozenset({"jobs"})
 # Caches recent specs by the JSON of the fields that they came from, so that each is decoded and encoded only once.
 _specs: dict[bytes, ParsedSpec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
-# A scanned item with an idempotency key has eight fields. These run in C, so they add no instructions per job.
-_has_key, _key_of_item = (8).__eq__, itemgetter(6)
 
 
 async def parse_job(node: Node, request: Request) -> PendingCreate:
@@ -92,8 +88,7 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
     if unparsed:
         await _check_blobs(node, request, items, [index for index, _ in unparsed])
     new_ids = node.new_job_ids(request.tenant, sizes.count(6))
-    marked_digest = digest_for_keys(node, map(_key_of_item, compress(items, map(_has_key, sizes))))
-    fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, marked_digest)
+    fast_path.build_creates(items, new_ids, request.tenant, spread_ms, order, digest, lifetime_mark(node, limits.RETRY_KEY_PREFIX))
     return items
 
 
