@@ -11,14 +11,14 @@ import sys
 import threading
 from contextlib import suppress
 
-from wheelsched.worker import App, Job, runner
+from wheelsched.worker import App, Job, attempts
 
 SLOTS = 32
 MEMORY_MB_MAX = 200
 PROCESS_MEMORY_MB_MAX = 100
 LEAK_MB = 24
 
-runner.ABANDON_S = float(os.environ.get("FAULTS_ABANDON_S", runner.ABANDON_S))
+attempts.ABANDON_S = float(os.environ.get("FAULTS_ABANDON_S", attempts.ABANDON_S))
 app = App(slots=SLOTS, max_memory_mb=MEMORY_MB_MAX, max_memory_mb_per_process=PROCESS_MEMORY_MB_MAX, max_jobs_per_process=1_000)
 leaked: list[object] = []
 everyone = asyncio.Barrier(SLOTS)

@@ -15,11 +15,11 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
+from wheelsched.worker.attempts import timeout_of
 from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.outcomes import Postponement, StopReason, end_of
-from wheelsched.worker.runner import timeout_of
 from wheelsched.worker.task import Kind, Task, kind_of
 
 _LEASE_S: Final = 45

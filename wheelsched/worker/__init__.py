@@ -27,9 +27,10 @@ a timeout, and as released, which uses no attempt, after a shutdown.
 Each `processes=True` slot has its own subprocess, because a shared pool that loses one process fails all its jobs. The worker has its own
 thread pool, because the threads of `concurrent.futures` keep a process from exiting.
 
-Read `app.py` first, then `task.py` and `runner.py`, which claims, starts and drains. `leases.py` interprets heartbeats, `heartbeats.py`
-sends them, `lanes.py` orders the queues, and `reporter.py` reports outcomes. `handlers.py` starts coroutines and threads, `pool.py` starts
-processes, and `hooks.py` wraps them all. For code that does not stop, see `scope.py`, `leftovers.py`, `interrupts.py` and `handover.py`.
+Read `app.py` first, then `task.py` and `runner.py`, which starts and drains the worker. `claims.py` claims jobs from the queues that
+`lanes.py` orders, `attempts.py` runs them, and `reporter.py` reports their outcomes. `leases.py` interprets heartbeats, and `heartbeats.py`
+sends them. `handlers.py` starts coroutines and threads, `pool.py` starts processes, and `hooks.py` wraps them all. For code that does not
+stop, see `scope.py`, `leftovers.py`, `interrupts.py` and `handover.py`.
 """
 
 from wheelsched.worker.app import App, load_app

@@ -30,9 +30,10 @@ from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.registration import Registration, check_task
 from wheelsched.worker.router import check_vacant, joined, members_of
-from wheelsched.worker.runner import STOP_S, Limits, RestartNeeded, Runner, WorkerSettings, WorkerStatistics
+from wheelsched.worker.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
 from wheelsched.worker.scope import DefaultExecutor
+from wheelsched.worker.settings import Limits, WorkerSettings
 from wheelsched.worker.task import Kind, Producer, Task, kind_of
 
 log = structlog.get_logger("wheelsched.worker")

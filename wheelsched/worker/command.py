@@ -28,8 +28,8 @@ from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
 from wheelsched.worker.options import UsageError, WorkerOptions, add_arguments
 from wheelsched.worker.queue_settings import sync_settings
-from wheelsched.worker.runner import WorkerSettings
 from wheelsched.worker.schedules import SchedulePolicy, Synced, sync_schedules
+from wheelsched.worker.settings import WorkerSettings
 
 
 @dataclass(frozen=True, slots=True)

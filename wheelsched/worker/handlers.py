@@ -20,7 +20,7 @@ from wheelsched.worker.scope import Scope, contain, contained
 Handler = Callable[[Job], Any]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Running:
     """A running handler. `future` gets its outcome, `stop` asks it to end, and `scope` holds what it has started in this process."""
 
@@ -52,7 +52,7 @@ class Coroutines:
     def start(self, handler: Handler, job: Job) -> Running:
         scope = Scope(job)
         task = asyncio.get_running_loop().create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
-        scope.add_task(task)
+        scope.add_handler_task(task)
         return Running(task, task.cancel, scope)
 
     def close(self) -> None:

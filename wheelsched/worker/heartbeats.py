@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, Protocol
@@ -65,7 +66,10 @@ class Heartbeats:
         self._interval_ms = max(1, lease_ms // 3)
         self._owner = owner
         self._book = LeaseBook()
-        self._wake = threading.Condition()
+        self._lock = threading.RLock()
+        self._wake = threading.Condition(self._lock)
+        # When the thread will next look at the leases without being woken.
+        self._wakes_at_ms = math.inf
         self._beat_at_ms = 0
         self._beaten_at_ms = 0
         self._stopped = False
@@ -82,19 +86,21 @@ class Heartbeats:
             self._stopped = True
             self._wake.notify()
 
-    def add(self, token: str, *, expires_at_ms: int, soon: bool = False) -> None:
-        """Keep this lease. `soon`: extend it at once, because nobody knows how much of it is gone."""
+    def add(self, tokens: Iterable[str], *, expires_at_ms: int, soon: bool = False) -> None:
+        """Keep these leases. With `soon`, extend them at once, because nobody knows how much of them is gone."""
         now_ms = mono_ms()
         with self._wake:
             if not len(self._book):
                 self._beat_at_ms = now_ms + self._interval_ms
-            self._book.add(token, lease_ms=self._lease_ms, expires_at_ms=expires_at_ms)
+            for token in tokens:
+                self._book.add(token, lease_ms=self._lease_ms, expires_at_ms=expires_at_ms)
             if soon:
                 self._beat_at_ms = now_ms
-            self._wake.notify()
+            if min(self._beat_at_ms, expires_at_ms) < self._wakes_at_ms:
+                self._wake.notify()
 
     def remove(self, token: str) -> None:
-        with self._wake:
+        with self._lock:  # several times cheaper than entering the condition
             self._book.remove(token)
 
     def is_held(self, token: str) -> bool:
@@ -128,7 +134,9 @@ class Heartbeats:
                     if len(self._book) and self._beat_at_ms <= now_ms:
                         self._beaten_at_ms, self._beat_at_ms = now_ms, now_ms + self._interval_ms
                         return self._book.beats()
-                    self._wake.wait(self._wait_s(now_ms))
+                    wait_s = self._wait_s(now_ms)
+                    self._wakes_at_ms = math.inf if wait_s is None else now_ms + wait_s * 1000
+                    self._wake.wait(wait_s)
             for token in expired:
                 self._owner.on_lease_lost(token, "expired")
 

@@ -138,7 +138,7 @@ class Hooks:
 
 async def resolve(result: Any) -> Any:
     """Await `result` until it is a plain value. A decorator may return the coroutine of the function that it wraps."""
-    while inspect.isawaitable(result):
+    while result is not None and inspect.isawaitable(result):
         result = await result
     return result
 

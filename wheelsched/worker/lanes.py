@@ -20,14 +20,26 @@ REJECTED_S_MAX: Final = {400: 0.0, 401: 120.0, 403: 10.0, 404: 60.0, 405: 60.0, 
 
 @dataclass(slots=True)
 class Lane:
-    """A share of the worker's slots and the queues that may use it. Whoever holds `turn` may fill the free slots."""
+    """A share of the worker's slots and the queues that may use it. Whoever holds `turn` may fill the free slots.
+
+    Attributes:
+        running: The slots that attempts occupy.
+        claiming: The slots that are kept for the jobs of claims in flight.
+        extra_claims: How many loops claim a backlog beside the one that holds `turn`.
+    """
 
     name: str
     queues: tuple[str, ...]
     slots: int
     running: int = 0
+    claiming: int = 0
+    extra_claims: int = 0
     freed: asyncio.Event = field(default_factory=asyncio.Event)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def free(self) -> int:
+        return self.slots - self.running - self.claiming
 
 
 def lanes_of(tasks: Iterable[Task[Any]], slots: int) -> list[Lane]:
@@ -64,7 +76,7 @@ class Claimer:
     def on_claimed(self, jobs: Sequence[ClaimedJob]) -> None:
         """Move the queues that have just been served to the back, so that the queues take turns."""
         self._rejected_since_s = None
-        if not self._strict_order:
+        if not self._strict_order and len(self._order) > 1:
             for job in jobs:
                 if job.queue in self._order:
                     self._order[job.queue] = self._order.pop(job.queue)

@@ -13,7 +13,7 @@ class Leftovers:
         self._ended_at_s: dict[Scope, float] = {}
 
     def add(self, scope: Scope, now_s: float, *, abandoned: bool) -> None:
-        scope.is_closed = True
+        scope.close()
         if abandoned:
             self._abandoned.append(scope)
         elif scope.outlives_attempt():

@@ -16,6 +16,7 @@ from typing import Any, Final
 import structlog
 from structlog.typing import EventDict, WrappedLogger
 
+from wheelsched.client import ClaimedJob
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
 from wheelsched.worker import scope
 from wheelsched.worker.job import Job
@@ -27,14 +28,14 @@ _FIELDS: Final[ContextVar[dict[str, Any]]] = ContextVar("wheelsched_job", defaul
 _RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
-def bind(job: Job) -> None:
+def bind(job: Job | ClaimedJob) -> None:
     """Add the job's id, queue and attempt to what is logged from the current context. Call this wherever an attempt starts."""
     fields = _fields_of(job)
     _FIELDS.set(fields)
     structlog.contextvars.bind_contextvars(**fields)
 
 
-def _fields_of(job: Job) -> dict[str, Any]:
+def _fields_of(job: Job | ClaimedJob) -> dict[str, Any]:
     return {"job_id": job.job_id, "queue": job.queue, "attempt": job.attempt}
 
 

@@ -66,6 +66,7 @@ class Scope:
         # Whether a program was killed while the handler ran. What the handler makes of that is not a real outcome.
         self.lost_programs = False
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._handler_task: asyncio.Task[Any] | None = None
         self._calls: dict[Future[Any], Executor] = {}
         self._threads: list[weakref.ref[threading.Thread]] = []
         self._borrowed_threads: set[int] = set()
@@ -95,6 +96,18 @@ class Scope:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def add_handler_task(self, task: asyncio.Task[Any]) -> None:
+        """Add the task of an `async def` handler. It needs no callback, because `close` lets go of it."""
+        self._tasks.add(task)
+        self._handler_task = task
+
+    def close(self) -> None:
+        """Mark the attempt as ended. What its code starts from now on is not tracked."""
+        self.is_closed = True
+        if self._handler_task is not None and self._handler_task.done():
+            self._tasks.discard(self._handler_task)
+            self._handler_task = None
+
     def is_active(self) -> bool:
         """Return True if any code or program of the attempt is still running."""
         return bool(
@@ -111,6 +124,8 @@ class Scope:
         return bool(self._calls) or any(not thread.daemon for thread in self._live_threads())
 
     def outlives_attempt(self) -> bool:
+        if not (self._calls or self._threads or self._programs or self._shell_calls):
+            return False
         return self.blocks_exit() or bool(self._live_programs())
 
     def holds_default_executor(self) -> bool:

@@ -113,19 +113,20 @@ def describe_exit(code: int | None) -> str:
     return f"was killed by {name}" + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
 
 
-@contextmanager
-def forks_exit() -> Iterator[None]:
+class forks_exit:  # a context manager, and a class because it is entered for every job
     """End a child that the enclosed code has forked when it leaves the block. It would otherwise run on as a copy of the worker."""
-    pid, status = os.getpid(), 1
-    try:
-        yield
-        status = 0
-    except SystemExit as error:
-        status = error.code if isinstance(error.code, int) else int(error.code is not None)
-        raise
-    finally:
-        if os.getpid() != pid:
-            os._exit(status)
+
+    __slots__ = ("_pid",)
+
+    def __enter__(self) -> None:
+        self._pid = os.getpid()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if os.getpid() == self._pid:
+            return
+        if isinstance(error, SystemExit):
+            os._exit(error.code if isinstance(error.code, int) else int(error.code is not None))
+        os._exit(int(error is not None))
 
 
 _replaced_handlers: dict[signal.Signals, Any] = {}

@@ -22,7 +22,7 @@ from tests.support import unruly_tasks, worker_tasks
 from tests.support.fake_server import FakeJob, FakeServer
 from tests.unit.worker.test_hooks import worker_command
 from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, wait
-from wheelsched.worker import App, Job, RestartNeeded, pool, runner, scope, system
+from wheelsched.worker import App, Job, RestartNeeded, attempts, pool, runner, scope, system
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -162,7 +162,7 @@ def test_an_exit_in_a_child_task_fails_only_its_job(server: FakeServer) -> None:
 
 @pytest.mark.parametrize("kind", ["thread", "to_thread", "own thread", "deaf coroutine"])
 def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    monkeypatch.setattr(runner, "ABANDON_S", 0.1)
+    monkeypatch.setattr(attempts, "ABANDON_S", 0.1)
     app, end = app_of(server, slots=1), threading.Event()
 
     def stuck_here(job: Job) -> None:
@@ -195,7 +195,7 @@ def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monk
 
 
 def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "ABANDON_S", 0.05)
+    monkeypatch.setattr(attempts, "ABANDON_S", 0.05)
     app, end = app_of(server, max_abandoned=1), threading.Event()
     app.task("hang", timeout_s=0.1)(lambda job: end.wait())
     jobs = [server.add("hang") for _ in range(2)]
@@ -265,8 +265,8 @@ HEADER = f"""
 import asyncio, os, pathlib, sys, time
 sys.path.append({str(Path(__file__).parents[3])!r})
 from tests.support import unruly_tasks
-from wheelsched.worker import App, interrupts, runner
-runner.STOP_S, runner.ABANDON_S, interrupts.BLOCKED_S = 0.2, 0.2, 0.2
+from wheelsched.worker import App, attempts, interrupts, runner
+runner.STOP_S, attempts.ABANDON_S, interrupts.BLOCKED_S = 0.2, 0.2, 0.2
 
 def tick(job):
     while True:

@@ -24,9 +24,11 @@ from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.limits import ERROR_BYTES_MAX
 from wheelsched.worker import App, Fatal, Job, Retry, Snooze, load_app
 from wheelsched.worker import runner as runner_module
+from wheelsched.worker.attempts import Attempts
+from wheelsched.worker.claims import ClaimLoops
+from wheelsched.worker.lanes import lanes_of
 from wheelsched.worker.outcomes import describe
 from wheelsched.worker.reporter import Reporter
-from wheelsched.worker.runner import lanes_of
 from wheelsched.worker.task import Kind, Task
 
 pytestmark = pytest.mark.blocking_allowed
@@ -525,7 +527,7 @@ def test_work_finished_in_time_is_reported_though_the_node_was_away_for_longer_t
         job.lease_ends_s = time.monotonic() + 3_600
         runner = run.app._runner
         assert runner is not None
-        server.wait(lambda: not runner.is_held(job.token), "the end of the lease by the worker's count")
+        server.wait(lambda: not runner._attempts.is_held(job.token), "the end of the lease by the worker's count")
         tries = server.count("/attempts:complete")
         server.wait(lambda: server.count("/attempts:complete") > tries + 3, "more tries than one call makes")
         server.always("/attempts:complete", None)
@@ -808,14 +810,14 @@ def test_a_shutdown_drains_with_heartbeats_to_the_end(server: FakeServer) -> Non
 def test_jobs_claimed_in_the_instant_of_the_stop_are_given_back(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     app = app_of(server)
     app.task("mail")(worker_tasks.quick)
-    poll = runner_module.Runner._poll
+    poll = ClaimLoops._poll
 
     async def poll_and_stop(self: Any, lane: Any, **options: Any) -> Any:
         jobs = await poll(self, lane, **options)
-        self._begin_stop()
+        self._stop.begin_shutdown()
         return jobs
 
-    monkeypatch.setattr(runner_module.Runner, "_poll", poll_and_stop)
+    monkeypatch.setattr(ClaimLoops, "_poll", poll_and_stop)
     jobs = [server.add("mail") for _ in range(3)]
     with running(app) as run:
         run.join()
@@ -867,7 +869,7 @@ def test_a_thread_that_ends_in_the_instant_it_is_left_behind_is_reported(server:
     monkeypatch.setattr(runner_module, "STOP_S", 0.1)
     app = app_of(server, grace_s=0.0)
     started, end = threading.Event(), threading.Event()
-    count = runner_module.Runner._count
+    stop_waiting = Attempts._stop_waiting
 
     @app.task("mail")
     def work(job: Job) -> str:
@@ -875,15 +877,14 @@ def test_a_thread_that_ends_in_the_instant_it_is_left_behind_is_reported(server:
         wait(end)
         return "just in time"
 
-    def count_and_end(self: Any, name: str, by: int = 1) -> None:
-        count(self, name, by)
-        if name == "abandoned":
-            end.set()
-            # Its end is on its way to the loop, which is busy here: both come out of the same turn.
-            while not any("_set_state" in repr(handle) for handle in self._loop._ready):
-                time.sleep(0.001)
+    def end_and_stop_waiting(self: Any, attempt: Any) -> None:
+        end.set()
+        # Its end is on its way to the loop, which is busy here: both come out of the same turn.
+        while not any("_set_state" in repr(handle) for handle in self._loop._ready):
+            time.sleep(0.001)
+        stop_waiting(self, attempt)
 
-    monkeypatch.setattr(runner_module.Runner, "_count", count_and_end)
+    monkeypatch.setattr(Attempts, "_stop_waiting", end_and_stop_waiting)
     job = server.add("mail")
     with running(app) as run:
         wait(started)
