@@ -119,6 +119,19 @@ class _Ended(msgspec.Struct):
         return Completed(job_id=self.job_id, status=self.job_status, next_attempt_at=self.next_attempt_at)
 
 
+def _encode_completions(completions: Iterable[Completion]) -> list[bytes]:
+    return [
+        b'{"token":%b,"outcome":"succeeded"}' % _encode_token(each.token)
+        if each.outcome == "succeeded" and each.result is None and each.error is None and each.retry_after_s is None
+        else encode_object(each.body())
+        for each in completions
+    ]
+
+
+def _encode_token(token: str) -> bytes:
+    return msgspec.json.encode(token) if type(token) is str and token.isascii() else encode_json(token)
+
+
 def _attempt_path(token: str) -> str:
     return "/v1/attempts/" + path_segment(token)
 
@@ -300,7 +313,7 @@ class AsyncClient(EarlierAsyncClient):
             worker: The worker's name in job histories.
             fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
         """
-        ends = msgspec.Raw(b"[%b]" % b",".join([encode_object(completion.body()) for completion in completions]))
+        ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions)))
         answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker, completions=ends))
         return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
 
@@ -369,8 +382,7 @@ class AsyncClient(EarlierAsyncClient):
 
     async def complete_many(self, completions: Iterable[Completion]) -> tuple[Completed | WheelschedError, ...]:
         """Report `completions` in requests of up to 1,000. Return a `Completed` or an error for each, in order."""
-        items = [encode_object(completion.body()) for completion in completions]
-        return await self._attempts_batch("complete", "completions", items, _Ended)
+        return await self._attempts_batch("complete", "completions", _encode_completions(completions), _Ended)
 
     async def _attempts_batch(
         self, verb: str, member: str, items: Sequence[bytes], kind: type[Valued[R]]

@@ -56,7 +56,8 @@ class FlowTask(_Record, frozen=True, kw_only=True):
     finished_at: datetime | None = None
 
 
-class Job(_Record, frozen=True, kw_only=True):
+# Jobs come by the thousand and hold only JSON values, so the garbage collector need not scan them.
+class Job(_Record, frozen=True, kw_only=True, gc=False):
     """A job's state at the time of the response.
 
     Attributes:
@@ -242,7 +243,7 @@ class SigningSecret(_Record, frozen=True, kw_only=True):
     expires_at: datetime | None = None
 
 
-class ClaimedJob(_Record, frozen=True, kw_only=True):
+class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     """A job that is leased to the caller.
 
     Attributes:

@@ -7,10 +7,10 @@ attempt that was stopped, or whose job is released, gets a task to wind it up.
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections import Counter
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
@@ -37,6 +37,8 @@ log = structlog.get_logger("wheelsched.worker")
 
 # How long a handler may run on after its attempt has timed out or lost its lease. Then its slot is given to another job.
 ABANDON_S: Final = 10.0
+# Reports without a response beyond this many, or the slots if they are more, hold up claims: the server is behind.
+REPORTS_PENDING_MAX: Final = 100
 
 _COUNTER_BY_OUTCOME: Final = {
     "succeeded": "succeeded",
@@ -69,14 +71,14 @@ class _Attempt:
     running: Running
     future: asyncio.Future[Any]
 
-    def __init__(self, claimed: ClaimedJob, task: Task[Any], lane: Lane, timeout_s: float | None, signs: Signs) -> None:
+    def __init__(self, claimed: ClaimedJob, task: Task[Any], lane: Lane, timeout_s: float | None, signs: Signs, context: Context) -> None:
         self.claimed = claimed
         self.task = task
         self.lane = lane
         self.timeout_s = timeout_s
         self.signs = signs
         self.job: Job = Job(claimed, signs)
-        self.context = contextvars.copy_context()
+        self.context = context
 
     def stop_reason(self, now_ms: int) -> StopReason | None:
         """Return why the handler may have ended early. It sees the signs before the loop does, which it may have been blocking."""
@@ -120,6 +122,7 @@ class Attempts:
         self._lease_ms = max(1, round(settings.lease_s * 1000))
         self._wait_ms = round(settings.wait_s * 1000)
         self.tasks = tasks
+        self.reports_pending_max = max(REPORTS_PENDING_MAX, settings.slots)
         self.heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self.reporter = Reporter(client.complete_many, self)
         self.failures = FailureLog()
@@ -141,11 +144,11 @@ class Attempts:
     def start(self, jobs: Sequence[ClaimedJob], lane: Lane, *, asked_at_ms: int) -> None:
         """Start the handlers for the jobs of a claim that was sent at `asked_at_ms`."""
         now_ms, report_progress, attempts = mono_ms(), self.heartbeats.report_progress, {}
-        for claimed in jobs:
+        for claimed, context in zip(jobs, logs.contexts_for(jobs), strict=True):
             task = self.tasks[claimed.queue]._for_job(claimed)
             timeout_s = timeout_of(claimed, task)
             signs = Signs(None if timeout_s is None else now_ms + round(timeout_s * 1000), partial(report_progress, claimed.lease_token))
-            attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs)
+            attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
         self._by_token.update(attempts)
         # The lease counts from some instant between request and response. If the response took long to arrive, nobody knows how much is
         # gone, so the first heartbeat goes out at once and says whether the lease is still ours.
@@ -166,7 +169,6 @@ class Attempts:
         if is_traced:
             attempt.span = ExitStack()
             attempt.span.enter_context(tracing.processing(attempt.claimed))
-        logs.bind(attempt.claimed)
         attempt.running = self._start_handler(attempt) if attempt.claimed.payload_ref is None else self._fetch_and_start(attempt)
         attempt.future = attempt.running.future
 
@@ -240,6 +242,8 @@ class Attempts:
         if type(end) is Completion:
             self._report(attempt, attempt.future, end)
             self._free(attempt)
+            # The attempt is kept until it is reported. What it no longer needs should not stay for the garbage collector to scan.
+            del attempt.job, attempt.running, attempt.future, attempt.context
         else:
             self._finish_later(attempt, self._settle(attempt, attempt.future, end, is_left=False))
 
@@ -441,8 +445,9 @@ class Attempts:
         attempt = self._by_token.pop(completion.token)
         claimed, outcome = attempt.claimed, completion.outcome
         self.heartbeats.remove(completion.token)
-        for lane in self._lanes:
-            lane.freed.set()  # they may have waited for the reports
+        if self.reporter.pending + 1 >= self.reports_pending_max:
+            for lane in self._lanes:
+                lane.freed.set()  # they may have waited for the reports
         if outcome != "succeeded" or completion.error is not None:
             self.failures.on_reported(claimed, completion, answer)
         if answer is None:

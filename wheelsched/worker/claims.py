@@ -22,8 +22,6 @@ from wheelsched.worker.stop_state import StopState
 
 log = structlog.get_logger("wheelsched.worker")
 
-# Reports without a response beyond this many, or the slots if they are more, hold up claims: the server is behind.
-REPORTS_PENDING_MAX: Final = 100
 # A response without jobs that comes sooner than this was no wait: a paused queue, a node that drains.
 EMPTY_ANSWER_MS_MIN: Final = 100
 SLOTS_WARNING_S: Final = 60.0
@@ -134,7 +132,7 @@ class ClaimLoops:
             await self._attempts.release(claimed)
 
     def _is_server_behind(self) -> bool:
-        return self._reporter.pending >= max(REPORTS_PENDING_MAX, self._settings.slots)
+        return self._reporter.pending >= self._attempts.reports_pending_max
 
     async def _wait_slots(self, lane: Lane) -> bool:
         """Wait until the lane may claim. Return False if the worker is stopping."""

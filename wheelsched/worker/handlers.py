@@ -9,13 +9,14 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from types import CoroutineType
 from typing import Any, Protocol
 
 from wheelsched.worker import system
-from wheelsched.worker.hooks import Hooks
+from wheelsched.worker.hooks import Hooks, resolve
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Stopped
-from wheelsched.worker.scope import Scope, contain, contained
+from wheelsched.worker.scope import Scope, contain, containing
 
 Handler = Callable[[Job], Any]
 
@@ -44,14 +45,19 @@ class Coroutines:
 
     def __init__(self, hooks: Hooks | None = None) -> None:
         self._hooks = hooks or Hooks()
+        self._loop = asyncio.get_running_loop()
 
     async def _call(self, handler: Handler, job: Job, scope: Scope) -> Any:
         scope.enter()
-        return await contained(self._hooks.call(handler, job))
+        with containing():
+            result = self._hooks.call(handler, job) if self._hooks.around else handler(job)
+            if type(result) is CoroutineType:  # the usual case, without the cost of `resolve`
+                result = await result
+            return None if result is None else await resolve(result)
 
     def start(self, handler: Handler, job: Job) -> Running:
         scope = Scope(job)
-        task = asyncio.get_running_loop().create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
+        task = self._loop.create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
         scope.add_handler_task(task)
         return Running(task, task.cancel, scope)
 

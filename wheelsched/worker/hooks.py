@@ -87,8 +87,6 @@ class Hooks:
 
     async def call(self, handler: Callable[[Job], Any], job: Job) -> Any:
         """Run an `async def` handler inside the around hooks, all in the current task."""
-        if not self.around:
-            return await resolve(handler(job))
         result = None  # It stays so if a hook suppresses the handler's exception.
         async with AsyncExitStack() as stack:
             for hook in self.around:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, Generic, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, overload
 
 from wheelsched.client import ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
@@ -73,9 +73,9 @@ class Job(Generic[P_co]):
     def __init__(self, claimed: ClaimedJob, signs: Signs) -> None:
         self._claimed = claimed
         self._signs = signs
-        self._payload: list[Any] = []
+        self._payload: tuple[Any, ...] = ()  # the decoded payload, once it is needed
         self._producer: Producer | None = None
-        self._state = SimpleNamespace()
+        self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (_copy, (self._claimed, self._signs.deadline_ms))
@@ -87,12 +87,15 @@ class Job(Generic[P_co]):
     def payload(self) -> P_co:
         """The payload, as the type that the handler declares, or else as plain JSON values. Integers of any size are exact."""
         if not self._payload:
-            self._payload.append(self._claimed.payload)
-        return cast("P_co", self._payload[0])
+            self._payload = (self._claimed.payload,)
+        payload: P_co = self._payload[0]
+        return payload
 
     @property
     def state(self) -> SimpleNamespace:
         """A namespace for this attempt alone, in which an `@app.around` hook can leave objects for the handler."""
+        if self._state is None:
+            self._state = SimpleNamespace()
         return self._state
 
     @property

@@ -8,11 +8,11 @@ node that is away for a second comes back to leases that are good for many more.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+import msgspec
 
 
-@dataclass(slots=True)
-class HeldLease:
+class HeldLease(msgspec.Struct, gc=False):
     token: str
     lease_ms: int
     expires_at_ms: int

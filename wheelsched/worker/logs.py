@@ -10,7 +10,8 @@ import functools
 import logging
 import os
 import sys
-from contextvars import ContextVar
+from collections.abc import Iterable
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final
 
 import structlog
@@ -24,15 +25,28 @@ from wheelsched.worker.job import Job
 # Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
 _VARIABLE: Final = "_WHEELSCHED_WORKER_LOGS"
 _NO_JOB: Final[dict[str, Any]] = {"job_id": None, "queue": None, "attempt": None}
-_FIELDS: Final[ContextVar[dict[str, Any]]] = ContextVar("wheelsched_job", default=_NO_JOB)
+_JOB: Final[ContextVar[tuple[str, str, int] | None]] = ContextVar("wheelsched_job", default=None)
 _RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 
 
-def bind(job: Job | ClaimedJob) -> None:
+def bind(job: Job) -> None:
     """Add the job's id, queue and attempt to what is logged from the current context. Call this wherever an attempt starts."""
-    fields = _fields_of(job)
-    _FIELDS.set(fields)
-    structlog.contextvars.bind_contextvars(**fields)
+    _JOB.set((job.job_id, job.queue, job.attempt))
+    structlog.contextvars.bind_contextvars(**_fields_of(job))
+
+
+def contexts_for(jobs: Iterable[ClaimedJob]) -> list[Context]:
+    """Return a copy of the current context for each job, as `bind` would leave it. The fields that jobs share are bound only once."""
+    contexts = []
+    shared: dict[tuple[str, int], Context] = {}
+    for job in jobs:
+        if (base := shared.get(key := (job.queue, job.attempt))) is None:
+            base = shared[key] = copy_context()
+            job_id = base.run(structlog.contextvars.bind_contextvars, **_fields_of(job))["job_id"].var
+        contexts.append(context := base.copy())
+        context.run(job_id.set, job.job_id)
+        context.run(_JOB.set, (job.job_id, *key))
+    return contexts
 
 
 def _fields_of(job: Job | ClaimedJob) -> dict[str, Any]:
@@ -41,10 +55,11 @@ def _fields_of(job: Job | ClaimedJob) -> dict[str, Any]:
 
 def _current_fields() -> dict[str, Any]:
     """Return the fields of the calling code's job. A thread that a handler starts has no copy of its context, but is in its scope."""
-    fields = _FIELDS.get()
-    if fields is _NO_JOB and (attempt := scope.current()) is not None and attempt.job is not None:
+    if (values := _JOB.get()) is not None:
+        return dict(zip(_NO_JOB, values, strict=True))
+    if (attempt := scope.current()) is not None and attempt.job is not None:
         return _fields_of(attempt.job)
-    return fields
+    return _NO_JOB
 
 
 def choose(level: str | None, format: str) -> None:

@@ -139,13 +139,15 @@ class UnstorableResult:
 
 def succeeded(token: str, result: Any) -> Completion:
     """The end of a handler that returned. Never raises: what one handler gives is not to end the worker."""
+    if result is None:
+        return Completion(token, "succeeded")
     if isinstance(result, UnstorableResult):
         return without_result(token, result.reason)
     if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
         message = f"the handler returned a {type(result).__name__} object, so its code has not run"
         return Completion(token, "fatal_failure", error={"type": RESULT_REFUSED, "message": message})
     try:
-        return Completion(token, "succeeded", result=None if result is None else _encode_result(result))
+        return Completion(token, "succeeded", result=_encode_result(result))
     except Exception as error:  # also a dictionary that another thread changes meanwhile
         return without_result(token, f"the handler's result is not JSON: {message_of(error)}")
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from random import Random
 from typing import Final, Protocol, TypeVar
+
+import msgspec
 
 from wheelsched.client import Backoff, Completed, Completion
 from wheelsched.core.errors import InvalidRequest, NotFound, PayloadTooLarge, StaleLease, WheelschedError
@@ -40,8 +41,7 @@ class ReportOwner(Protocol):
         ...
 
 
-@dataclass(slots=True)
-class _Report:
+class _Report(msgspec.Struct, gc=False):
     completion: Completion
     submitted_s: float
     tries: int = 0
@@ -61,8 +61,9 @@ class _Line:
         return len(self._reports)
 
     def put(self, report: _Report) -> None:
+        if not self._reports:
+            self._filled.set()
         self._reports.append(report)
-        self._filled.set()
 
     async def wait_batch(self) -> list[_Report]:
         """The next batch, with room for it taken; empty where a claim has taken it along."""
@@ -96,11 +97,14 @@ class Reporter:
         self._settled = asyncio.Event()
         self._settled.set()
         self.pending = 0
+        self._now_s: Callable[[], float]  # the loop's clock: finding the loop costs a system call, so not each report does
 
     def submit(self, completion: Completion) -> None:
+        if not self.pending:
+            self._settled.clear()
+            self._now_s = asyncio.get_running_loop().time
         self.pending += 1
-        self._settled.clear()
-        self._first.put(_Report(completion, asyncio.get_running_loop().time()))
+        self._first.put(_Report(completion, self._now_s()))
 
     @property
     def has_unsent(self) -> bool:

@@ -277,13 +277,21 @@ def contain(error: BaseException) -> BaseException:
     return contained
 
 
+class containing(system.forks_exit):  # a context manager
+    """Turn an exception that would end the event loop into an ordinary one, and end a forked child as `forks_exit` does."""
+
+    __slots__ = ()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        system.forks_exit.__exit__(self, kind, error, trace)
+        if error is not None and isinstance(error, SystemExit | KeyboardInterrupt):
+            raise contain(error) from error
+
+
 async def contained(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Await `coroutine`, and turn an exception that would end the event loop into an ordinary one."""
-    try:
-        with system.forks_exit():
-            return await coroutine
-    except (SystemExit, KeyboardInterrupt) as error:
-        raise contain(error) from error
+    """Await `coroutine` inside `containing`."""
+    with containing():
+        return await coroutine
 
 
 @contextmanager

@@ -113,16 +113,21 @@ def describe_exit(code: int | None) -> str:
     return f"was killed by {name}" + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
 
 
+# Grows in the child of each fork. Looking at it is much cheaper than the system call that returns the pid.
+_forks: list[None] = []
+os.register_at_fork(after_in_child=lambda: _forks.append(None))
+
+
 class forks_exit:  # a context manager, and a class because it is entered for every job
     """End a child that the enclosed code has forked when it leaves the block. It would otherwise run on as a copy of the worker."""
 
-    __slots__ = ("_pid",)
+    __slots__ = ("_fork_count",)
 
     def __enter__(self) -> None:
-        self._pid = os.getpid()
+        self._fork_count = len(_forks)
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if os.getpid() == self._pid:
+        if len(_forks) == self._fork_count:
             return
         if isinstance(error, SystemExit):
             os._exit(error.code if isinstance(error.code, int) else int(error.code is not None))

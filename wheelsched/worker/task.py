@@ -133,7 +133,7 @@ class Task(Generic[R, P]):
         job._producer = self._producer
         if (schema := self._types.payload) is not None:
             try:
-                job._payload = [schema.decode(job.payload_raw)]
+                job._payload = (schema.decode(job.payload_raw),)
             except ValueError as error:
                 raise Fatal({"type": "InvalidPayload", "message": self._mismatch(error)}) from None
 
