@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -22,7 +22,6 @@ from wheelsched.core.limits import DEPTH_MAX
 T = TypeVar("T")
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MS: Final = timedelta(milliseconds=1)
 
 # Of one value; a batch puts three levels around it.
 _DEPTH_MAX: Final = DEPTH_MAX - 3
@@ -160,7 +159,8 @@ def format_instant(at: datetime | str) -> str:
         return at
     if at.tzinfo is None or at.utcoffset() is None:
         raise ValueError(f"{at.isoformat()} has no time zone; use datetime(..., tzinfo=timezone.utc) or a ZoneInfo")
-    return instants.format_instant(-((_EPOCH - at) // _MS))
+    since = at - _EPOCH
+    return instants.format_instant((since.days * 86_400 + since.seconds) * 1000 - -since.microseconds // 1000)
 
 
 def path_segment(text: str) -> str:

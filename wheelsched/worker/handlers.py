@@ -57,8 +57,7 @@ class Coroutines:
 
     def start(self, handler: Handler, job: Job) -> Running:
         scope = Scope(job)
-        task = self._loop.create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
-        scope.add_handler_task(task)
+        task = scope.handler_task = self._loop.create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
         return Running(task, task.cancel, scope)
 
     def close(self) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from wheelsched.worker import system
 from wheelsched.worker.job import Job
@@ -54,29 +54,49 @@ class DefaultExecutor(ThreadPoolExecutor):
     """The executor behind `asyncio.to_thread`, in a loop that the worker owns."""
 
 
+class _OnFirstUse(Generic[T]):
+    """A collection of a `Scope` that is created when it is first used, by any thread. Most handlers start nothing, and need none."""
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        self._make = make
+
+    def __set_name__(self, _owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, scope: Scope | None, _owner: type) -> T:
+        if scope is None:  # a tool is inspecting the class
+            raise AttributeError(self._name)
+        scope._has_collections = True
+        collection: T = vars(scope).setdefault(self._name, self._make())
+        return collection
+
+
 class Scope:
     """Everything that one attempt has started. Any thread may add to it, and the loop stops it."""
 
+    is_closed = False
+    # The task that runs the coroutine which a handler in a thread has returned, if there is one.
+    main_task: asyncio.Task[Any] | None = None
+    is_interrupted = False
+    # Whether a program was killed while the handler ran. What the handler makes of that is not a real outcome.
+    lost_programs = False
+    # The task of an `async def` handler.
+    handler_task: asyncio.Task[Any] | None = None
+    _has_collections = False
+    _tasks = _OnFirstUse[set[asyncio.Task[Any]]](set)
+    _calls = _OnFirstUse[dict[Future[Any], Executor]](dict)
+    _threads = _OnFirstUse[list[weakref.ref[threading.Thread]]](list)
+    _borrowed_threads = _OnFirstUse[set[int]](set)
+    _programs = _OnFirstUse[dict[system.ProcessId, weakref.ref[Any]]](dict)
+    _pools = _OnFirstUse[list[weakref.ref[multiprocessing.pool.Pool]]](list)
+    # For each thread inside `os.system`, the children that it had before.
+    _shell_calls = _OnFirstUse[dict[int, list[int]]](dict)
+    _terminated = _OnFirstUse[set[system.ProcessId]](set)
+    _prune_at = _PRUNE_AT
+    _interrupted_on: asyncio.AbstractEventLoop | None = None
+
     def __init__(self, job: Job | None = None) -> None:
         self.job = job
-        self.is_closed = False
-        # The task that runs the handler's own coroutine, if there is one.
-        self.main_task: asyncio.Task[Any] | None = None
-        self.is_interrupted = False
-        # Whether a program was killed while the handler ran. What the handler makes of that is not a real outcome.
-        self.lost_programs = False
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._handler_task: asyncio.Task[Any] | None = None
-        self._calls: dict[Future[Any], Executor] = {}
-        self._threads: list[weakref.ref[threading.Thread]] = []
-        self._borrowed_threads: set[int] = set()
-        self._programs: dict[system.ProcessId, weakref.ref[Any]] = {}
-        self._pools: list[weakref.ref[multiprocessing.pool.Pool]] = []
-        # For each thread inside `os.system`, the children that it had before.
-        self._shell_calls: dict[int, list[int]] = {}
-        self._terminated: set[system.ProcessId] = set()
-        self._prune_at = _PRUNE_AT
-        self._interrupted_on: asyncio.AbstractEventLoop | None = None
 
     def enter(self) -> None:
         """Make this the scope of the current context."""
@@ -96,24 +116,21 @@ class Scope:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def add_handler_task(self, task: asyncio.Task[Any]) -> None:
-        """Add the task of an `async def` handler. It needs no callback, because `close` lets go of it."""
-        self._tasks.add(task)
-        self._handler_task = task
-
     def close(self) -> None:
         """Mark the attempt as ended. What its code starts from now on is not tracked."""
         self.is_closed = True
-        if self._handler_task is not None and self._handler_task.done():
-            self._tasks.discard(self._handler_task)
-            self._handler_task = None
+        if self.handler_task is not None and self.handler_task.done():
+            self.handler_task = None  # Its context refers to this scope.
+
+    def _live_tasks(self) -> list[asyncio.Task[Any]]:
+        return [task for task in (self.handler_task, *self._tasks) if task is not None and not task.done()]
 
     def is_active(self) -> bool:
         """Return True if any code or program of the attempt is still running."""
         return bool(
             self._borrowed_threads
             or self._calls
-            or any(not task.done() for task in self._tasks)
+            or self._live_tasks()
             or self._live_threads()
             or self._live_programs()
             or any(map(system.is_running, self._terminated))
@@ -124,9 +141,7 @@ class Scope:
         return bool(self._calls) or any(not thread.daemon for thread in self._live_threads())
 
     def outlives_attempt(self) -> bool:
-        if not (self._calls or self._threads or self._programs or self._shell_calls):
-            return False
-        return self.blocks_exit() or bool(self._live_programs())
+        return self._has_collections and (self.blocks_exit() or bool(self._live_programs()))
 
     def holds_default_executor(self) -> bool:
         return any(isinstance(executor, DefaultExecutor) and call.running() for call, executor in self._calls.copy().items())
@@ -144,7 +159,7 @@ class Scope:
 
     def stop(self) -> None:
         """Cancel the tasks and the executor calls that have not begun, and terminate the programs. Threads cannot be stopped."""
-        for task in list(self._tasks):
+        for task in self._live_tasks():
             task.cancel()
         for call in self._calls.copy():
             call.cancel()
@@ -174,7 +189,7 @@ class Scope:
         frames = sys._current_frames()
         threads = [*self._borrowed_threads, *(thread.ident for thread in self._live_threads())]
         stacks = [traceback.extract_stack(frames[thread], _FRAMES_MAX) for thread in threads[:_STACKS_MAX] if thread in frames]
-        stacks += [_stack_of(task) for task in list(self._tasks)[:_STACKS_MAX] if not task.done()]
+        stacks += [_stack_of(task) for task in self._live_tasks()[:_STACKS_MAX]]
         return "\n".join("Still running (most recent call last):\n" + "".join(stack.format()) for stack in stacks)
 
     def _terminate(self, pids: list[int]) -> None:
