@@ -43,6 +43,12 @@ class _Batch:
         self.size_bytes = 0
         self.task: asyncio.Task[None] | None = None
 
+    def on_sent(self, task: asyncio.Task[None]) -> None:
+        """Leave no caller waiting if the request was cancelled, as when a program cancels all tasks."""
+        if task.cancelled():
+            for future in self.futures:
+                future.cancel()
+
 
 class AutoBatcher:
     """Collects the concurrent creates of one `AsyncClient`."""
@@ -93,6 +99,7 @@ class AutoBatcher:
         else:
             # The request belongs to no caller. In a caller's context, a worker would cancel it when it stops that caller's handler.
             batch.task = batch.loop.create_task(self._send(batch), name="wheelsched create batch", context=contextvars.Context())
+            batch.task.add_done_callback(batch.on_sent)
 
     async def _send(self, batch: _Batch) -> None:
         are_wanted = [not future.cancelled() for future in batch.futures]
@@ -104,10 +111,6 @@ class AutoBatcher:
             for future in futures:
                 if not future.done():
                     future.set_exception(error)
-        except asyncio.CancelledError:
-            for future in futures:
-                future.cancel()
-            raise
 
     async def _request(self, items: Sequence[bytes], loop: asyncio.AbstractEventLoop) -> Sequence[Job | WheelschedError | None]:
         transport, body = self._calls.transport, b'{"jobs":[%b]}' % b",".join(items)
