@@ -170,7 +170,7 @@ class LogWatcher:
             return response
 
         async def syncing(participant: PromotionParticipant) -> None:
-            await self._pass(f"{self._request[regions.name_of_running()]} written")
+            await self._pass(f"{self._request.get(regions.name_of_running())} written")
             await sync(participant)
 
         patch.setattr(Raft, "_lead", leading)

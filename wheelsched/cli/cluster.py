@@ -283,8 +283,10 @@ def promote(session: Session, force: bool, without: tuple[str, ...], hold: bool,
         session.output.say("writes acknowledged after a group's time may be lost; repeat them with the same idempotency keys")
     else:
         session.output.say(f"era {found['era']} has begun; the voters are moving to this side")
-    if hold:
+    if found["held"]:
         session.output.say("the cluster is on hold; start its jobs with `wheelsched cluster release`")
+    elif hold:
+        session.output.say("warning: the cluster is not on hold, because it had been promoted before this command")
     if watch:
         _watch_until(session, _promotion_progress, lambda now: now["era"] >= found["era"] and _is_promoted(now))
         session.output.say("done")

@@ -19,8 +19,10 @@ class Promotion(Struct, frozen=True, kw_only=True):
 
     Attributes:
         era: A number that grows with every promotion.
+        held: Whether the cluster is on hold, and starts no jobs.
         groups: What each group has kept. This is empty for a planned promotion, which loses nothing.
     """
 
     era: int
+    held: bool
     groups: tuple[PromotedGroup, ...]

@@ -77,6 +77,7 @@ class Node(Components):
         self.leaders.serve_raw(membership.METHODS, lambda _sender, method, body: membership.answer(method, body))
         self.promotion = promotion
         if promotion is not None:
+            self.background_tasks["standby saves"] = promotion.local.run
             self.leaders.serve_raw(promotion.local.METHODS, lambda _sender, method, body: promotion.local.answer(method, body))
 
     @property

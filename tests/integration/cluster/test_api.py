@@ -289,6 +289,23 @@ def test_watching_tells_what_moves_and_ends_when_it_is_done(fake: ScriptedNode, 
     assert out.splitlines()[1:] == ["n2: draining, leads 2, holds 5 groups", "n2: draining, leads 0, holds 5 groups", "done"]
 
 
+def test_a_forced_promotion_shows_what_was_kept_and_waits_for_leaders(
+    fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    led = a_document(n1=("active", 1, 1)) | {"era": 1}
+    documents = iter([led | {"groups": [led["groups"][0] | {"leader": None}]}, led])
+    outcome = {"era": 1, "held": False, "groups": [{"group": "0", "complete_until": "2026-01-03T04:05:06.007Z"}]}
+    fake.answers["POST", "/v1/cluster:promote"] = (202, outcome)
+    fake.answers["GET", "/v1/cluster"] = (200, lambda _path: next(documents))
+    code, out, _ = call("cluster", "promote", "--force", "--hold", "--watch", "--url", fake.url)
+    assert code == 0
+    assert "2026-01-03T04:05:06.007Z" in out and "the cluster is not on hold" in out
+    assert out.splitlines()[-3:] == ["0 of 1 groups have moved", "1 of 1 groups have moved", "done"]
+    code, _, error = call("cluster", "promote", "--without", "s3", "--url", fake.url)
+    assert code == 2 and "--without needs --force" in error
+
+
 def test_a_node_is_drained_when_others_hold_what_it_held(fake: ScriptedNode, call: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     """Few groups change at a time, and between them nothing is under way."""
     monkeypatch.setattr(time, "sleep", lambda _: None)

@@ -52,7 +52,7 @@ async def test_a_cluster_is_held_and_released_and_goes_back_to_the_old_machine()
         await asyncio.sleep(1)
         await regions.kill("n1")
         outcome = await promote(regions, "s1", hold=True)
-        assert (outcome["era"], [group["group"] for group in outcome["groups"]]) == (1, ["0", "1", "meta"])
+        assert (outcome["era"], outcome["held"], [group["group"] for group in outcome["groups"]]) == (1, True, ["0", "1", "meta"])
         await regions.settle("s1")
         assert await promote(regions, "s1") == outcome
         assert await claim(regions, "s1") == []
@@ -75,7 +75,9 @@ async def test_a_cluster_is_held_and_released_and_goes_back_to_the_old_machine()
         regions.wipe("n1")
         await regions.add("n1", at="s1", standby=True)
         await regions.settle("s1", lambda cluster: len(cluster["nodes"]) == 2)
-        assert await regions.call("n1", "POST", "/v1/cluster:promote") == {"era": 2, "groups": []}
+        with pytest.raises(InvalidRequest, match="s1 is not a standby node"):
+            await promote(regions, "s1")
+        assert await regions.call("n1", "POST", "/v1/cluster:promote") == {"era": 2, "held": False, "groups": []}
         await regions.settle("n1", lambda cluster: {group["leader"] for group in cluster["groups"]} == {"n1"})
 
         # The node that was once promoted by force can be promoted again.
@@ -133,7 +135,9 @@ async def test_the_lag_limit_stops_the_active_side_until_it_is_lifted() -> None:
         async def takes_writes() -> bool:
             try:
                 await regions.call("n1", "POST", "/v1/jobs", {"queue": "q"})
-            except Unavailable:
+            except Unavailable as error:
+                if "cluster.standby_lag_max_s" not in error.detail:
+                    raise
                 return False
             return True
 
@@ -152,6 +156,13 @@ async def test_the_lag_limit_stops_the_active_side_until_it_is_lifted() -> None:
         regions.links.heal()
         await regions.until(lambda: regions.nodes["n1"].replicas.leads(0), "the_group_resumes")
         assert await takes_writes()
+        await regions.kill(*NEW)
+        await asyncio.sleep(5)
+        assert not await takes_writes()
+        for name in NEW:
+            await regions.call("n1", "DELETE", f"/v1/cluster/nodes/{name}?force=true")
+        await regions.until(lambda: regions.nodes["n1"].replicas.leads(0), "the_group_resumes")
+        assert await takes_writes()
 
 
 async def test_a_long_lag_limit_tells_the_caller_when_to_come_back() -> None:
@@ -165,3 +176,27 @@ async def test_a_long_lag_limit_tells_the_caller_when_to_come_back() -> None:
         await asyncio.sleep(8)
         assert (await promote(regions, "s1"))["era"] == 1
         await regions.until(lambda: "n1" in regions.ended, "the_old_side_stops", within_s=5)
+
+
+async def test_with_a_lag_limit_an_old_write_survives_a_crash_of_the_standby_nodes_too() -> None:
+    """A replica saves its commit index with the next entry, and a quiet group has none."""
+    async with open_regions(active=1, standby=1, group_count=1, lag_max_s=5) as regions:
+        job = await regions.call("n1", "POST", "/v1/jobs", {"queue": "q", "delay_s": 3_600})
+        await asyncio.sleep(5)
+        await regions.kill("n1", "s1")
+        await regions.start("s1")
+        await promote(regions, "s1")
+        await regions.settle("s1")
+        assert (await regions.call("s1", "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "SCHEDULED"
+
+
+async def test_an_empty_node_joins_a_cluster_whose_members_have_all_been_added_again() -> None:
+    """No member then has the raft id that the settings imply."""
+    async with open_regions(active=1, standby=1, group_count=1) as regions:
+        for era, (old, new) in enumerate([("n1", "s1"), ("s1", "n1")], 1):
+            await regions.kill(old)
+            assert (await promote(regions, new))["era"] == era
+            await regions.settle(new)
+            regions.wipe(old)
+            await regions.add(old, at=new, standby=True)
+            await regions.settle(new, lambda cluster: len(cluster["nodes"]) == 2)

@@ -1,10 +1,11 @@
-"""The choice of the copy from which a group continues, and the entries that promote it."""
+"""The choice of the copy from which a group continues, the entries that promote it, and the nodes that are then shut out."""
 
 from __future__ import annotations
 
 import pytest
 
 from wheelsched.cluster.promotion.plan import CopyReport, plan_group, promotion_entries
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionFence, make_hello
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.commands import Promote, RaiseFormat, decode_entry
 from wheelsched.model.promotion import TERMS_PER_ERA, Seal
@@ -83,3 +84,22 @@ def test_a_seal_never_lets_a_node_back_in_or_drops_the_hold() -> None:
     assert not seal_of(4, 6).may_replace(fewer)
     assert not fewer.may_replace(Seal(1, fewer.nodes, fewer.left_out, OLD_SIDE, hold=True))
     assert Seal(2, (4, 5, 6), {}, {}).may_replace(fewer)
+
+
+@pytest.mark.parametrize(
+    ("raft_id", "era", "cluster_id", "is_final", "code"),
+    [
+        (1, 0, b"c", False, "sealed"),
+        (1, 0, b"c", True, "removed"),
+        (1, 1, b"c", True, "removed"),  # it was sealed, and then left out
+        (9, 0, b"c", True, "removed"),  # it joined the old side at the last moment
+        (9, 1, b"c", True, None),  # it joined the new side, which this node has not heard yet
+        (1, 0, b"", True, None),  # it comes back empty
+    ],
+)
+def test_only_the_excluded_and_the_unknown_of_earlier_eras_are_shut_out(
+    raft_id: int, era: int, cluster_id: bytes, is_final: bool, code: str | None
+) -> None:
+    identity = HandshakeIdentity("prod", "n", raft_id, b"i", 4, 1_024, cluster_id, era=era)
+    refusal = PromotionFence(OLD_SIDE, is_final).refusal(1, make_hello(identity, expects=4, nonce=b"", bulk=False), is_peer=False)
+    assert (refusal and refusal.code) == code

@@ -331,6 +331,11 @@ def test_replication_factor_fits_the_nodes(write, factor: str, told: str) -> Non
     assert told in faults_of(write(THREE), overrides={"cluster.replication_factor": factor})[0]
 
 
+@pytest.mark.parametrize(("seconds", "told"), [("4", "use 5 to 3,600, or 0 for no limit"), ("3601", "is above 3")])
+def test_the_standby_lag_limit_has_bounds(write, seconds: str, told: str) -> None:
+    assert told in faults_of(write(THREE), overrides={"cluster.standby_lag_max_s": seconds})[0]
+
+
 def test_tls_needs_all_three_files() -> None:
     told = "cluster.tls.key_file and cluster.tls.ca_file are empty; mutual TLS needs all three files"
     assert told in faults_of(None, overrides={"cluster.tls.cert_file": "a.pem"})[0]

@@ -15,6 +15,7 @@ from wheelsched.core.ids import group_of, schedule_partition
 from wheelsched.model import events, keys
 from wheelsched.model.blobs import naming_key
 from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.model.promotion import promotion_key
 from wheelsched.services.backup import BackupUnusable
 from wheelsched.services.backup.data_dirs import check_backup, fill_node
 from wheelsched.services.backup.split import GroupSplitter, groups_from
@@ -80,6 +81,10 @@ def test_every_kind_of_row_has_a_place(replayed):
         if key.startswith(keys.group_prefix(DATA)) and family in (keys.SCHEDULES, keys.META):
             placed[family, key[2:3]] += len(list(splitter.split(RowsChunk(family, [(key, value)], 0))))
     assert len(placed) >= 10 and all(placed.values())
+
+
+def test_the_record_of_a_forced_promotion_stays_with_the_old_cluster():
+    assert not all_rows(split({keys.META: {promotion_key(0): b"row"}}, 1, 2))[keys.META]
 
 
 def test_an_unknown_kind_of_row_is_refused_instead_of_dropped():

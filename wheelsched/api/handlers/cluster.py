@@ -88,12 +88,13 @@ async def promote(node: Node, request: Request) -> Response:
         if without or model.hold is True:
             field = "without" if without else "hold"
             raise invalid(f"/{field}", f"{field} needs force; a planned promotion uses every node and interrupts no job")
-        return Response(202, encode(PromotionInfo(era=await node.cluster.promote_planned(author=request.author), groups=[])))
+        era = await node.cluster.promote_planned(author=request.author)
+        return Response(202, encode(PromotionInfo(era=era, held=node.dispatcher.on_hold, groups=[])))
     if node.promotion is None:
         raise InvalidRequest("this is a single node, and only the standby nodes of a cluster can be promoted")
     outcome = await node.promotion.promote(without=without, hold=model.hold is True, author=request.author)
     groups = [PromotedGroup(group=group_name(group), complete_until=format_instant(ms)) for group, ms in outcome.complete_until_ms.items()]
-    return Response(202, encode(PromotionInfo(era=outcome.era, groups=groups)))
+    return Response(202, encode(PromotionInfo(era=outcome.era, held=node.dispatcher.on_hold, groups=groups)))
 
 
 def _node(request: Request) -> str:

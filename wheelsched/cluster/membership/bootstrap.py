@@ -287,7 +287,8 @@ class _Bootstrap:
             return False  # this node replaces an earlier one, which may have voted
         if response.cluster_id:
             # The responder has already founded the cluster, either after hearing from this node or with `--without` this node.
-            return response.cluster_id == self._founding.cluster_id
+            # One that joined later cannot vouch that this node has never voted.
+            return response.cluster_id == self._founding.cluster_id and response.founding is not None
         differences = self._founding.differences(response.founding) if response.founding is not None else ["its list of nodes is unknown"]
         if differences:
             raise StartRefused(

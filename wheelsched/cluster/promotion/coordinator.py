@@ -103,14 +103,15 @@ class ForcedPromotion:
         until_ms = self._clock.mono_ms() + PATIENCE_MS
         while True:
             own = await self._call(self._own_id, INSPECT, 0)
-            seal = _leave_out(own.seal or self._new_seal(own), without, hold, self._table, self._own_id)
+            self._check_side(own)
+            seal = _leave_out(own.seal or _new_seal(self._own_id, own), without, hold, self._table, self._own_id)
             responses = await asyncio.gather(*(self._inspect(node, seal.era) for node in seal.nodes))
             reports = {node: report for node, report in zip(seal.nodes, responses, strict=True) if report is not None}
             self._check_table_is_newest(own, reports)
             for earlier in [report.seal for report in reports.values() if report.seal is not None]:
                 seal = _merged(seal, earlier, self._table)
             if self._own_id not in seal.nodes:
-                raise InvalidRequest("this node was left out of a promotion that is under way; run the command at a node that takes part")
+                raise InvalidRequest("this node was declared lost, or left out of the promotion; run the command at another standby node")
             reports = {node: report for node, report in reports.items() if node in seal.nodes}
             if _is_complete(reports) or not (obstacle := self._find_obstacle(seal, reports)):
                 return seal, reports
@@ -118,16 +119,16 @@ class ForcedPromotion:
                 raise InvalidRequest(obstacle)
             await self._sleep(_RETRY_MS)
 
-    def _new_seal(self, own: ParticipantReport) -> Seal:
+    def _check_side(self, own: ParticipantReport) -> None:
+        """Raise `InvalidRequest` unless this node is on the side that is to take over, or repeats the promotion that made it active."""
         members = self._table.members
         if (row := members.get(self._own_id)) is None:
             raise InvalidRequest("this node has not received the member table yet; run the command at another standby node")
         # After a planned promotion has begun, the nodes that were on standby may still depend on voters on the other side.
-        if not row.standby and not is_switching(members, self._table.groups):
+        if row.standby or is_switching(members, self._table.groups):
+            return
+        if own.seal is None or any(other.standby for other in self._table.live()):
             raise InvalidRequest(f"{row.name} is not a standby node; run the command at a node of the side that is to take over")
-        side = _side_of(row.raft_id, own.members)
-        old_side = {other.raft_id: other.name for other in own.members if other.state != MemberState.REMOVED and other.raft_id not in side}
-        return Seal(own.era + 1, side, {}, old_side)
 
     def _check_table_is_newest(self, own: ParticipantReport, reports: Reports) -> None:
         """Raise `InvalidRequest` if another node knows of a change of sides that this node has missed."""
@@ -231,6 +232,13 @@ class ForcedPromotion:
 
     async def _sleep(self, ms: int) -> None:
         await self._clock.sleep_until(self._clock.mono_ms() + ms)
+
+
+def _new_seal(own_id: int, own: ParticipantReport) -> Seal:
+    """Return the seal for a promotion that has not begun yet, according to this node's own report."""
+    side = _side_of(own_id, own.members)
+    old_side = {row.raft_id: row.name for row in own.members if row.state != MemberState.REMOVED and row.raft_id not in side}
+    return Seal(own.era + 1, side, {}, old_side)
 
 
 def _side_of(own_id: int, members: Iterable[MemberRow]) -> tuple[int, ...]:

@@ -27,6 +27,7 @@ INSPECT, SEAL, APPEND = "promotion-inspect", "promotion-seal", "promotion-append
 SILENT_TIMEOUTS: Final = 2
 # A node that has just started cannot tell whether the other side is alive until that side has had time to dial it again.
 LISTEN_MS: Final = 3_000
+SAVE_MS: Final = 1_000
 _POLL_MS: Final = 10
 
 Body = TypeVar("Body")
@@ -93,6 +94,18 @@ class PromotionParticipant:
         self._started_mono_ms = self._sealed_mono_ms = clock.mono_ms()
         if identity.seal is not None:
             replicas.seal(identity.seal)
+
+    async def run(self) -> None:
+        """On a standby node with a lag limit, save the applied entries regularly, until cancelled.
+
+        A replica otherwise saves its commit index only with the next entry. After a crash, a promotion would drop a quiet group's last
+        entries as uncommitted, however old they are.
+        """
+        while True:
+            await self._clock.sleep_until(self._clock.mono_ms() + SAVE_MS)
+            own = self._table.members.get(self._identity.raft_id)
+            if self._lag_max_ms() and own is not None and own.standby:
+                await self._make_durable()
 
     async def answer(self, method: str, body: bytes) -> bytes:
         if method == APPEND:

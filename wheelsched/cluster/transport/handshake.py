@@ -27,7 +27,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.cluster.transport.frames import MAGIC, Hello, Refusal
-from wheelsched.core.settings import NodeAddress, split_address
+from wheelsched.core.settings import NodeAddress, raft_id_of, split_address
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
 NONCE_BYTES: Final = 16
@@ -149,12 +149,12 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
         )
     if theirs.raft_id == mine.raft_id or theirs.name == mine.name:
         return Refusal("same-node", f"{theirs.name} and {mine.name} have the same identity; give one of them a different node.id")
-    if theirs.expects != mine.raft_id:
+    if theirs.expects != mine.raft_id and not is_expected_by_name(theirs, mine):
         return Refusal(
             "wrong-node",
             f"{theirs.name} expected the node with raft id {theirs.expects} but reached {mine.name}; correct its address in cluster.nodes",
         )
-    if theirs.raft_id != mine.expects:
+    if theirs.raft_id != mine.expects and not is_expected_by_name(mine, theirs):
         return Refusal("wrong-node", f"{mine.name} expected the node with raft id {mine.expects} but reached {theirs.name}")
     for key, there, here in (
         ("cluster.group_count", theirs.group_count, mine.group_count),
@@ -166,6 +166,15 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
                 f"{key} is {there} at {theirs.name} and {here} at {mine.name}; it must match, and is fixed when the cluster is created",
             )
     return None
+
+
+def is_expected_by_name(newcomer: Hello, member: Hello) -> bool:
+    """Return whether a node without a cluster has reached the member that it meant, although that member may have another raft id.
+
+    Such a node knows only the ids that follow from the names in its settings. A member that was replaced or added again has a different
+    one, and after two promotions that can be true of every member.
+    """
+    return not newcomer.cluster_id and bool(member.cluster_id) and newcomer.expects == raft_id_of(member.name)
 
 
 def _is_format_0(hello: Hello) -> bool:

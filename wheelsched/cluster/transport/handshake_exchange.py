@@ -67,7 +67,7 @@ class HandshakeExchange:
         refusal = find_refusal(mine, theirs)
         if refusal is None and not is_proof(theirs.proof, self._proof(mine, theirs, by_caller=False)):
             refusal = secret_refusal(theirs)
-        await self._admit(link, theirs, refusal)
+        await self._admit(link, theirs, refusal, node=peer.node)
         connection.write(FrameKind.CONFIRM, encode_body(Confirm(self._proof(mine, theirs, by_caller=True))))
         await self._expect_frame(connection, FrameKind.CONFIRM, is_proven=True)
         _check_open(connection)
@@ -94,7 +94,7 @@ class HandshakeExchange:
         connection.write(FrameKind.WELCOME, encode_body(mine))
         confirm = decode_body(FrameKind.CONFIRM, await self._expect_frame(connection, FrameKind.CONFIRM), Confirm)
         proven = is_proof(confirm.proof, self._proof(theirs, mine, by_caller=True))
-        await self._admit(link, theirs, None if proven else secret_refusal(theirs))
+        await self._admit(link, theirs, None if proven else secret_refusal(theirs), node=theirs.raft_id)
         peer = self._peers[theirs.raft_id]
         _check_open(connection)
         connection.write(FrameKind.CONFIRM, encode_body(Confirm()))
@@ -119,9 +119,9 @@ class HandshakeExchange:
         theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
         return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
 
-    def _membership_refusal(self, theirs: Hello) -> Refusal | None:
+    def _membership_refusal(self, theirs: Hello, known_as: int) -> Refusal | None:
         """Return a refusal unless the name and raft id in the peer's `Hello` are those of a current member of the cluster."""
-        peer = self._peers.get(theirs.raft_id)
+        peer = self._peers.get(known_as)
         if refusal := self._local.fence.refusal(self._local.identity.era, theirs, is_peer=peer is not None):
             return refusal
         if peer is None or peer.address.name != theirs.name:
@@ -147,19 +147,20 @@ class HandshakeExchange:
             )
         return None
 
-    async def _admit(self, link: Link, theirs: Hello, refusal: Refusal | None) -> None:
+    async def _admit(self, link: Link, theirs: Hello, refusal: Refusal | None, *, node: int) -> None:
         """Check the peer's certificate and membership, and call the `admit` handler, which may wait for the disk.
 
-        If a check fails or `refusal` is already set, send the refusal and raise `ConnectionEnded`.
+        If a check fails or `refusal` is already set, send the refusal and raise `ConnectionEnded`. `node` is the raft id under which this
+        node knows the peer, which differs from the peer's own only as `is_expected_by_name` describes.
         """
         link.hello = theirs
         if refusal is None and self._local.tls is not None:
             refusal = certificate_refusal(theirs, link.connection.extra("peercert"))
-        refusal = refusal or self._membership_refusal(theirs)
+        refusal = refusal or self._membership_refusal(theirs, node)
         if refusal is None and (reason := await self._admit_peer(theirs)) is not None:
             refusal = Refusal("not-admitted", reason)
         # Check again, because the list of peers may have changed during the await.
-        refusal = refusal or self._membership_refusal(theirs)
+        refusal = refusal or self._membership_refusal(theirs, node)
         self._reject(link.connection, refusal)
 
     def _reject(self, connection: PeerConnection, refusal: Refusal | None) -> None:

@@ -73,6 +73,7 @@ class PromotionInfo(msgspec.Struct, kw_only=True):
     """The result of a promotion. `groups` is empty for a planned one, which loses nothing."""
 
     era: int
+    held: Annotated[bool, Meta(description="Whether the cluster is on hold. Repeating a finished promotion does not set the hold.")]
     groups: list[PromotedGroup]
 
 

@@ -1041,6 +1041,8 @@ export interface PromotedGroup {
 /** The result of a promotion. `groups` is empty for a planned one, which loses nothing. */
 export interface PromotionInfo {
   era: number;
+  /** Whether the cluster is on hold. Repeating a finished promotion does not set the hold. */
+  held: boolean;
   groups: Array<PromotedGroup>;
 }
 
