@@ -16,12 +16,13 @@ from wheelsched.cli.demo.cluster import NODES, ClusterDemo, node_addresses
 from wheelsched.cli.demo.processes import START_S, DemoNode, first_line, wait_ready
 from wheelsched.cli.demo.report import DemoResults, Outage
 from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import Remote
+from wheelsched.cli.node_client import TIMEOUT_S, Remote
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, parse_job_id
 
 _STANDBY: Final = ("s1", "s2", "s3")
 _GROUP_COUNT: Final = 8  # six nodes share this machine
+_RETRIES: Final = 10  # a request may have to try all six nodes
 _POLL_S: Final = 0.1
 
 
@@ -31,19 +32,24 @@ class RegionDemo(ClusterDemo):
     def _start(self, stack: ExitStack) -> None:
         listed = node_addresses((*NODES, *_STANDBY))
         self._found(stack, listed[: len(NODES)], group_count=_GROUP_COUNT)
-        self._wait_for("use the newest data format", lambda cluster: cluster["format"] >= 2)
+        self._wait_until("use the newest data format", lambda cluster: cluster["format"] >= 2)
         for entry in listed[len(NODES) :]:
             self._remote().post("/v1/cluster/nodes", {**entry, "standby": True})
         self._write_settings(listed, group_count=_GROUP_COUNT)
         processes = {name: self._spawn(stack, name) for name in _STANDBY}
         self._standby = {name: DemoNode(one, first_line(one, self.data / f"{name}.log")["url"]) for name, one in processes.items()}
-        self._wait_for("copy its groups", lambda cluster: cluster["settled"] and all(one["state"] == "active" for one in cluster["nodes"]))
+        self._wait_until(
+            "copy its groups", lambda cluster: cluster["settled"] and all(one["state"] == "active" for one in cluster["nodes"])
+        )
         self._standby_url = ",".join(node.url for node in self._standby.values())
         self.output.say(f"3 standby nodes have copies of all groups: {self._standby_url}")
         self.url += f",{self._standby_url}"
         self._start_workers(stack)
 
-    def _wait_for(self, what: str, holds: Callable[[Any], bool]) -> None:
+    def _remote(self, timeout_s: float = TIMEOUT_S) -> Remote:
+        return Remote(self.url, timeout_s=timeout_s, retries=_RETRIES)
+
+    def _wait_until(self, what: str, holds: Callable[[Any], bool]) -> None:
         give_up_s = time.monotonic() + START_S
         while time.monotonic() < give_up_s:
             with suppress(Unavailable, OutcomeUnknown):
@@ -53,7 +59,7 @@ class RegionDemo(ClusterDemo):
         raise CommandFailed(f"the cluster did not {what} within {START_S:g} s; the logs are in {self.data}")
 
     def _outage(self, stack: ExitStack) -> Outage:
-        self._wait_for("replicate the first jobs", lambda cluster: all(self._has_first_jobs(group) for group in cluster["groups"]))
+        self._wait_until("replicate the first jobs", lambda cluster: all(self._has_first_jobs(group) for group in cluster["groups"]))
         for node in self._nodes.values():
             node.process.send_signal(signal.SIGKILL)
         killed_s = time.time()
@@ -80,7 +86,10 @@ class RegionDemo(ClusterDemo):
         return group["standby_lag_s"] is not None and group["standby_lag_s"] + 1 < time.time() - self._planned_s
 
     def _until_s(self, job_id: str) -> float:
-        return self._complete_until_s[str(group_of(parse_job_id(job_id), _GROUP_COUNT))]
+        """Return the `complete_until` of a job's group, as a Unix time."""
+        parsed = parse_job_id(job_id)
+        assert parsed is not None
+        return self._complete_until_s[str(group_of(parsed, _GROUP_COUNT))]
 
     def _repeat_recent_creates(self, remote: Remote) -> int:
         """Repeat the creates that the promotion does not vouch for, with their idempotency keys. Return how many had been lost."""
@@ -100,9 +109,8 @@ class RegionDemo(ClusterDemo):
         results = super()._account(outage, replayed, mistakes)
         results.creates_lost = self._creates_lost
         for one in results.finished:
-            repeated = {run.attempt for run in one.runs if run.at_s > outage.killed_s}
             last = {run.attempt: run for run in sorted(one.runs, key=lambda run: run.at_s)}
-            lost = [run for run in one.runs if run.attempt in repeated and run is not last[run.attempt]]
+            lost = [run for run in one.runs if run is not last[run.attempt] or run.attempt > len(one.attempts)]
             lost = [run for run in lost if self._until_s(one.job_id) <= run.at_s < outage.ready_s]
             one.runs = [run for run in one.runs if run not in lost]
             results.starts_lost += len(lost)
