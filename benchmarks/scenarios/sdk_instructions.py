@@ -17,8 +17,15 @@ from typing import Final
 
 from benchmarks.harness.common import ROOT, Figure, report, running_node, temporary_directory
 
-# Thousands of instructions a job, for CPython 3.11.
-BOUNDS: Final[dict[str, float]] = {}
+# Thousands of instructions a job, for CPython 3.11 and the default number of jobs. Each is about a tenth above the measured figure.
+BOUNDS: Final = {
+    "create, one blocking caller": 680,
+    "create, one async caller": 565,
+    "create, 32 async callers": 88,
+    "create in batches of 100": 63,
+    "work, 10 slots": 240,
+    "work, 400 slots": 170,
+}
 
 
 def main() -> None:
