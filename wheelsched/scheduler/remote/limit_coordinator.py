@@ -365,7 +365,9 @@ class _Ledger:
             is_old = allotment.bound > 0 and now_ms - allotment.reported_at_ms >= FRESH_MS and backlogged and node not in backlogged
             # A node that does not know that others are waiting would report a finished job only at its next renewal.
             is_unnotified = allotment.bound > 0 and not allotment.is_recalled and any(other != node for other in backlogged)
-            if is_over or is_old or is_unnotified or (free > 0 and node in short):
+            # A node that would get none of the free slots must not be asked, or it would report over and over until the others take them.
+            would_gain = node in short and free > self._reserved_for_others(allotment, targets, now_ms)
+            if is_over or is_old or is_unnotified or would_gain:
                 allotment.asked_at_ms = now_ms
                 asked.append(node)
         return asked
