@@ -8,7 +8,7 @@ and RocksDB do is for `benchmarks/scenarios/instructions.py`. A price worth payi
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import FrameType
@@ -21,12 +21,15 @@ from tests.harness.http import call, open_api
 from wheelsched._native import compiled
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.limits import RETRY_KEY_PREFIX
+from wheelsched.core.placed_keys import format_place
 from wheelsched.engine import fast_path, machine
 from wheelsched.testing import open_test_node
 
 BATCH: Final = 100
 BATCHES: Final = 4
-CREATE_MAX, PAIR_MAX = 549, 926  # instructions a job, less than a hundredth above what it is
+# Instructions a job, about 3 % above the counts. With the caller's own keys, a batch is spread over all 8 groups.
+CREATE_MAX, PAIR_MAX = 513, 947
+PLACED_CREATE_MAX, PLACED_PAIR_MAX = 188, 343
 
 pytestmark = [
     pytest.mark.virtual_time,
@@ -66,7 +69,16 @@ def counted() -> Iterator[Count]:
         sys.settrace(before)
 
 
-async def costs(key_prefix: str = "") -> tuple[float, float]:
+def own_prefix(_batch: int) -> str:
+    return ""
+
+
+def placed_prefix(batch: int) -> str:
+    """Return the start of a batch's keys as the SDK makes them, with each batch in another group."""
+    return f"{RETRY_KEY_PREFIX}{format_place(0, batch * 128)} "
+
+
+async def costs(key_prefix: Callable[[int], str] = own_prefix) -> tuple[float, float]:
     """Instructions a job: of its create, of its claim with its completion."""
     async with open_test_node(settings={"cluster": {"group_count": 8}}) as test_node:
         node = test_node.node
@@ -74,7 +86,8 @@ async def costs(key_prefix: str = "") -> tuple[float, float]:
 
         async def create(number: int) -> None:
             jobs = [
-                {"queue": "mail", "payload": {"n": place}, "idempotency_key": f"{key_prefix}{number}-{place}"} for place in range(BATCH)
+                {"queue": "mail", "payload": {"n": place}, "idempotency_key": f"{key_prefix(number)}{number}-{place}"}
+                for place in range(BATCH)
             ]
             assert len((await call(node, "POST", "/v1/jobs:batch", {"jobs": jobs}))["results"]) == BATCH
 
@@ -99,9 +112,9 @@ async def test_a_job_costs_no_more_than_it_did() -> None:
     assert (create <= CREATE_MAX, pair <= PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
 
 
-async def test_the_short_lived_keys_of_the_sdk_stay_on_the_compiled_path() -> None:
-    (create, pair), (marked_create, marked_pair) = await costs(), await costs(RETRY_KEY_PREFIX)
-    assert marked_create <= 1.03 * create and marked_pair <= 1.03 * pair
+async def test_a_job_with_a_placed_key_of_the_sdk_costs_much_less() -> None:
+    create, pair = await costs(placed_prefix)
+    assert (create <= PLACED_CREATE_MAX, pair <= PLACED_PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
 
 
 def one_more_object(commands: Any, cached_jobs: Any, unread: Any = machine._unread) -> Any:
@@ -120,5 +133,5 @@ def review_all(replicas: MultiRaft, _member: object) -> None:
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:
     monkeypatch.setattr(owner, name, waste)
-    create, pair = await costs()
-    assert create > CREATE_MAX or pair > PAIR_MAX
+    create, pair = await costs(placed_prefix)
+    assert create > PLACED_CREATE_MAX or pair > PLACED_PAIR_MAX
