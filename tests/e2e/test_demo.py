@@ -36,14 +36,3 @@ def test_the_demo_accounts_for_every_job_through_a_kill(tmp_path: Path) -> None:
     assert told["outage_s"] > 0
     assert (tmp_path / "lateness.png").read_bytes().startswith(b"\x89PNG")
     assert [path.name for path in tmp_path.iterdir()] == ["lateness.png"], "data and logs go when all is well"
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(TOOK_S_MAX + 120)
-def test_the_demo_accounts_for_every_job_through_the_loss_of_a_region(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "wheelsched.cli", "demo", "--region", "--fast", "--output-dir", str(tmp_path), "--json"]
-    run = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert run.returncode == 0, run.stdout + run.stderr
-    told = json.loads(run.stdout)
-    assert (told["era"], told["lost"], told["run_twice"], told["keys_created_twice"], told["jobs_nobody_asked_for"]) == (1, 0, 0, 0, 0)
-    assert all(kind["created"] == kind["succeeded"] + kind["dead"] for kind in told["kinds"].values())

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from wheelsched.cli.demo.cluster import NODES, ClusterDemo, node_addresses
 from wheelsched.cli.demo.processes import START_S, DemoNode, first_line, wait_ready
-from wheelsched.cli.demo.report import DemoResults, Outage
+from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage
 from wheelsched.cli.errors import CommandFailed
 from wheelsched.cli.node_client import TIMEOUT_S, Remote
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable
@@ -109,9 +109,13 @@ class RegionDemo(ClusterDemo):
         results = super()._account(outage, replayed, mistakes)
         results.creates_lost = self._creates_lost
         for one in results.finished:
-            last = {run.attempt: run for run in sorted(one.runs, key=lambda run: run.at_s)}
-            lost = [run for run in one.runs if run is not last[run.attempt] or run.attempt > len(one.attempts)]
-            lost = [run for run in lost if self._until_s(one.job_id) <= run.at_s < outage.ready_s]
+            lost = lost_starts(one, from_s=self._until_s(one.job_id), to_s=outage.ready_s)
             one.runs = [run for run in one.runs if run not in lost]
             results.starts_lost += len(lost)
         return results
+
+
+def lost_starts(job: JobOutcome, *, from_s: float, to_s: float) -> list[HandlerStart]:
+    """Return the handler's starts between two Unix times that the cluster has forgotten: it repeated their attempt, or never made it."""
+    last = {run.attempt: run for run in sorted(job.runs, key=lambda run: run.at_s)}
+    return [run for run in job.runs if from_s <= run.at_s < to_s and (run is not last[run.attempt] or run.attempt > len(job.attempts))]
