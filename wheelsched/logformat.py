@@ -18,13 +18,14 @@ FORMATS: Final = ("text", "json")
 _EVENT_WIDTH: Final = 28
 
 
-def configure_structlog(level: int, format: str, stream: TextIO) -> None:
-    """Make structlog write events of at least `level` to `stream`."""
+def configure_structlog(level: int, format: str, stream: TextIO, *, adding: Sequence[Processor] = ()) -> None:
+    """Make structlog write events of at least `level` to `stream`. `adding` may add fields."""
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
+            *adding,
             *_rendering(format, stream),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),

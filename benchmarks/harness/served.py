@@ -12,16 +12,18 @@ from pathlib import Path
 
 from benchmarks.harness.common import ROOT, BenchmarkFailed, temporary_directory
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.machines import Machines
 from wheelsched.core.ids import GROUP_COUNT_DEFAULT
 from wheelsched.core.settings import SchedulerSettings
+
+_SETTINGS = {"logging.level": "warning", "scheduler.canary_interval_s": SchedulerSettings().canary_interval_s}
 
 
 @contextmanager
 def served_cluster(size: int, tree: Path = ROOT) -> Iterator[ClusterProcesses]:
     """Run `size` nodes from the source tree `tree`, and yield them once each leads its share of the groups."""
-    settings = {"logging.level": "warning", "scheduler.canary_interval_s": SchedulerSettings().canary_interval_s}
     with temporary_directory() as folder:
-        cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings=settings)
+        cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings=_SETTINGS)
         for node in cluster.nodes.values():
             node.release = tree
         try:
@@ -30,6 +32,20 @@ def served_cluster(size: int, tree: Path = ROOT) -> Iterator[ClusterProcesses]:
             yield cluster
         finally:
             cluster.kill()
+
+
+@contextmanager
+def served_machine(processes: int) -> Iterator[Machines]:
+    """Run a single machine with several node processes, and yield it once each leads its share of the groups."""
+    with temporary_directory() as folder:
+        machine = Machines(folder, 1, processes, group_count=GROUP_COUNT_DEFAULT, settings=_SETTINGS)
+        try:
+            machine.start()
+            machine.wait_settled()
+            yield machine
+            machine.nodes["n1"].terminate()  # after a kill, its processes could still be writing while the folder is deleted
+        finally:
+            machine.kill()
 
 
 def _are_leaders_spread(cluster: ClusterProcesses) -> bool:

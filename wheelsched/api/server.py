@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import os
 import socket
 from collections import Counter
@@ -16,6 +17,7 @@ import structlog
 from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
 from wheelsched.api.context.metrics import ConnectionStatistics
+from wheelsched.api.context.request import OWN_PORT_INSTEAD
 from wheelsched.api.executor_api import ExecutorApi
 from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, within_give_back_limit
 from wheelsched.core.errors import InvalidRequest, Unavailable
@@ -38,11 +40,12 @@ _CLOSE_S: Final = 5.0
 _LAST_REQUESTS_S: Final = 0.25
 
 
-async def serve(node: Node, *, host: str, port: int, open_files_max: int | None = None) -> Server:
+async def serve(node: Node, *, host: str, port: int, own_port: int | None = None, open_files_max: int | None = None) -> Server:
     """Start serving the node's API. To stop, call `drain` and then `close` on the result.
 
     Args:
         port: The TCP port, or 0 to pick a free one.
+        own_port: If given, `port` is shared with the machine's other node processes, and this second port reaches only this one.
         open_files_max: The process's limit on open files. The connection limit is lowered to fit it.
 
     Raises `OSError`, `UnsupportedAiohttp`, or `ValueError` if the files of `http.tls` are unusable.
@@ -51,7 +54,7 @@ async def serve(node: Node, *, host: str, port: int, open_files_max: int | None 
     server = Server(node, Api(node), node)
     if open_files_max is not None:
         server._fit_into(open_files_max)
-    await server._listen(host, port)
+    await server._listen(host, port, own_port)
     return server
 
 
@@ -63,7 +66,7 @@ async def serve_executor(node: Node, service: CallbackService, path: str) -> Ser
 
 
 class Server:
-    """Serves one node's API on one socket, and owns its connections. `host` and `port` give the address that it listens on."""
+    """Serves one node's API, and owns its connections. `host` and `port` give the address that it listens on."""
 
     def __init__(self, node: Node, api: Api | ExecutorApi, releaser: UndeliveredJobReleaser) -> None:
         """Create a server that is not yet listening. `releaser` takes back claimed jobs whose response was not delivered."""
@@ -83,7 +86,7 @@ class Server:
         self.body_bytes: Counter[str] = Counter()  # memory held by large bodies, per tenant; updated by the connections
         self.host, self.port = "", 0
         self._loop = asyncio.get_running_loop()
-        self._listener: asyncio.Server | None = None
+        self._listeners: list[asyncio.Server] = []
         self._tls_acceptor: TlsAcceptor | None = None
         self._connections: set[Connection] = set()
         self._over_limit: dict[Connection, None] = {}  # oldest first
@@ -102,7 +105,7 @@ class Server:
             self.connections_max = open_files_max - other_files
             log.warning("open_files_limited", open_files=open_files_max, connections_max=self.connections_max)
 
-    async def _listen(self, host: str, port: int) -> None:
+    async def _listen(self, host: str, port: int, own_port: int | None) -> None:
         tls = self.node.settings.http.tls
         make: Callable[..., asyncio.Protocol] = partial(Connection, self, self._loop)
         if tls.cert_file:
@@ -116,8 +119,15 @@ class Server:
                 handshake_timeout_s=self.arrive_s,
                 shutdown_timeout_s=LINGER_S,
             )
-        self._listener = await self._loop.create_server(make, host, port, backlog=_BACKLOG)
-        address = self._listener.sockets[0].getsockname()
+        # The own port comes first: a process that cannot have it must never take connections from the shared one.
+        self._listeners.append(await self._loop.create_server(make, host, own_port or port, backlog=_BACKLOG))
+        if own_port is not None:
+            # Connections inherit the context in which their listener was created.
+            context = contextvars.copy_context()
+            context.run(OWN_PORT_INSTEAD.set, own_port)
+            sharing = self._loop.create_server(make, host, port, backlog=_BACKLOG, reuse_port=True)
+            self._listeners.append(await self._loop.create_task(sharing, context=context))
+        address = self._listeners[-1].sockets[0].getsockname()
         self.host, self.port = address[0], address[1]
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
         log.info("http_listening", host=self.host, port=self.port)
@@ -134,7 +144,7 @@ class Server:
             sock.bind(path)
         finally:
             os.umask(before)
-        self._listener = await self._loop.create_unix_server(lambda: Connection(self, self._loop), sock=sock, backlog=_BACKLOG)
+        self._listeners.append(await self._loop.create_unix_server(lambda: Connection(self, self._loop), sock=sock, backlog=_BACKLOG))
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
     def statistics(self) -> ConnectionStatistics:
@@ -146,8 +156,8 @@ class Server:
         A request that arrives on an open connection within a quarter of a second is still served, with `Connection: close`.
         """
         self.draining = True
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         if isinstance(self.api, Api):
             self.api.shared.end_polls()
         with contextlib.suppress(TimeoutError):
@@ -169,8 +179,8 @@ class Server:
         self.draining = True
         if self._sweep_handle is not None:
             self._sweep_handle.cancel()
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         if self._tls_acceptor is not None:
             self._tls_acceptor.close()
         tasks = [connection.task for connection in self._connections if connection.task is not None]

@@ -14,6 +14,7 @@ from wheelsched.cli.output import Output
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, reference_yaml
+from wheelsched.runtime.process_settings import process_settings
 
 
 @click.group()
@@ -45,6 +46,9 @@ def check(output: Output, file: Path) -> None:
         output.say(f"{file}: valid for " + ", ".join(f"{node.id} at {node.http}" for node in nodes))
     else:
         output.say(f"{file}: valid; node {settings.node.id} would listen on {settings.http.host}:{settings.http.port}")
+    if settings.cluster.processes > 1:
+        for process in process_settings(settings)[0].cluster.nodes:
+            output.say(f"  process {process.id}: own HTTP port at {process.http}, peers at {process.peer}")
 
 
 def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:

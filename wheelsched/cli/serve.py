@@ -2,7 +2,7 @@
 
 The node starts first, then the HTTP server. Shutdown rejects new requests, finishes those in flight, applies the rest of the log, closes
 the store, and finally closes the sockets. SIGTERM or SIGINT starts a shutdown, and a second signal exits immediately. SIGHUP reloads
-settings (`node/reload.py`).
+settings (`node/reload.py`). With `cluster.processes`, `serve` runs a parent that starts several such processes (`cli/processes/`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,7 +27,10 @@ from wheelsched import tracing
 from wheelsched.cli.errors import FAILURE, INTERRUPTED, OK, CommandFailed
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
+from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
+from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.core.errors import WheelschedError
+from wheelsched.core.processes import own_http_port, process_names, split_process_name
 from wheelsched.core.settings import Settings, own_address
 from wheelsched.node.reload import ReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
@@ -86,7 +91,9 @@ def dev(
         "logging.format": log_format,
     }
     overrides = {name: value for name, value in given.items() if value is not None}
-    return run_node(lambda: load_settings(None, overrides=overrides), output)
+    overrides["cluster.processes"] = 1  # whatever the environment says for `serve`
+    load = partial(load_settings, None, overrides=overrides)
+    return run_node(load(), load, output)
 
 
 @click.command()
@@ -104,7 +111,8 @@ def dev(
 def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, ...]) -> int:
     """Run a node from a configuration file.
 
-    If the file lists cluster.nodes, the node runs as one member of that cluster.
+    If the file lists cluster.nodes, the node runs as one member of that cluster. With cluster.processes, this command starts that many node
+    processes, which share the HTTP port.
 
     \b
     Example:
@@ -112,19 +120,45 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
       wheelsched serve -c conf/cluster.yaml --node n2
     """
     overrides: dict[str, Value] = {} if node_id is None else {"node.id": node_id}
-    return run_node(lambda: load_settings(file, overrides=overrides), output, without=without)
+    load = partial(load_settings, file, overrides=overrides)
+    settings = load()
+    check_no_data_left_out(settings)
+    if settings.cluster.processes == 1:
+        return run_node(settings, load, output, without=without)
+    setup_logs(level=settings.logging.level, format=settings.logging.format)
+    return run_loop(lambda: _supervise(settings, load, output, without))
 
 
-def run_node(load: Callable[[], Settings], output: Output, *, without: tuple[str, ...] = ()) -> int:
+async def _supervise(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...]) -> int:
+    """Run a machine's node processes until a signal stops them."""
+    stop = _StopSignal()
+    stop.listen()
+    await prepare_machine(settings)
+    supervisor = ProcessSupervisor(settings, load, without=without, on_started=lambda: _announce(settings, settings.http.port, output))
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, supervisor.reload_soon)
+    output.say(f"starting {', '.join(process_names([settings.node.id], settings.cluster.processes))}")
+    sys.stdout.flush()
+    running = asyncio.create_task(supervisor.run(), name="supervisor")
+    if await stop.wait_or(running):
+        supervisor.stop()
+        with suppress(OSError):  # the terminal may have been closed
+            output.say(f"stopping ({stop.signal_name}); send the signal again to force")
+    await running
+    return OK
+
+
+def run_node(
+    settings: Settings, load: Callable[[], Settings], output: Output, *, without: tuple[str, ...] = (), if_removed: int = OK
+) -> int:
     """Run a node until a signal stops it, and return the exit code.
 
-    `load` reads the settings, at startup and on each SIGHUP. `without` names nodes not to wait for on a cluster's first start.
+    `load` reads the settings again on each SIGHUP. `without` names nodes not to wait for on a cluster's first start. `if_removed` is the
+    exit code for a node that stops because it has left its cluster.
     """
-    settings = load()
     allow_open_files()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
     tracing.start_export("wheelsched")
-    return run_loop(lambda: _serve(settings, load, output, without))
+    return run_loop(lambda: _serve(settings, load, output, without, if_removed))
 
 
 def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
@@ -164,13 +198,14 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
     return error
 
 
-async def _serve(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...]) -> int:
+async def _serve(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int) -> int:
     stop, reload = _StopSignal(), ReloadHandler(settings, load)
     stop.listen()
     reload.listen()
     # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
     from wheelsched.api import ExecutorPool
     from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
+    from wheelsched.node.sibling_processes import add_sibling_processes
 
     try:
         check_aiohttp(asyncio.get_running_loop())
@@ -192,9 +227,11 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
         beside = [
             tasks.create_task(reload.run(node, systemd, executors.reload), name="reload"),
             tasks.create_task(executors.run(), name="executors"),
+            tasks.create_task(add_sibling_processes(node), name="sibling processes"),
         ]
         try:
-            return await _serve_until_stopped(node, running, executors, settings, output, stop, systemd)
+            await _serve_until_stopped(node, running, executors, settings, output, stop, systemd)
+            return if_removed if node.removed else OK
         finally:
             for task in beside:
                 task.cancel()
@@ -228,13 +265,15 @@ async def _serve_until_stopped(
     output: Output,
     stop: _StopSignal,
     systemd: SystemdNotifier,
-) -> int:
+) -> None:
     from wheelsched import api
 
+    http = settings.http
+    own_port = own_http_port(http.port, split_process_name(settings.node.id)[1]) if settings.cluster.processes > 1 else None
     try:
-        server = await api.serve(node, host=settings.http.host, port=settings.http.port, open_files_max=allow_open_files())
+        server = await api.serve(node, host=http.host, port=http.port, own_port=own_port, open_files_max=allow_open_files())
     except OSError as error:
-        raise _cannot_listen(settings, error) from error
+        raise _cannot_listen(settings, own_port, error) from error
     try:
         _announce(settings, server.port, output)
         async with systemd.serving(node):
@@ -258,11 +297,10 @@ async def _serve_until_stopped(
         output.say(f"stopped: {node.removed}")
     elif not asked:
         raise CommandFailed("the node stopped unexpectedly; see the log above")
-    return OK
 
 
-def _cannot_listen(settings: Settings, error: OSError) -> CommandFailed:
-    where = f"{settings.http.host}:{settings.http.port}"
+def _cannot_listen(settings: Settings, own_port: int | None, error: OSError) -> CommandFailed:
+    where = f"{settings.http.host}:{settings.http.port}" + (f" or :{own_port}" if own_port else "")
     if error.errno == errno.EADDRINUSE:
         return CommandFailed(f"{where} is in use; choose another port with --port or http.port (0 picks a free one)")
     return CommandFailed(f"cannot listen on {where}: {error.strerror or error}; set http.host and http.port to an address of this machine")

@@ -89,6 +89,9 @@ class ClusterSettings(_Section, frozen=True):
     replication_factor: Annotated[
         int, Meta(ge=1, le=7, description="Number of nodes that hold each group; must be odd. Ignored on a single node.")
     ] = 3
+    processes: Annotated[
+        int, Meta(ge=1, le=64, description="Node processes on each machine, to use that many cores. They share http.port. Linux only.")
+    ] = 1
     snapshot_mib_per_s: Annotated[
         int, Meta(ge=1, le=10_000, description="Limit on this node's total outgoing snapshot traffic, in MiB per second.")
     ] = 50

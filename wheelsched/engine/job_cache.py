@@ -47,15 +47,17 @@ class CachedJob(msgspec.Struct, gc=False):
 class JobCache:
     """Write-through cache of running and soon-due jobs, shared by all groups on a node.
 
-    Jobs are indexed by id, oldest first, and by serial number, which is how timers refer to them.
+    Jobs are indexed by id, oldest first, and by serial number, which is how timers refer to them. If a machine runs several node
+    processes, each has an equal share of the capacity.
     """
 
-    __slots__ = ("_aged_s", "by_id", "by_serial", "free_bytes")
+    __slots__ = ("_aged_s", "_processes", "by_id", "by_serial", "free_bytes")
 
-    def __init__(self) -> None:
+    def __init__(self, processes: int = 1) -> None:
+        self._processes = processes
         self.by_id: dict[bytes, CachedJob] = {}
         self.by_serial: dict[int, CachedJob] = {}
-        self.free_bytes = CAPACITY_BYTES
+        self.free_bytes = CAPACITY_BYTES // processes
         self._aged_s = 0
 
     def add(self, state: JobState, row: bytes) -> None:
@@ -87,7 +89,7 @@ class JobCache:
 
         Code that adds jobs without checking `free_bytes` must call this at a point where it does not rely on any job being cached.
         """
-        while CAPACITY_BYTES - self.free_bytes > BYTES_MAX:
+        while CAPACITY_BYTES // self._processes - self.free_bytes > BYTES_MAX // self._processes:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
@@ -97,7 +99,7 @@ class JobCache:
     def clear(self) -> None:
         self.by_id.clear()
         self.by_serial.clear()
-        self.free_bytes = CAPACITY_BYTES
+        self.free_bytes = CAPACITY_BYTES // self._processes
 
     def check(self, reader: RowReader, group_of: Callable[[bytes], int]) -> None:
         """Verify the `cache_agrees` invariant against the store. This reads every cached job, so it is meant for tests."""
@@ -107,7 +109,7 @@ class JobCache:
             invariant(state is not None and decode_state(state) == cached.state and row == cached.row, "cache_agrees", state=cached.state)
         invariant(self.by_serial == {cached.state.serial: cached for cached in self.by_id.values()}, "cache_agrees", of="serials")
         invariant(
-            self.free_bytes == CAPACITY_BYTES - sum(OVERHEAD_BYTES + len(cached.row) for cached in self.by_id.values()),
+            self.free_bytes == CAPACITY_BYTES // self._processes - sum(OVERHEAD_BYTES + len(cached.row) for cached in self.by_id.values()),
             "cache_agrees",
             of="bytes",
         )

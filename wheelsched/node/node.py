@@ -56,7 +56,9 @@ class Node(Components):
         )
         self._draining = False
         self._partition_picker = PartitionPicker(self.rng)
-        self._places = PlacePicker(self.replicas, self.dispatcher.led, self.group_count, self.clock, self.rng)
+        self._places = PlacePicker(
+            self.replicas, self.dispatcher.led, self.group_count, self.clock, self.rng, processes=self.settings.cluster.processes
+        )
         self._stop = asyncio.Event()
         self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
         self._hands_over = True

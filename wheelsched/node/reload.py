@@ -60,25 +60,33 @@ class ReloadHandler:
                 await self._read_again(node)
 
     async def _read_again(self, node: Node) -> None:
-        try:
-            self._apply(node, await asyncio.to_thread(self._load))
-        except SettingsError as error:
-            faults = [str(fault) for fault in error.faults]
-            log.warning("settings_not_reloaded", faults=faults, remedy="fix them and send SIGHUP again; the old settings remain in use")
+        if (reloaded := await reload_settings(self._settings, self._load)) is not None:
+            self._settings = reloaded
+            node.use_standby_lag_max(reloaded.cluster.standby_lag_max_s)
+            node.use_limits(reloaded.limits)
         try:
             await node.zones.reload()
         except Unavailable as error:
             log.warning("zones_not_reloaded", error=error.detail)
 
-    def _apply(self, node: Node, fresh: Settings) -> None:
-        changed = changed_settings(self._settings, fresh)
-        cluster = replace(self._settings.cluster, standby_lag_max_s=fresh.cluster.standby_lag_max_s)
-        self._settings = replace(self._settings, limits=fresh.limits, logging=fresh.logging, cluster=cluster)
-        node.use_standby_lag_max(cluster.standby_lag_max_s)
-        node.use_limits(fresh.limits)
-        setup_logs(level=fresh.logging.level, format=fresh.logging.format)
-        log.info(
-            "settings_reloaded",
-            changed=[name for name in changed if name.startswith(_RELOADABLE)],
-            need_restart=[name for name in changed if not name.startswith(_RELOADABLE)],
-        )
+
+async def reload_settings(current: Settings, load: Callable[[], Settings]) -> Settings | None:
+    """Return `current` with the new values of the settings that can change at run time, or None if the new settings are invalid.
+
+    This also applies the logging settings, and logs the outcome.
+    """
+    try:
+        fresh = await asyncio.to_thread(load)
+    except SettingsError as error:
+        faults = [str(fault) for fault in error.faults]
+        log.warning("settings_not_reloaded", faults=faults, remedy="fix them and send SIGHUP again; the old settings remain in use")
+        return None
+    changed = changed_settings(current, fresh)
+    setup_logs(level=fresh.logging.level, format=fresh.logging.format)
+    log.info(
+        "settings_reloaded",
+        changed=[name for name in changed if name.startswith(_RELOADABLE)],
+        need_restart=[name for name in changed if not name.startswith(_RELOADABLE)],
+    )
+    cluster = replace(current.cluster, standby_lag_max_s=fresh.cluster.standby_lag_max_s)
+    return replace(current, limits=fresh.limits, logging=fresh.logging, cluster=cluster)

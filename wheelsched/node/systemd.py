@@ -31,6 +31,9 @@ class SystemdNotifier:
             reporting = tasks.create_task(self._keep_reporting(node), name="systemd")
             yield
             reporting.cancel()
+        self.report_stopping()
+
+    def report_stopping(self) -> None:
         self._is_started = False
         notify_systemd("STOPPING=1", "STATUS=stopping")
 
@@ -41,13 +44,16 @@ class SystemdNotifier:
             await asyncio.sleep(_INTERVAL_S)
 
     def report(self, node: Node) -> None:
-        readiness = node.readiness()
-        lines = [f"STATUS={'; '.join(readiness.reasons) or 'ready'}"]
+        self.report_status("; ".join(node.readiness().reasons) or "ready", is_stuck=node.is_stuck)
+
+    def report_status(self, status: str, *, is_stuck: bool = False) -> None:
+        """Report that the service is listening, with a line of text for `systemctl status`. If it is stuck, let the watchdog run out."""
+        lines = [f"STATUS={status}"]
         # READY ignores readiness: workers start after this unit, and a node with a full disk needs them to free space.
         if not self._is_started:
             lines.append("READY=1")
         # The watchdog ignores readiness too: a restart fixes neither a full disk nor a missing majority.
-        if not node.is_stuck:
+        if not is_stuck:
             lines.append("WATCHDOG=1")
         if notify_systemd(*lines):
             self._is_started = True

@@ -25,6 +25,7 @@ from msgspec import inspect
 
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import parse_instant, to_rfc_3339
+from wheelsched.core.processes import process_errors
 from wheelsched.core.settings import AuthSettings, Fault, Settings, SettingsError, own_address, peer_listener, raft_ids, split_address
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, check_encoding, read_bytes, read_text
 from wheelsched.core.tokens import tokens_of
@@ -579,6 +580,7 @@ def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
         below = 1 << (groups.bit_length() - 1)
         yield "cluster.group_count", f"cluster.group_count {groups} is not a power of two; use {below} or {below * 2}"
     yield from _cluster_contradictions(settings)
+    yield from process_errors(settings)
     yield from _client_security_errors(settings)
     yield from _peer_security_errors(settings)
     for number, text in enumerate(settings.executor.allow_networks):

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
-from typing import TextIO
+from typing import Final, TextIO
+
+from structlog.typing import Processor
 
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
+
+# On a machine with several node processes, this names the process in each of its log lines, and in those of its callback executors.
+PROCESS_VARIABLE: Final = "WHEELSCHED_LOG_PROCESS"
 
 
 def setup_logs(*, level: str = "info", format: str = "text", stream: TextIO | None = None) -> None:
@@ -16,8 +22,10 @@ def setup_logs(*, level: str = "info", format: str = "text", stream: TextIO | No
     `structlog.get_logger().info("event_name", field=...)`.
     """
     stream = lasting(stream or sys.stderr)
-    configure_structlog(LEVELS[level], format, stream)
+    name = os.environ.get(PROCESS_VARIABLE)
+    adding: list[Processor] = [lambda _logger, _method, event: {**event, "process": name}] if name else []
+    configure_structlog(LEVELS[level], format, stream, adding=adding)
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(formatter(format, stream))
+    handler.setFormatter(formatter(format, stream, adding=adding))
     # Third-party libraries log only warnings and errors, unless the level is debug.
     logging.basicConfig(level=logging.DEBUG if level == "debug" else max(LEVELS[level], logging.WARNING), handlers=[handler], force=True)

@@ -4,6 +4,7 @@
     db/              the RocksDB database; a rename puts it in place, complete with its identity row
     db.creating/     a database whose creation was interrupted; the next start removes it
     ballast          reserved disk space (see `disk_space.py`)
+    processes/       the directories of the machine's other node processes, if it has any (see `runtime/process_settings.py`)
 
 Because `db/` is never created without its identity row, a database that lacks the row has lost data.
 """
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from wheelsched.core.processes import PROCESSES_NAME
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreRefused
@@ -27,7 +29,7 @@ CREATING_NAME = "db.creating"
 PID_NAME = "wheelsched.pid"
 IDENTITY_KEY = b"I"  # in raft_meta
 
-_OURS = frozenset((DB_NAME, CREATING_NAME, PID_NAME, BALLAST_NAME, "lost+found"))
+_OURS = frozenset((DB_NAME, CREATING_NAME, PID_NAME, BALLAST_NAME, PROCESSES_NAME, "lost+found"))
 
 
 class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
+from contextvars import ContextVar
 from typing import Final
 
 import msgspec
@@ -18,6 +19,8 @@ from wheelsched.services.tenants.auth import ANYBODY, Principal
 
 JSON: Final = b"application/json"
 PROBLEM: Final = b"application/problem+json"
+# For a request on a port that several node processes share, the port that reaches only this process. Otherwise 0.
+OWN_PORT_INSTEAD: Final = ContextVar("own_port_instead", default=0)
 
 
 class Request(msgspec.Struct, gc=False):

@@ -7,7 +7,7 @@ from itertools import chain
 import msgspec
 from msgspec import UnsetType
 
-from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.context.request import OWN_PORT_INSTEAD, Request, Response, ok
 from wheelsched.core import instants
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas import strict_json
@@ -38,6 +38,12 @@ async def status(node: Node, request: Request) -> Response:
 
 
 async def metrics(node: Node, request: Request) -> Response:
+    if own_port := OWN_PORT_INSTEAD.get():
+        # Successive scrapes would reach different processes, and their counters would seem to jump up and down.
+        raise NotFound(
+            f"{node.settings.cluster.processes} processes share this port, and each has its own metrics; scrape each on its own port, "
+            f"such as {own_port} for {node.settings.node.id} (`wheelsched cluster status` lists them)"
+        )
     return Response(
         200, await node.metrics.render(chain(request.shared.counters.samples(), request.shared.rejections.samples())), CONTENT_TYPE
     )

@@ -11,7 +11,7 @@ from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planned_promotion import find_obstacles
 from wheelsched.cluster.membership.planner import PlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.risks import find_risks, unnamed_places
+from wheelsched.cluster.membership.risks import find_risks, outgrown_groups, unnamed_places
 from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -107,7 +107,7 @@ class ClusterView:
 
     `is_switching`: a planned promotion is under way.
     `is_settled`: no replica is being moved, and none is going to be while the same nodes are up.
-    `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine.
+    `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine, or cannot use all its nodes.
     """
 
     cluster_id: bytes
@@ -220,7 +220,11 @@ class ClusterAdmin:
             cluster.era,
             state.is_switching,
             not (any(row.change for row in rows) or plan_members(state, {}) or plan_changes(state, slots=1)),
-            (*(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)), *unnamed_places(state.members)),
+            (
+                *(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)),
+                *unnamed_places(state.members),
+                *outgrown_groups(state.members, len(state.groups) - 1),
+            ),
         )
 
     async def _plan_input(self) -> PlanInput:

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.core.processes import split_process_name
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, make_configuration
@@ -34,7 +35,8 @@ class InitialNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The parameters that a cluster was founded with. This is stored in the identity row, so fields may only be appended.
 
-    `nodes`: ordered by name.
+    `nodes`: ordered by name. If machines run several processes, the first process of every machine comes first, then the second, and so
+    on. A group's voters are neighbours in this order, so they are on different machines.
     `origin`: for a restored cluster, the backup's id and whether it was restored with `--hold` (run no jobs yet). Otherwise empty.
     """
 
@@ -51,6 +53,8 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
         cluster = settings.cluster
         ids = raft_ids(node.id for node in cluster.nodes)
         nodes = sorted((InitialNode(node.id, ids[node.id], node.http, node.peer) for node in cluster.nodes), key=lambda node: node.name)
+        if cluster.processes > 1:
+            nodes.sort(key=lambda node: split_process_name(node.name)[::-1])
         if single_node:
             nodes = [node for node in nodes if node.name == settings.node.id]
         return cls(cluster.name, cluster.group_count, PARTITION_COUNT, cluster.replication_factor, tuple(nodes), origin)

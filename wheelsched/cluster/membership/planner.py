@@ -42,7 +42,9 @@ class PlanInput:
     is_switching: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        self.spread = Spread(self.members.values())
+        # A new cluster can record its machines only once it has switched formats, and must not crowd one by rebalancing before that.
+        reported = {node: report.machine for node, report in self.reports.items() if report.machine}
+        self.spread = Spread(replace(row, machine=reported[node]) if node in reported else row for node, row in self.members.items())
         self.is_switching = is_switching(self.members, self.groups)
         for node, report in sorted(self.reports.items()):
             for group in report.led:

@@ -60,5 +60,15 @@ def unnamed_places(members: Mapping[int, MemberRow]) -> Iterator[str]:
             yield f"node.zone is not set on {', '.join(unnamed)}; each such node counts as a zone of its own"
 
 
+def outgrown_groups(members: Mapping[int, MemberRow], group_count: int) -> Iterator[str]:
+    """Yield a warning if there are more nodes than data groups, because a node that leads no group does little work."""
+    count = sum(row.state in (MemberState.JOINING, MemberState.ACTIVE) and not row.is_gone and not row.standby for row in members.values())
+    if count > group_count:
+        yield (
+            f"the cluster has {count} nodes but only {group_count} groups, so {count - group_count} of the nodes cannot lead one; to use "
+            "them all, restore a backup with a larger cluster.group_count"
+        )
+
+
 def _name_of(row: MemberRow, domain: FailureDomain) -> str:
     return row.zone if domain is FailureDomain.ZONE else row.machine

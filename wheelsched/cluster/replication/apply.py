@@ -57,15 +57,16 @@ class Applier:
 
     `on_effects(group, effects)`: called once for each applied entry that has commands, before its replies.
     `digest_window`: how many entries one checksum covers (see `checksums.py`); 0 turns checksums off.
+    `processes`: how many node processes share the machine's memory.
     """
 
-    def __init__(self, store: Store, log: RaftLog, *, on_effects: EffectSink, digest_window: int = 0) -> None:
+    def __init__(self, store: Store, log: RaftLog, *, on_effects: EffectSink, digest_window: int = 0, processes: int = 1) -> None:
         """Create the applier with an empty job cache."""
         self._digest_window = digest_window
         self._store = store
         self._log = log
         self._on_effects = on_effects
-        self.job_cache = JobCache()
+        self.job_cache = JobCache(processes)
 
     def apply(self, item: PendingEntry) -> None:
         """Apply an entry. Its rows and the group's applied index reach the store together, before any effect or reply is delivered."""

@@ -23,6 +23,7 @@ class ReplicaSettings:
     `copy_rows`: how many rows of a larger snapshot are copied per loop iteration.
     `leave_ms`: how long a removed replica's data is kept. A replica that is added back in that time continues from its log.
     `digest_window`: the number of entries between checksum comparisons. It must be the same on all nodes.
+    `processes`: how many node processes share the machine. The job cache is divided by it.
     """
 
     tick_ms: int = 50
@@ -38,6 +39,7 @@ class ReplicaSettings:
     copy_rows: int = CHUNK_ROWS
     leave_ms: int = 60_000
     digest_window: int = DIGEST_WINDOW
+    processes: int = 1
 
     @property
     def election_ms(self) -> int:

@@ -15,13 +15,15 @@ from wheelsched.model.keys import META_GROUP
 class PlacePicker:
     """Picks one partition for new jobs, and moves on to another group after `JOBS_PER_PLACE` of them.
 
-    It picks among the groups that this node leads (`led`, a live list), so that creates need no forwarding. If the cluster has more nodes
-    than a group has replicas, it picks among all groups instead, or a client that stays with one node would fill only some of the disks.
+    It picks among the groups that this node leads (`led`, a live list), so that creates need no forwarding. If the cluster has more
+    machines than a group has replicas, it picks among all groups instead, or a client that stays with one node would fill only some of the
+    disks.
     """
 
     JOBS_PER_PLACE = ENTRY_COMMANDS_MAX
 
-    def __init__(self, replicas: MultiRaft, led: Sequence[int], group_count: int, clock: Clock, rng: Rng) -> None:
+    def __init__(self, replicas: MultiRaft, led: Sequence[int], group_count: int, clock: Clock, rng: Rng, *, processes: int = 1) -> None:
+        self._processes = processes  # per machine
         self._replicas = replicas
         self._led = led
         self._group_count = group_count
@@ -40,12 +42,12 @@ class PlacePicker:
         return self._header
 
     def _next_partition(self) -> int:
-        groups = self._led if self._led and self._is_on_every_node(self._led[0]) else range(self._group_count)
+        groups = self._led if self._led and self._is_on_every_machine(self._led[0]) else range(self._group_count)
         self._turn += 1
         width = PARTITION_COUNT // self._group_count
         return groups[self._turn % len(groups)] * width + self._rng.getrandbits(10) % width
 
-    def _is_on_every_node(self, group: int) -> bool:
-        """Return whether the group has as many replicas as the meta group, which has one on every node."""
+    def _is_on_every_machine(self, group: int) -> bool:
+        """Return whether the group has as many replicas as there are machines. The meta group has one on every node."""
         configuration = self._replicas.configuration
-        return len(configuration(group).members()) >= len(configuration(META_GROUP).members())
+        return len(configuration(group).members()) * self._processes >= len(configuration(META_GROUP).members())

@@ -27,6 +27,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.cluster.transport.frames import MAGIC, Hello, Refusal
+from wheelsched.core.processes import split_process_name
 from wheelsched.core.settings import NodeAddress, raft_id_of, split_address
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
@@ -241,7 +242,9 @@ def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) ->
     """
     names = {value for kind, value in (certificate or {}).get("subjectAltName", ()) if kind == "DNS"}
     names |= {value for part in (certificate or {}).get("subject", ()) for kind, value in part if kind == "commonName"}
-    if theirs.name in names:
+    # A machine's processes all present the machine's certificate.
+    wanted = theirs.name if dict(theirs.settings).get("cluster.processes", "1") == "1" else split_process_name(theirs.name)[0]
+    if theirs.name in names or wanted in names:
         return None
     subjects = ", ".join(sorted(names)) or "nobody"
-    return Refusal("certificate", f"{theirs.name} presented a certificate for {subjects}; issue one with DNS:{theirs.name}")
+    return Refusal("certificate", f"{theirs.name} presented a certificate for {subjects}; issue one with DNS:{wanted}")

@@ -17,12 +17,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
 
-import msgspec
+from msgspec.structs import replace
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.initial_placement import InitialCluster
+from wheelsched.core.processes import PROCESSES_NAME
 from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
+from wheelsched.runtime.config import data_dir
+from wheelsched.runtime.process_settings import process_settings
 from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
 from wheelsched.services.backup.format import GroupEntry
 from wheelsched.services.backup.restore import check_splittable
@@ -35,7 +38,7 @@ from wheelsched.store.rocks import RocksStore
 
 # The staging directory is deliberately not hidden. A node that finds it without a database refuses to start, instead of starting empty.
 ASIDE_NAME: Final = "restoring"
-_MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, "lost+found"))
+_MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,24 +78,22 @@ def restore(
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
 ) -> list[RestoredNode]:
-    """Create the data directories of `nodes` from a backup. All directories are checked before any is written.
+    """Create the data directories of `nodes`, and of all their processes, from a backup. All are checked before any is written.
 
     With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
     """
-    directories = {}
+    machines = (replace(settings, node=replace(settings.node, id=node)) for node in nodes)
+    targets = [process for machine in machines for process in process_settings(machine)]
+    directories = []
     try:
-        for node in nodes:
-            directory = directories[node] = DataDirectory(_data_dir(settings, node))
-            _check_empty(directory.path)
-        return [_restore_node(folder, manifest, settings, node, directories[node].path, hold, on_rows) for node in nodes]
+        for target in targets:
+            directories.append(DataDirectory(data_dir(target)))
+            _check_empty(directories[-1].path)
+        return [_restore_node(folder, manifest, target, hold, on_rows) for target in targets]
     finally:
-        for directory in directories.values():
+        for directory in directories:
             directory.release()
-
-
-def _data_dir(settings: Settings, node: str) -> Path:
-    return Path(settings.node.data_dir.replace("{id}", node))
 
 
 def _check_empty(path: Path) -> None:
@@ -104,10 +105,8 @@ def _check_empty(path: Path) -> None:
         )
 
 
-def _restore_node(
-    folder: Path, manifest: Manifest, settings: Settings, node: str, path: Path, hold: bool, on_rows: Callable[[int], None]
-) -> RestoredNode:
-    settings = msgspec.structs.replace(settings, node=msgspec.structs.replace(settings.node, id=node))
+def _restore_node(folder: Path, manifest: Manifest, settings: Settings, hold: bool, on_rows: Callable[[int], None]) -> RestoredNode:
+    node, path = settings.node.id, data_dir(settings)
     staging = path / ASIDE_NAME
     shutil.rmtree(staging, ignore_errors=True)  # left by an interrupted restore
     cluster = settings.cluster

@@ -1,0 +1,76 @@
+"""Machines that each run several node processes (`cluster.processes`), as `wheelsched serve` commands on loopback."""
+
+from __future__ import annotations
+
+import random
+import socket
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.links import PORTS
+from wheelsched.core.processes import process_name
+
+
+class Machines(ClusterProcesses):
+    """A cluster whose `nodes` are the machines' parent processes. A single machine has no `cluster.nodes` in its file.
+
+    `ports_for` reserves ports for that many processes, if `processes` is going to be raised.
+    """
+
+    def __init__(
+        self, folder: Path, size: int, processes: int, *, group_count: int, ports_for: int = 0, settings: Mapping[str, object] | None = None
+    ) -> None:
+        self.processes = processes
+        super().__init__(folder, size, group_count=group_count, settings=settings)
+        room = max(processes, ports_for)
+        width = 2 * room + 1
+        first = _free_port_range(size * width)
+        for index, name in enumerate(self.names):
+            self.http_ports[name] = first + index * width
+            self.peer_ports[name] = self.http_ports[name] + room + 1
+            self.nodes[name] = self._make_node(name, dict(self._settings), None)
+        self.write_file()
+
+    def _document(self) -> dict[str, Any]:
+        document = super()._document()
+        document["cluster"]["processes"] = self.processes
+        if len(self.names) == 1:
+            del document["cluster"]["nodes"], document["cluster"]["replication_factor"]
+            document["http"] = {"port": self.http_ports["n1"]}
+        return document
+
+    def own_url(self, machine: str, number: int) -> str:
+        return f"http://127.0.0.1:{self.http_ports[machine] + number}"
+
+    def pids(self, machine: str) -> dict[str, int]:
+        """Return the pids of a machine's processes by node id, from the lock files in their data directories."""
+        folder = self.folder / machine
+        folders = [folder, *(folder / "processes" / str(number) for number in range(2, self.processes + 1))]
+        return {process_name(machine, number): int((each / "wheelsched.pid").read_text()) for number, each in enumerate(folders, start=1)}
+
+    def wait_settled(self) -> dict[str, Any]:
+        """Wait until every process is an active member that leads a group and nothing is moving. Return the cluster's description."""
+        found: dict[str, Any] = {}
+
+        def is_settled() -> bool:
+            found.update(self.ask(self.names[0], "/v1/cluster") or {"nodes": []})
+            good = [node for node in found["nodes"] if node["state"] == "active" and node["up"] and node["leads"] and not node["reasons"]]
+            return len(good) == len(self.names) * self.processes and found["settled"] and all(group["leader"] for group in found["groups"])
+
+        self.wait("every process leads a group", is_settled, pause_s=0.2)
+        return found
+
+
+def _free_port_range(count: int) -> int:
+    """Return the first of `count` consecutive loopback ports that nobody listens on."""
+    while True:
+        first = random.SystemRandom().randrange(PORTS[0], PORTS[1] - count)
+        try:
+            for port in range(first, first + count):
+                with socket.socket() as probe:
+                    probe.bind(("127.0.0.1", port))
+        except OSError:
+            continue
+        return first
