@@ -11,6 +11,8 @@ cluster:
   nodes: []
   # Number of nodes that hold each group; must be odd. Ignored on a single node. (1 to 7)
   replication_factor: 3
+  # Node processes on each machine, to use that many cores. They share http.port. Linux only. (1 to 64)
+  processes: 1
   # Limit on this node's total outgoing snapshot traffic, in MiB per second. (1 to 10,000)
   snapshot_mib_per_s: 50
   # Stop a group while most of its standby copies are further behind than this. At least 5, or 0 for no limit. (0 to 3,600)
