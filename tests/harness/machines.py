@@ -51,15 +51,15 @@ class Machines(ClusterProcesses):
         return {process_name(machine, number): int((each / "wheelsched.pid").read_text()) for number, each in enumerate(folders, start=1)}
 
     def wait_settled(self) -> dict[str, Any]:
-        """Wait until every process is an active member that leads a group and nothing is moving. Return the cluster's description."""
+        """Wait until every process is an active member that holds a group and nothing is moving. Return the cluster's description."""
         found: dict[str, Any] = {}
 
         def is_settled() -> bool:
             found.update(self.ask(self.names[0], "/v1/cluster") or {"nodes": []})
-            good = [node for node in found["nodes"] if node["state"] == "active" and node["up"] and node["leads"] and not node["reasons"]]
+            good = [node for node in found["nodes"] if node["state"] == "active" and node["up"] and node["holds"] and not node["reasons"]]
             return len(good) == len(self.names) * self.processes and found["settled"] and all(group["leader"] for group in found["groups"])
 
-        self.wait("every process leads a group", is_settled, pause_s=0.2)
+        self.wait("every process holds a group", is_settled, pause_s=0.2)
         return found
 
 
