@@ -36,7 +36,7 @@ def served_cluster(size: int, tree: Path = ROOT) -> Iterator[ClusterProcesses]:
 
 @contextmanager
 def served_machine(processes: int) -> Iterator[Machines]:
-    """Run a single machine with several node processes, and yield it once each leads its share of the groups."""
+    """Run a single machine with several node processes, and yield it once each holds its share of the groups."""
     with temporary_directory() as folder:
         machine = Machines(folder, 1, processes, group_count=GROUP_COUNT_DEFAULT, settings=_SETTINGS)
         try:
