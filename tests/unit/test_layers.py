@@ -32,7 +32,7 @@ SUBLAYERS = {
     "django": ("management migrations", "."),
 }
 # These folders only group the files of one feature. They have no layer of their own, so only the cycle check orders their imports.
-FOLDERS = {("engine", "schedules")}
+FOLDERS = {("engine", "schedules"), ("cli", "processes")}
 SDK = ("client", "worker", "django", "outbox")
 # Leaves import nothing from wheelsched. Each is listed with the packages that may import it.
 LEAVES = {
