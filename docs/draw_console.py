@@ -65,7 +65,7 @@ async def draw_all(folder: Path) -> None:
 async def draw_overview() -> None:
     async with open_test_node(start=SATURDAY, serve=True) as node, open_browser() as browser:
         await an_hour(node)
-        async with open_page(browser, viewport={"width": 1280, "height": 800}, device_scale_factor=1.5) as page:
+        async with open_page(browser, viewport={"width": 1280, "height": 850}, device_scale_factor=1.5) as page:
             await page.goto(f"{node.url}/ui/")
             await User(page).sees(" problems")
             await page.screenshot(path=Path(__file__).with_name("console.png"))
