@@ -249,7 +249,8 @@ def _parameters(route: Route) -> Iterable[dict[str, Any]]:
 
 
 def _parameter(param: Param, location: str) -> dict[str, Any]:
-    parameter: dict[str, Any] = {"name": param.name, "in": location, "required": False, "schema": param.schema, "description": param.doc}
+    parameter: dict[str, Any] = {"name": param.name, "in": location, "required": param.required}
+    parameter |= {"schema": param.schema, "description": param.doc}
     if param.repeats:
         parameter |= {"style": "form", "explode": True}
     return parameter

@@ -135,6 +135,7 @@ class Param:
     schema: dict[str, Any]
     doc: str
     repeats: bool = False
+    required: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -273,7 +274,7 @@ _JOB_FILTER: Final = (
     ),
 )
 _SEARCH: Final = (
-    Param("text", _JOB_KEY, "The last 8 or more digits of a job id, or a job key. This parameter is required."),
+    Param("text", _JOB_KEY, "The last 8 or more digits of a job id, or a job key.", required=True),
     _JOB_FILTER[0],
     _PAGING[1],
 )
