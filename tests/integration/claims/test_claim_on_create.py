@@ -27,17 +27,14 @@ async def node() -> AsyncIterator[DirectNode]:
 
 
 async def poll(node: DirectNode, queue: str = "default", **options: Any) -> asyncio.Task[list[ClaimedJob]]:
-    """Start a long poll, and return once it is waiting."""
-    claims = node.node.dispatcher.claims
-    count, task = claims.waiter_count, asyncio.ensure_future(node.claim(queue, wait_s=60, **options))
-    while claims.waiter_count == count:  # noqa: ASYNC110
-        await asyncio.sleep(0)
+    """Start a long poll, and let virtual time pass until it waits and the log is idle."""
+    task = asyncio.ensure_future(node.claim(queue, wait_s=60, **options))
+    await asyncio.sleep(0.1)
     return task
 
 
 async def test_jobs_for_waiting_workers_take_one_entry_and_leave_no_stale_record(node: DirectNode) -> None:
     first, second, third = await poll(node, jobs_max=2, lease_s=7), await poll(node, jobs_max=2), await poll(node)
-    await asyncio.sleep(1)
     before = node.node.replicas.entry_count
     await node.create_many([{"payload": 1, "priority": "bulk"}, {"payload": 2, "priority": "critical"}, {"payload": 3}])
     assert [(job.payload, job.state.lease_ms) for job in await first] == [(b"2", 7_000), (b"1", 7_000)]
@@ -111,7 +108,6 @@ async def test_the_job_of_a_worker_that_hangs_up_goes_back_without_an_attempt(no
 async def test_format_1_keeps_the_claim_in_an_entry_of_its_own() -> None:
     async with open_test_node(settings={"cluster": {"format_max": 1}}) as node:
         waiting = await poll(node)
-        await asyncio.sleep(1)
         before = node.node.replicas.entry_count
         await node.create()
         assert (len(await waiting), node.node.replicas.entry_count) == (1, before + 2)

@@ -556,3 +556,13 @@ def test_a_rate_is_used_to_the_full_and_by_all(rate: float) -> None:
                 again[node] = now_ms + answer.again_ms
     assert sum(started.values()) >= 0.9 * rate * (end_ms - TOKENS_GONE_MS) / 1000
     assert min(started.values()) >= 0.5 * max(started.values())
+
+
+def test_a_node_is_not_asked_to_report_for_a_free_slot_that_is_kept_for_another() -> None:
+    """It would get nothing and be asked again at once, without end."""
+    ledger = _Ledger(3, -1.0, 0, is_capped=True)
+    # Of two slots, one is free. The other is held by node 3, which has no use for it.
+    for node, allowance, ready in ((1, 0, 5), (2, 0, 5), (3, 1, 0)):
+        ledger.record(node, node, 1, {node - 1: 1}, QueueReport("t", "q", allowance, 0, 0, ready, 0, 0, None), 0)
+    assert ledger.give(ledger.allotments[2], 2, 0) == (0, True)
+    assert ledger.to_ask(2, 0) == [1, 3]
