@@ -57,6 +57,7 @@ class SocketCluster:
         self.ports = dict(zip(names, free_ports(len(names)), strict=True))
         self.places: dict[str, tuple[str, str]] = {}  # the zone and machine with which a node starts next
         self.format_max = 0
+        self.poll_s = 0.05  # how often `wait` collects a view, which is most of the cost of a long wait
         self.nodes: dict[str, Node] = {}
         self.running: dict[str, asyncio.Task[None]] = {}
 
@@ -109,7 +110,7 @@ class SocketCluster:
                         view = await self.view(name)
                         if until(view):
                             return view
-                    await asyncio.sleep(0.05)
+                    await asyncio.sleep(self.poll_s)
         except TimeoutError:
             raise AssertionError(f"never: {view}") from None
 
