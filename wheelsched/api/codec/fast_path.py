@@ -19,7 +19,7 @@ from wheelsched.core import ids
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import strict_json
 from wheelsched.model.commands import Create, Reply
-from wheelsched.model.rows import ClaimedJob
+from wheelsched.model.rows import ClaimedJob, JobSpec
 from wheelsched.model.states import Status
 
 # The compiled module, or None if it is not available.
@@ -142,7 +142,17 @@ def claimed_json(jobs: Sequence[ClaimedJob]) -> bytes:
     """Return the response body for a claim."""
     if BATCHES is None:
         return b'{"jobs":[' + b",".join(map(responses.claimed_job_json, jobs)) + b"]}"
-    body: bytes = BATCHES.claimed_json(jobs, responses.claim_fragments, responses.claimed_job_json)
+    last: JobSpec | None = None
+    fragments = (b"", b"")
+
+    def fragments_of(spec: JobSpec) -> tuple[bytes, bytes]:
+        # The compiled code asks again for each new object. Jobs from another node each have their own copy of the same options.
+        nonlocal last, fragments
+        if last is None or spec != last or (spec.labels and [*spec.labels] != [*last.labels]):
+            last, fragments = spec, responses.claim_fragments(spec)
+        return fragments
+
+    body: bytes = BATCHES.claimed_json(jobs, fragments_of, responses.claimed_job_json)
     return body
 
 
