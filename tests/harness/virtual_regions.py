@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import random
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
@@ -101,16 +101,19 @@ class VirtualRegions:
             self.launch(name)
         await self.until(lambda: all(name in self.nodes or name in self.ended for name in names), "nodes_start")
 
-    async def _live(self, name: str) -> None:
+    def settings(self, name: str) -> Settings:
+        """Return the settings with which a node would start now."""
         listed = self.number if name in self._joined else self.founders
-        settings = Settings(
+        return Settings(
             cluster=self._cluster(nodes=tuple(map(self.address, listed))),
             node=NodeSettings(id=name),
             store=StoreSettings(kind="memory"),
             scheduler=SchedulerSettings(canary_interval_s=0),
         )
+
+    async def _live(self, name: str) -> None:
         try:
-            node = await open_node(settings)
+            node = await open_node(self.settings(name))
             open_api(node)
             self.nodes[name] = node
             await node.run()
@@ -161,10 +164,14 @@ class VirtualRegions:
 
     async def call(self, name: str, method: str, path: str, body: Any = None, **headers: str) -> Any:
         """Return a node's response. Raise its error, `Down` if the node is not up, or `Gone` if it dies meanwhile."""
+        return await self.run_on(name, lambda node: call(node, method, path, body, **headers))
+
+    async def run_on(self, name: str, work: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
+        """Run `work` as a task of a node, with the errors of `call`."""
         node = self.nodes.get(name)
         if node is None:
             raise Down(name)
-        task = self.loop.create_task(call(node, method, path, body, **headers), context=self._context(name))
+        task = self.loop.create_task(work(node), context=self._context(name))
         await asyncio.wait({task})
         if task.cancelled() or (task.exception() is not None and self.nodes.get(name) is not node):
             raise Gone(name)

@@ -1,0 +1,162 @@
+"""A cluster of any size in three availability zones on a `VirtualLoop`, with a count of everything that its nodes send to each other.
+
+The nodes are those of `virtual_regions.py`: real but for their disks and sockets. Here they also keep the production Raft timing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import pytest
+from msgspec.structs import replace
+
+from tests.harness.virtual_loop import OWNER
+from tests.harness.virtual_regions import VirtualRegions
+from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.transport import Transport, peer
+from wheelsched.cluster.transport.connection import PeerConnection
+from wheelsched.cluster.transport.frames import FrameKind, encode_frame
+from wheelsched.core.settings import Settings
+from wheelsched.model.keys import META_GROUP
+from wheelsched.node import build
+from wheelsched.raft import AnyMessage
+
+ZONES: Final = ("a", "b", "c")
+_HEADER_BYTES: Final = len(encode_frame(FrameKind.PING, b"", 1))
+
+
+@dataclass
+class Traffic:
+    """What the nodes have sent. A message is one Raft message, RPC request, RPC response, ping or pong, even if several share a packet.
+
+    `by_kind`: messages by Raft message type or RPC method. An RPC counts twice, for its request and its response.
+    `by_node`: messages by the number of the node that sent them.
+    `entries`: log entries committed in all groups, each counted once.
+    """
+
+    by_kind: Counter[str] = field(default_factory=Counter)
+    by_node: Counter[int] = field(default_factory=Counter)
+    sent_bytes: int = 0
+    entries: int = 0
+    seconds: float = 0.0
+
+    @property
+    def messages(self) -> int:
+        return self.by_node.total()
+
+    def since(self, before: Traffic) -> Traffic:
+        return Traffic(
+            self.by_kind - before.by_kind,
+            self.by_node - before.by_node,
+            self.sent_bytes - before.sent_bytes,
+            self.entries - before.entries,
+            self.seconds - before.seconds,
+        )
+
+
+class VirtualZones(VirtualRegions):
+    """See `open_zones`. The nodes in `held_back` start with `cluster.format_max: 1`, as they would before an upgrade."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, node_count: int, group_count: int, seed: int) -> None:
+        self.names = [f"n{number:02}" for number in range(1, node_count + 1)]
+        super().__init__(patch, self.names, seed=seed, group_count=group_count, replication_factor=3, lag_max_s=0)
+        self.founders = self.names
+        self.groups = (*range(group_count), META_GROUP)
+        self.held_back: set[str] = set()
+        self._traffic = Traffic()
+        patch.setattr(build, "ReplicaSettings", ReplicaSettings)
+        self._count_messages(patch)
+
+    def zone_of(self, name: str) -> str:
+        return ZONES[(self.number[name] - 1) % len(ZONES)]
+
+    def settings(self, name: str) -> Settings:
+        settings = super().settings(name)
+        cluster = replace(settings.cluster, format_max=1 if name in self.held_back else 0)
+        return replace(settings, cluster=cluster, node=replace(settings.node, zone=self.zone_of(name)))
+
+    def _delay_s(self, sender: int, receiver: int) -> float:
+        return 0.0001 if (sender - receiver) % len(ZONES) == 0 else 0.0005
+
+    def _count_messages(self, patch: pytest.MonkeyPatch) -> None:
+        traffic = self._traffic
+        write, request, encode_raft_batch = PeerConnection.write, Transport.request, peer.encode_raft_batch
+
+        def counted_write(connection: PeerConnection, kind: FrameKind, body: bytes) -> None:
+            traffic.sent_bytes += _HEADER_BYTES + len(body)
+            if kind is not FrameKind.RAFT:
+                traffic.by_node[OWNER.get()] += 1
+                if kind not in (FrameKind.REQUEST, FrameKind.RESPONSE):
+                    traffic.by_kind[kind.name.lower()] += 1
+            write(connection, kind, body)
+
+        def counted_request(transport: Transport, node: int, method: str, body: bytes, timeout_ms: int) -> Any:
+            if transport.is_connected(node):
+                traffic.by_kind[method] += 2
+            return request(transport, node, method, body, timeout_ms)
+
+        def counted_batch(pairs: Sequence[tuple[int, AnyMessage]]) -> bytes:
+            traffic.by_node[OWNER.get()] += len(pairs)
+            traffic.by_kind.update(type(message).__name__ for _, message in pairs)
+            return encode_raft_batch(pairs)
+
+        patch.setattr(PeerConnection, "write", counted_write)
+        patch.setattr(Transport, "request", counted_request)
+        patch.setattr(peer, "encode_raft_batch", counted_batch)
+
+    def traffic(self) -> Traffic:
+        """Return the totals since the cluster was founded."""
+        entries = sum(max(node.replicas.applied_index(group) for node in self.nodes.values()) for group in self.groups)
+        sent = self._traffic
+        return Traffic(sent.by_kind.copy(), sent.by_node.copy(), sent.sent_bytes, entries, self.loop.time())
+
+    def formats(self) -> set[int]:
+        """Return the data formats of the groups, as their leaders see them. 0 stands for a group without a leader."""
+        replicas = [node.replicas for node in self.nodes.values()]
+        return {max((each.group_state(group).format for each in replicas if each.leads(group)), default=0) for group in self.groups}
+
+    async def upgrade(self, name: str) -> None:
+        """Stop a node as SIGTERM does, start it without its format limit, and wait until it is ready."""
+        self.held_back.discard(name)
+        self.nodes[name].stop()
+        await self.until(lambda: name in self.ended, "a_node_stops")
+        await self.start(name)
+        await self.until(lambda: not self.nodes[name].leaders.reach.reason(), "a_node_becomes_ready")
+
+    async def wait_spread(self) -> None:
+        """Wait until all groups have leaders and the format that the nodes allow, and each has a voter in every zone."""
+        wanted = {1 if self.held_back else 2}
+
+        def is_spread() -> bool:
+            membership = self.nodes[self.names[0]].membership
+            assert membership is not None
+            table = membership.table
+            is_known = bool(table.members) and all(row.zone for row in table.live())
+            is_moving = any(row.change is not None for row in table.groups.values())
+            return is_known and not is_moving and not membership.risks() and self.formats() == wanted
+
+        await self.until(is_spread, "replicas_spread_over_zones")
+
+
+@asynccontextmanager
+async def open_zones(node_count: int, group_count: int, *, seed: int = 0, held_back: bool = False) -> AsyncIterator[VirtualZones]:
+    """Run a settled cluster of the nodes n01, n02… in the zones a, b, c, a… With `held_back`, it stays at data format 1."""
+    with pytest.MonkeyPatch.context() as patch:
+        cluster = VirtualZones(patch, node_count, group_count, seed)
+        cluster.held_back.update(cluster.names if held_back else ())
+        try:
+            await cluster.start(*cluster.names)
+            await cluster.wait_spread()
+            await asyncio.sleep(1)
+            yield cluster
+            cluster.check_failures()
+        finally:
+            with suppress(Exception):
+                await cluster.kill(*cluster.names)
+            cluster.loop.failures.clear()
+            cluster.loop.set_task_factory(None)
