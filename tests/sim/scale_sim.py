@@ -42,6 +42,10 @@ class Phase:
     def jobs(self) -> int:
         return len(self.lateness_ms)
 
+    def added_messages_per_job(self, idle: Phase) -> float:
+        """Return the messages per job beyond those that the cluster sends while it is idle."""
+        return (self.traffic.messages - idle.traffic.messages * self.traffic.seconds / idle.traffic.seconds) / self.jobs
+
 
 class Client:
     """Calls one node, and moves on to another when that one fails. It remembers the place that the node last named."""
@@ -122,7 +126,7 @@ def _completion(job: dict[str, Any]) -> dict[str, Any]:
 
 
 class Load:
-    """The producers and workers of a cluster, and the record of their jobs. The workers run from the first phase until `close`."""
+    """The producers and workers of a cluster, and the record of their jobs. The workers run from `start` to the end of `async with`."""
 
     def __init__(self, cluster: VirtualZones, *, seed: int = 0) -> None:
         self._cluster = cluster
@@ -150,7 +154,10 @@ class Load:
             self.spawn(Worker(self, Client(self._cluster, name, self._rng), f"worker-{name}").run())
         await self._phase(asyncio.gather(*(self._enqueue(producer, 1) for producer in self._producers)))
 
-    async def close(self) -> None:
+    async def __aenter__(self) -> Load:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
         for task in (tasks := list(self._tasks)):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -175,7 +182,7 @@ class Load:
             jobs = [job for job, result in zip(jobs, results, strict=True) if "job" not in result]
 
     async def _produce(self, rate: float, size: int, goes_on: Callable[[int], bool]) -> None:
-        """Have each producer enqueue `rate` jobs a second, `size` at a time and at a random moment of each period, while `goes_on(sent)`."""
+        """Have each producer enqueue `rate` jobs a second, `size` at a time at a random moment of each period, while `goes_on(sent)`."""
         loop, period_s = self._cluster.loop, size / rate
         began_s = loop.time()
 
