@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import sys
 from typing import Final
@@ -26,7 +27,7 @@ PARTS: Final = ("load", "upgrade")
 SMALL_NODES, SMALL_GROUPS = 3, 32
 GROWTH_MAX: Final = 2.0
 # Jobs a second for each node. At 32 nodes, the rate of the batches is a billion jobs a day.
-SINGLE_RATE, BATCH_RATE, LOST_ZONE_RATE, UPGRADE_RATE = 40, 360, 10, 2
+SINGLE_RATE, BATCH_RATE, LOST_ZONE_RATE, UPGRADE_RATE = 40, 360, 5, 1
 BATCH_SIZE: Final = 100
 BURST_JOBS_PER_NODE: Final = 500
 
@@ -98,12 +99,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, default=32, choices=range(3, 100), metavar="N", help="nodes of the large cluster, 3 to 99")
     parser.add_argument("--groups", type=int, default=128, choices=[2**power for power in range(11)], help="groups of the large cluster")
-    parser.add_argument("--seconds", type=int, default=2, choices=range(1, 601), metavar="S", help="virtual seconds of each steady load")
+    parser.add_argument("--seconds", type=int, default=1, choices=range(1, 601), metavar="S", help="virtual seconds of each steady load")
     parser.add_argument("--worker-every", type=int, default=1, choices=(1, 2, 3), help="give only every second or third node a worker")
     parser.add_argument("--only", action="append", choices=PARTS, help="run only this part")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--check", action="store_true", help="exit with 1 if messages per job more than double")
     arguments = parser.parse_args()
+    gc.set_threshold(200_000)  # all nodes share one heap, which makes each collection slow
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     small, large = simulate(SMALL_NODES, SMALL_GROUPS, arguments), simulate(arguments.nodes, arguments.groups, arguments)
     figures: list[Figure] = []

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from tests.harness.virtual_loop import OWNER
 from tests.harness.virtual_regions import VirtualRegions
+from tests.harness.world import ensure
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import Transport, peer
 from wheelsched.cluster.transport.connection import PeerConnection
@@ -128,19 +129,22 @@ class VirtualZones(VirtualRegions):
         await self.start(name)
         await self.until(lambda: not self.nodes[name].leaders.reach.reason(), "a_node_becomes_ready")
 
-    async def wait_spread(self) -> None:
-        """Wait until all groups have leaders and the format that the nodes allow, and each has a voter in every zone."""
-        wanted = {1 if self.held_back else 2}
-
-        def is_spread() -> bool:
-            membership = self.nodes[self.names[0]].membership
-            assert membership is not None
-            table = membership.table
-            is_known = bool(table.members) and all(row.zone for row in table.live())
-            is_moving = any(row.change is not None for row in table.groups.values())
-            return is_known and not is_moving and not membership.risks() and self.formats() == wanted
-
-        await self.until(is_spread, "replicas_spread_over_zones")
+    async def wait_settled(self) -> None:
+        """Wait until all groups have leaders and the format that the nodes allow, and no replica is left to move to another zone."""
+        await self.until(lambda: self.formats() == {1 if self.held_back else 2}, "groups_are_led")
+        if self.held_back:
+            return  # format 1 does not record zones
+        until_s = self.loop.time() + 60
+        while True:
+            cluster = await self.call(self.names[0], "GET", "/v1/cluster")
+            if cluster["settled"] and all(node.get("zone") for node in cluster["nodes"]):
+                break
+            ensure(self.loop.time() < until_s, "the_cluster_settles", cluster=cluster)
+            await asyncio.sleep(0.5)
+        zone_of = {node["id"]: node["zone"] for node in cluster["nodes"]}
+        for group in cluster["groups"]:
+            zones = {zone_of[replica["node"]] for replica in group["replicas"] if replica["role"] == "voter"}
+            ensure(zones == set(ZONES), "a_voter_in_every_zone", group=group)
 
 
 @asynccontextmanager
@@ -151,8 +155,7 @@ async def open_zones(node_count: int, group_count: int, *, seed: int = 0, held_b
         cluster.held_back.update(cluster.names if held_back else ())
         try:
             await cluster.start(*cluster.names)
-            await cluster.wait_spread()
-            await asyncio.sleep(1)
+            await cluster.wait_settled()
             yield cluster
             cluster.check_failures()
         finally:

@@ -260,7 +260,7 @@ def _build_member(
         )
 
     def peers() -> list[int]:
-        return roster.serving(peer.node for peer in transport.statistics().peers)
+        return roster.serving(transport.peer_ids())
 
     network = PeerNetwork(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format, roster)
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)

@@ -157,11 +157,11 @@ def _ended(reply: Reply) -> CompletionInfo:
 
 async def complete_batch(node: Node, request: Request) -> Response:
     _, ends = await read_ends(node, request.body, CompletionBatch)
-    return Response(200, await complete_all(node, request, ends))
+    return Response(200, ended_json(await complete_all(node, request, ends), request.request_id))
 
 
-async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
-    """Apply a batch of completions, and return the response body, which has a result for every item.
+async def complete_all(node: Node, request: Request, ends: list[End]) -> Sequence[Reply | WheelschedError]:
+    """Apply a batch of completions, and return a reply or an error for every item.
 
     Each item of `ends` is a parsed completion, or the error that made it invalid.
     """
@@ -170,7 +170,7 @@ async def complete_all(node: Node, request: Request, ends: list[End]) -> bytes:
     if len(good) < len(ends):
         given = iter(replies)
         replies = [end if isinstance(end, WheelschedError) else next(given) for end in ends]
-    return ended_json(replies, request.request_id)
+    return replies
 
 
 def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> bytes:

@@ -20,6 +20,7 @@ from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
+from wheelsched.model.commands import Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
@@ -31,6 +32,7 @@ _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
 _SLOT_TRANSFER_MS: Final = 100
 
 Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `AttemptService.claim` with every argument bound except `wait_ms`
+Results = Sequence[Reply | WheelschedError]  # one for each completion of a claim
 
 
 async def claim_queue(node: Node, request: Request) -> Response:
@@ -62,11 +64,8 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
         check_name(worker, "/worker", "worker")
         node.workers.note_claim(request.tenant, worker, queues)
     claim: Claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
-    if ends and not wait_ms and node.remote_claims is not None and _are_plain_successes(node, ends):
-        # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
-        claim = partial(claim, trusts_hints=True)
     jobs: list[ClaimedJob] = []
-    results = b""
+    results: Results | None = None
     # Hold a fair-queue slot while taking jobs that are ready, but not while waiting for more.
     work_queue, size = request.shared.work_queue, max(jobs_max, len(ends))
     slot = work_queue.try_take(request.tenant, size)
@@ -77,10 +76,13 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
             results, size = await _complete(node, request, ends), jobs_max
     with slot or await work_queue.take(request.tenant, size):
         node.access.check_valid(request.caller, request.tenant)  # the token may have been revoked during the wait
-        if ends and not results and _are_independent(node, request.tenant, queues, jobs_max, ends):
+        if ends and results is None and _are_independent(node, request.tenant, queues, jobs_max, ends):
             jobs, results = await _claim_while_completing(node, claim, _complete(node, request, ends))
-        elif model.completions is not UNSET and not results:
+        elif model.completions is not UNSET and results is None:
             results = await _complete(node, request, ends)
+        if not jobs and results and not wait_ms and node.remote_claims is not None and _made_nothing_due(ends, results):
+            # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
+            claim = partial(claim, trusts_hints=True)
         if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(request.tenant, queues)):
             with suppress(Unavailable):  # the claim is tried again below
                 jobs = await claim(wait_ms=0)
@@ -96,19 +98,31 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
         if not ends:
             raise  # if there were completions, a 503 would wrongly imply that they were not accepted
     body = fast_path.claimed_json(jobs) if jobs else _NO_JOBS
-    return Response(200, b",".join((memoryview(body)[:-1], memoryview(results)[1:])) if results else body, claimed_jobs=jobs or None)
+    if results is not None:
+        body = b",".join((memoryview(body)[:-1], memoryview(attempts.ended_json(results, request.request_id))[1:]))
+    return Response(200, body, claimed_jobs=jobs or None)
 
 
 def _cut_off(node: Node) -> Unavailable:
     return Unavailable(f"{node.leaders.reach.reason()}; claim at another node", retry_after_s=1)
 
 
-async def _complete(node: Node, request: Request, ends: list[End]) -> bytes:
+async def _complete(node: Node, request: Request, ends: list[End]) -> Results:
     """Apply a claim's completions. Report a failure in each item's result, so that it does not fail the claim as well."""
     try:
         return await attempts.complete_all(node, request, ends)
     except WheelschedError as error:
-        return attempts.ended_json([end if isinstance(end, WheelschedError) else error for end in ends], request.request_id)
+        return [end if isinstance(end, WheelschedError) else error for end in ends]
+
+
+def _made_nothing_due(ends: list[End], results: Results) -> bool:
+    """Return whether all `ends` were accepted as successes of jobs that belong to no schedule or flow, whichever nodes lead them."""
+    for end, result in zip(ends, results, strict=True):
+        if type(end) is not tuple or end[3] != _SUCCEEDED or not isinstance(result, Reply):
+            return False
+        if result.refusal or result.state is None or result.state.run is not None:
+            return False
+    return True
 
 
 def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: list[End]) -> bool:
@@ -134,7 +148,7 @@ def _are_plain_successes(node: Node, ends: list[End]) -> bool:
     return True
 
 
-async def _claim_while_completing(node: Node, claim: Claim, completing: Coroutine[None, None, bytes]) -> tuple[list[ClaimedJob], bytes]:
+async def _claim_while_completing(node: Node, claim: Claim, completing: Coroutine[None, None, Results]) -> tuple[list[ClaimedJob], Results]:
     """Run the claim and the completions concurrently. They share an fsync, so a busy worker waits for the disk only once per job."""
     results = asyncio.Task(completing)
     jobs: list[ClaimedJob] = []

@@ -29,7 +29,8 @@ class PlacePicker:
         self._group_count = group_count
         self._clock = clock
         self._rng = rng
-        self._turn = self._left = 0
+        self._turn = replicas.node_id  # nodes that all began with the same group would fill the same few groups in step
+        self._left = 0
         self._led_count = -1
         self._header = b""
 

@@ -311,6 +311,10 @@ class Transport:
             raise NotConnected(f"there is no node with raft id {node} in this cluster")
         await peer.connected.wait()
 
+    def peer_ids(self) -> list[int]:
+        """Return the Raft ids of all peers, connected or not, in ascending order."""
+        return sorted(self._peers)
+
     def is_connected(self, node: int) -> bool:
         peer = self._peers.get(node)
         return peer is not None and peer.connection is not None

@@ -17,7 +17,8 @@ is resent every second in case a message was lost.
 
 A claim that does not wait uses *hints* instead: each node responds to a demand with what it has ready. The claim takes jobs from the nodes
 that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims share
-one request per node. Only a claim that reports plain successes makes do with recent hints.
+one request per node. Only a claim that reports plain successes skips the nodes that have recently had no jobs. Busy workers make such
+claims all the time, so their cost must not grow with the number of nodes.
 """
 
 from __future__ import annotations
@@ -308,14 +309,19 @@ class RemoteClaims:
         share_ms = self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS)
         if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in states)):
             return []
-        if trusts_hints and all(self._is_empty_elsewhere(queue) and not queue.needs_share for queue in states):
-            return []
-        return await self._search(wanted, states)
+        if not trusts_hints or any(queue.needs_share for queue in states):
+            return await self._search(wanted, states, self._nodes)
+        nodes = self._nodes_not_known_empty(states)
+        return await self._search(wanted, states, nodes) if nodes else []
 
-    def _is_empty_elsewhere(self, queue: QueueState) -> bool:
-        """Return whether every peer has recently said that it has no ready job in this queue."""
-        hints, now_ms = self._hints.get(queue, {}), self._clock.mono_ms()
-        return all(node in hints and hints[node].is_empty and now_ms < hints[node].until_ms for node in self._nodes)
+    def _nodes_not_known_empty(self, queues: Sequence[QueueState]) -> list[int]:
+        """Return the peers other than those that have recently said that they have no ready job in any of these queues."""
+        hints, now_ms = [self._hints.get(queue, {}) for queue in queues], self._clock.mono_ms()
+        return [
+            node
+            for node in self._nodes
+            if not all(node in by_node and by_node[node].is_empty and now_ms < by_node[node].until_ms for by_node in hints)
+        ]
 
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
@@ -325,14 +331,14 @@ class RemoteClaims:
         If `needs_hints` is True, first ask the nodes what they have ready.
         """
         if needs_hints:
-            await self._refresh_hints(queues, has_jobs=True)
+            await self._refresh_hints(queues, self._nodes, has_jobs=True)
         plan = self._plan(queues, wanted.jobs_max - len(jobs), asked)
         more = await self._claim_from(wanted, plan, has_jobs=True) if plan else []
         return wanted.in_order(jobs + more) if more else jobs
 
-    async def _search(self, wanted: _ClaimRequest, queues: Sequence[QueueState]) -> list[ClaimedJob]:
-        """Ask all nodes what they have ready, and claim from those that have jobs. This is for a claim that has found none so far."""
-        await self._refresh_hints(queues, has_jobs=False)
+    async def _search(self, wanted: _ClaimRequest, queues: Sequence[QueueState], nodes: Sequence[int]) -> list[ClaimedJob]:
+        """Ask `nodes` what they have ready, and claim from those that have jobs. This is for a claim that has found none so far."""
+        await self._refresh_hints(queues, nodes, has_jobs=False)
         asked: set[int] = set()
         while plan := self._plan(queues, wanted.jobs_max, asked):
             asked.update(plan)
@@ -355,15 +361,15 @@ class RemoteClaims:
     def _wait_budget_ms(self, base_ms: int, round_trips: int) -> int:
         return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
 
-    async def _refresh_hints(self, queues: Sequence[QueueState], *, has_jobs: bool) -> None:
-        """Ask all nodes what they have ready.
+    async def _refresh_hints(self, queues: Sequence[QueueState], nodes: Sequence[int], *, has_jobs: bool) -> None:
+        """Ask `nodes` what they have ready.
 
         Wait for a slow node only while no jobs are known anywhere, and never wait for a node whose last request timed out.
         """
         if self._tasks is None:
             return
         responses, now_ms = [], self._clock.mono_ms()
-        for node in self._nodes:
+        for node in nodes:
             for queue in queues:
                 self._schedule_demand(node, queue)
             if queues and now_ms >= self._silent_until_ms.get(node, 0):

@@ -208,12 +208,15 @@ class Offers:
     # Offers.
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Offer the queue's ready jobs to the nodes that have demand, round robin and in equal shares."""
-        now_ms = self._clock.mono_ms()
+        """Offer the queue's ready jobs to the nodes that have demand, round robin. If several nodes do, each gets half at most.
+
+        Every share costs its own messages and log entries, so the jobs are not divided among more nodes just because there are more.
+        """
+        now_ms, ready_count = self._clock.mono_ms(), queue.ready_count
         while queue.ready_count:
             wanting = [(node, demand) for node, demand in self._demand.get(queue, {}).items() if demand.is_wanting(now_ms)]
             node = next((node for node, demand in wanting if not demand.is_offered), None)
-            if node is None or not self._offer(node, queue, -(-queue.ready_count // len(wanting))):
+            if node is None or not self._offer(node, queue, -(-ready_count // min(len(wanting), 2))):
                 return
 
     def serve_starved(self, queue: QueueState) -> None:

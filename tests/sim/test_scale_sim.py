@@ -1,0 +1,45 @@
+"""The traffic between nodes must not grow with their number. `benchmarks/scenarios/scale.py` measures the same with 32 nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.harness.virtual_zones import open_zones
+from tests.sim.scale_sim import Load, Phase, lose_zone, upgrade_all
+from wheelsched.core.ids import group_of, parse_job_id
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.timeout(300)]
+
+NODES, GROUPS = 9, 16
+
+
+async def measure(nodes: int, groups: int) -> tuple[Phase, Phase, Phase]:
+    async with open_zones(nodes, groups) as cluster, Load(cluster) as load:
+        await load.start()
+        return await load.idle(1), await load.steady(rate=40, size=1, seconds=1), await load.steady(rate=300, size=100, seconds=1)
+
+
+async def test_nine_nodes_need_at_most_twice_the_messages_per_job_of_three() -> None:
+    small_idle, *small = await measure(3, 8)
+    large_idle, *large = await measure(NODES, GROUPS)
+    for few, many in zip(small, large, strict=True):
+        assert many.jobs == 3 * few.jobs > 0
+        assert many.added_messages_per_job(large_idle) <= 2 * few.added_messages_per_job(small_idle), many.traffic.by_kind
+
+
+async def test_producers_at_different_nodes_start_in_different_groups() -> None:
+    async with open_zones(6, 8) as cluster, Load(cluster) as load:
+        await load.start()
+        earlier = load.acknowledged.copy()
+        await load.steady(rate=10, size=1, seconds=0.1)
+        assert len({group_of(parse_job_id(job), 8) for job in load.acknowledged - earlier}) >= 3
+
+
+async def test_no_job_is_lost_in_a_rolling_upgrade_followed_by_the_loss_of_a_zone() -> None:
+    async with open_zones(4, 4, held_back=True) as cluster, Load(cluster) as load:
+        await load.start()
+        assert (await load.during(upgrade_all(cluster), rate=5)).jobs > 0
+        await cluster.wait_settled()
+        assert (await load.during(lose_zone(cluster, "a", seconds=3), rate=5)).jobs > 0
+        assert sorted(cluster.nodes) == ["n02", "n03"]
+        assert load.completed == load.acknowledged
