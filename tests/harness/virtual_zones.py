@@ -5,7 +5,6 @@ The nodes are those of `virtual_regions.py`: real but for their disks and socket
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -134,13 +133,7 @@ class VirtualZones(VirtualRegions):
         await self.until(lambda: self.formats() == {1 if self.held_back else 2}, "groups_are_led")
         if self.held_back:
             return  # format 1 does not record zones
-        until_s = self.loop.time() + 60
-        while True:
-            cluster = await self.call(self.names[0], "GET", "/v1/cluster")
-            if cluster["settled"] and all(node.get("zone") for node in cluster["nodes"]):
-                break
-            ensure(self.loop.time() < until_s, "the_cluster_settles", cluster=cluster)
-            await asyncio.sleep(0.5)
+        cluster = await self.settle(self.names[0], lambda info: all(node["zone"] for node in info["nodes"]))
         zone_of = {node["id"]: node["zone"] for node in cluster["nodes"]}
         for group in cluster["groups"]:
             zones = {zone_of[replica["node"]] for replica in group["replicas"] if replica["role"] == "voter"}
