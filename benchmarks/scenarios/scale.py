@@ -85,13 +85,16 @@ def describe(name: str, phase: Phase, nodes: int) -> list[Figure]:
 
 
 def compare(name: str, small: dict[str, Phase], large: dict[str, Phase]) -> list[Figure]:
-    """Return how much the messages per job grow, both in all and without those that an idle cluster sends anyway."""
+    """Return how much the messages per job grow, both in all and without those that an idle cluster sends anyway.
+
+    The second figure has no bound, because it includes a step: three nodes each hold every group, so they hardly forward anything.
+    """
     in_all = [phases[name].traffic.messages / phases[name].jobs for phases in (small, large)]
     figures = [Figure(f"{name}: growth of messages per job", in_all[1] / in_all[0], "x", GROWTH_MAX)]
     if name in ("single jobs", "batches", "burst"):
         added = [phases[name].added_messages_per_job(phases["idle"]) for phases in (small, large)]
         note = f"{added[0]:.2f} and {added[1]:.2f}"
-        figures.append(Figure(f"{name}: growth without idle messages", added[1] / added[0], "x", GROWTH_MAX, note))
+        figures.append(Figure(f"{name}: growth without idle messages", added[1] / added[0], "x", note=note))
     return figures
 
 

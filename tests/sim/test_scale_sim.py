@@ -7,6 +7,7 @@ import pytest
 from tests.harness.virtual_zones import open_zones
 from tests.sim.scale_sim import Load, Phase, lose_zone, upgrade_all
 from wheelsched.core.ids import group_of, parse_job_id
+from wheelsched.scheduler.remote.offers import DEMAND
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.timeout(300)]
 
@@ -16,15 +17,18 @@ NODES, GROUPS = 9, 16
 async def measure(nodes: int, groups: int) -> tuple[Phase, Phase, Phase]:
     async with open_zones(nodes, groups) as cluster, Load(cluster) as load:
         await load.start()
-        return await load.idle(1), await load.steady(rate=40, size=1, seconds=1), await load.steady(rate=300, size=100, seconds=1)
+        return await load.idle(1), await load.steady(rate=40, size=1, seconds=1), await load.steady(rate=360, size=100, seconds=1)
 
 
-async def test_nine_nodes_need_at_most_twice_the_messages_per_job_of_three() -> None:
-    small_idle, *small = await measure(3, 8)
-    large_idle, *large = await measure(NODES, GROUPS)
-    for few, many in zip(small, large, strict=True):
+async def test_messages_per_job_grow_little_from_three_nodes_to_nine() -> None:
+    _, *small = await measure(3, 8)
+    idle, *large = await measure(NODES, GROUPS)
+    for few, many, demand_max in zip(small, large, (1.2, 0.35), strict=True):
         assert many.jobs == 3 * few.jobs > 0
-        assert many.added_messages_per_job(large_idle) <= 2 * few.added_messages_per_job(small_idle), many.traffic.by_kind
+        assert many.traffic.messages / many.jobs <= 2 * few.traffic.messages / few.jobs, many.traffic.by_kind
+        # Demand is the only message about jobs that can go to every peer, so it shows growth long before the total does.
+        renewals = idle.traffic.by_kind[DEMAND.name] * many.traffic.seconds / idle.traffic.seconds
+        assert (many.traffic.by_kind[DEMAND.name] - renewals) / many.jobs <= demand_max, many.traffic.by_kind
 
 
 async def test_producers_at_different_nodes_start_in_different_groups() -> None:

@@ -37,15 +37,18 @@ async def test_only_the_meta_group_announces_commits_and_all_followers_apply(mon
         assert len({cluster.face(node).replicas.applied_index(0) for node in cluster.nodes}) == 1
 
 
+@pytest.mark.parametrize("at_leader", [True, False])
 @pytest.mark.parametrize(("outcome", "asks"), [("succeeded", False), ("fatal_failure", True)])
 async def test_a_claim_that_reports_a_success_does_not_ask_nodes_that_just_had_no_jobs(
-    outcome: str, asks: bool, monkeypatch: pytest.MonkeyPatch
+    outcome: str, asks: bool, at_leader: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_test_cluster() as cluster:
         here = cluster.leader_of(0)
         assert here is not None
+        here = here if at_leader else here % 3 + 1
         await create_in(cluster, 0, "a")
         (job,) = (await cluster.call(here, "POST", "/v1/queues/q:claim", {"max": 2}))["jobs"]
+        assert (await cluster.call(here, "POST", "/v1/queues/q:claim", {}))["jobs"] == []
         await asyncio.sleep(0.01)
         claims, methods = cluster.face(here).remote_claims, []
         assert claims is not None

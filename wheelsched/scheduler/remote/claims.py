@@ -56,6 +56,8 @@ from wheelsched.scheduler.remote.offers import (
 TICK_MS: Final = 250
 # Hints for a queue are refreshed for this long after a claim, so that the next claim knows which node has the oldest jobs.
 INTEREST_MS: Final = 5_000
+# A worker that claimed this recently is expected to poll again.
+POLL_GAP_MS: Final = 250
 # This is longer than an election, so that a promise survives a leader change in one of the groups that serve it.
 PROMISE_MS: Final = 2_000
 # The outcome of a delivery is remembered for longer than the sender retries it.
@@ -191,7 +193,7 @@ class RemoteClaims:
         self._outcomes: dict[int, tuple[bool, int]] = {}  # promise -> (whether the jobs were taken, when), oldest first
         self._given_back = 0  # jobs
         self._in_flight: set[asyncio.Task[Any]] = set()
-        self.offers = Offers(self._claims, self._queues, request, clock, self._spawn, self.give_back)
+        self.offers = Offers(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=self._epoch)
         self._claims.remote = self
 
     # Lifecycle.
@@ -311,17 +313,16 @@ class RemoteClaims:
             return []
         if not trusts_hints or any(queue.needs_share for queue in states):
             return await self._search(wanted, states, self._nodes)
-        nodes = self._nodes_not_known_empty(states)
+        now_ms = self._clock.mono_ms()
+        nodes = [node for node in self._nodes if not all(self._has_nothing(node, queue, now_ms) for queue in states)]
         return await self._search(wanted, states, nodes) if nodes else []
 
-    def _nodes_not_known_empty(self, queues: Sequence[QueueState]) -> list[int]:
-        """Return the peers other than those that have recently said that they have no ready job in any of these queues."""
-        hints, now_ms = [self._hints.get(queue, {}) for queue in queues], self._clock.mono_ms()
-        return [
-            node
-            for node in self._nodes
-            if not all(node in by_node and by_node[node].is_empty and now_ms < by_node[node].until_ms for by_node in hints)
-        ]
+    def _has_nothing(self, node: int, queue: QueueState, now_ms: int) -> bool:
+        """Return whether a peer has recently reported that it has no job of this queue, or none that it would not offer unasked."""
+        cached = self._hints.get(queue, {}).get(node)
+        if cached is None or now_ms >= cached.until_ms:
+            return False
+        return cached.is_empty or (not cached.ready and self._sent_demand.get(node, {}).get(queue, 0) > 0)
 
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
@@ -539,10 +540,12 @@ class RemoteClaims:
         try:
             while queues := list(self._unsent.pop(node, {})):
                 sent = self._sent_demand.setdefault(node, {})
-                for queue in queues:
-                    sent[queue] = queue.wanted_jobs
-                demand = [(queue.tenant, queue.name, queue.wanted_jobs) for queue in queues]
                 answered, sent_ms = self._next_hints.pop(node, None), self._clock.mono_ms()
+                for queue in queues:
+                    # A claim that waits for the hints must find the peer's jobs ready, not reserved for an offer.
+                    if answered is not None or queue not in sent or not self._is_between_polls(queue, sent_ms):
+                        sent[queue] = queue.wanted_jobs
+                demand = [(queue.tenant, queue.name, sent[queue]) for queue in queues]
                 try:
                     hints = DEMAND.decode_result(await self._request(node, DEMAND.name, DEMAND.encode((demand,)), RENEW_MS))
                 except RPC_ERRORS:
@@ -560,6 +563,14 @@ class RemoteClaims:
                 self._take_hints(node, queues, hints)
         finally:
             self._sending.discard(node)
+
+    def _is_between_polls(self, queue: QueueState, now_ms: int) -> bool:
+        """Return whether no worker is waiting for the queue, but one was a moment ago.
+
+        The demand then stands. Withdrawing it would cost a request to every peer at the next poll, whereas it now costs a refused offer
+        only at the peers that have jobs. Demand for a limited queue is always exact, because it attracts shares of the limit.
+        """
+        return not queue.wanted_jobs and not queue.needs_share and now_ms < self._interest.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
 
     def _note_silent(self, node: int, until_ms: int) -> None:
         self._silent_until_ms[node] = until_ms

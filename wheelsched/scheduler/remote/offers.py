@@ -132,6 +132,7 @@ class Offers:
     """Offers this node's ready jobs to the waiters on other nodes, and delivers the jobs that they accept.
 
     `spawn(work, name)` starts a task in the owner's task group, or returns None if the owner is not running.
+    `salt` is a random number that gives this node its own order of peers.
     """
 
     def __init__(
@@ -142,7 +143,10 @@ class Offers:
         clock: Clock,
         spawn: Spawn,
         give_back: Callable[[Sequence[ClaimedJob]], None],
+        *,
+        salt: int,
     ) -> None:
+        self._salt = salt
         self._claims = claims
         self._queues = queues
         self._request = request
@@ -174,7 +178,7 @@ class Offers:
             if queue is None:
                 hints.append(ReadyHint(0, is_empty=True))
                 continue
-            demand = self._demand.setdefault(queue, {}).setdefault(sender, _Demand())
+            demand = self._demand.get(queue, {}).get(sender) or self._add_demand(queue, sender)
             demand.want(slots, now_ms)
             demand.until_ms = now_ms + DEMAND_MS
             demand.update_count += 1
@@ -183,6 +187,16 @@ class Offers:
                 self._claims.serve(queue)
             hints.append(self._hint(queue))
         return hints
+
+    def _add_demand(self, queue: QueueState, node: int) -> _Demand:
+        """Add a node to the queue's round robin. From the third node on, its position differs from leader to leader.
+
+        Demand reaches all leaders in the same order. If they kept that order, they would all offer their jobs to the same few nodes.
+        """
+        turns, demand = list(self._demand.get(queue, {}).items()), _Demand()
+        turns.insert(hash((self._salt, node)) % (len(turns) + 1) if len(turns) >= 2 else len(turns), (node, demand))
+        self._demand[queue] = dict(turns)
+        return demand
 
     @staticmethod
     def _hint(queue: QueueState) -> ReadyHint:
