@@ -52,9 +52,13 @@ class SeenClaim:
 
 @dataclass(slots=True)
 class SideLoad:
-    """What a producer and a worker that use one side's nodes have seen. `acknowledged` has the Unix time of each job's response."""
+    """What a producer and a worker that use one side's nodes have seen.
+
+    `acknowledged`, `created`: by job id, the Unix times of the response and of the log entry. A batch's response waits for all its groups.
+    """
 
     acknowledged: dict[str, float] = field(default_factory=dict)
+    created: dict[str, float] = field(default_factory=dict)
     claims: list[SeenClaim] = field(default_factory=list)
     is_producing: bool = True
 
@@ -77,7 +81,7 @@ async def side_load(cluster: SiteCluster, names: Sequence[str], queue: str) -> A
             jobs = [NewJob(queue, idempotency_key=key, delay_s=index % 2, retry=RETRY) for index, key in enumerate(keys)]
             for job in await client.jobs.create_many(jobs, return_errors=True):
                 if not isinstance(job, WheelschedError):
-                    load.acknowledged[job.job_id] = time.time()
+                    load.acknowledged[job.job_id], load.created[job.job_id] = time.time(), job.created_at.timestamp()
             await asyncio.sleep(CALL_EVERY_S)
 
     async def work() -> None:
@@ -122,8 +126,8 @@ async def promote(cluster: SiteCluster, name: str) -> dict[str, float]:
 
 async def account(
     cluster: SiteCluster, names: Sequence[str], queue: str, old: SideLoad, new: SideLoad, until_s: dict[str, float]
-) -> tuple[list[float], int]:
-    """Wait until the queue is done. Return when each lost job was acknowledged, and how many promised jobs did not succeed."""
+) -> tuple[dict[str, float], int]:
+    """Wait until the queue is done. Return when each lost job was created, and how many promised jobs did not succeed."""
     new.is_producing = False
     promised = {job for job, at_s in old.acknowledged.items() if at_s < until_s[str(group(cluster, job))]}
     statuses: dict[str, str] = {}
@@ -136,9 +140,14 @@ async def account(
                 statuses = {job.job_id: job.status async for job in client.jobs.iterate(queue=queue)}
                 if set(statuses.values()) == {"SUCCEEDED"}:
                     break
-    return [at_s for job, at_s in old.acknowledged.items() if job not in statuses], sum(
-        statuses.get(job) != "SUCCEEDED" for job in promised
-    )
+    lost = {job: at_s for job, at_s in old.created.items() if job not in statuses}
+    return lost, sum(statuses.get(job) != "SUCCEEDED" for job in promised)
+
+
+def lost_window_s(cluster: SiteCluster, lost_s: dict[str, float]) -> float:
+    """Return the longest time between the first and the last lost create of any one group."""
+    by_group = [[at_s for job, at_s in lost_s.items() if group(cluster, job) == number] for number in range(cluster.group_count)]
+    return max(max(times) - min(times) for times in by_group if times)
 
 
 def tokens_gone_back(old: SideLoad, new: SideLoad) -> int:
@@ -204,7 +213,7 @@ async def lose_side(cluster: SiteCluster, old_names: Sequence[str], new_names: S
         await until("the new side runs jobs", lambda: new.resumed_s(cluster.group_count))
         lost_s, broken = await account(cluster, new_names, queue, old, new, until_s)
     totals.resumed_s.append((new.resumed_s(cluster.group_count) or 0) - began_s)
-    totals.lost_windows_s.append(killed_s - min(lost_s, default=killed_s))
+    totals.lost_windows_s.append(killed_s - min(lost_s.values(), default=killed_s))
     totals.acknowledged += len(old.acknowledged) + len(new.acknowledged)
     totals.lost += len(lost_s)
     totals.broken_promises += broken
@@ -288,7 +297,9 @@ def lag(arguments: argparse.Namespace) -> list[Figure]:
             raise BenchmarkFailed("the old side acknowledged nothing after the cut, so the limit was not put to the test")
         return [
             Figure("lag limit: old side's last claim minus new side's first", old.claims[-1].at_s - new.claims[0].at_s, "s", 0),
-            Figure("lag limit: creates lost", max(lost_s) - min(lost_s), "s", LAG_MAX_S, f"{len(lost_s)} jobs"),
+            Figure(
+                "lag limit: creates lost, longest window of a group", lost_window_s(cluster, lost_s), "s", LAG_MAX_S, f"{len(lost_s)} jobs"
+            ),
             Figure("lag limit: promised jobs that did not succeed", broken, "jobs", 0),
             Figure("lag limit: fencing tokens that went back", tokens_gone_back(old, new), "tokens", 0),
         ]

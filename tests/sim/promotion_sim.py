@@ -240,18 +240,22 @@ async def _lose_active_side(regions: VirtualRegions, history: History, watcher: 
     regions.launch(absent)
     if history.adding:
         await regions.add(history.adding, at="n1", standby=history.adding.startswith("s"))
-        await regions.until(lambda: any(_changes(regions, "n1")), "an_added_node_gets_replicas")
-    await asyncio.sleep(rng.uniform(0, 1.5))
-    seen = Counter(_changes(regions, "n1"))
+        await regions.until(lambda: any(_changes(regions, "n1")) and _snapshots(regions), "an_added_node_gets_replicas", every_s=0.002)
+    else:
+        await asyncio.sleep(rng.uniform(0, 1.5))
+    seen = Counter(_changes(regions, "n1")) + Counter(snapshot=_snapshots(regions))
     for name in rng.sample(standby, len(standby)):
         regions.cut([name], old_side)
         await asyncio.sleep(rng.uniform(0, 0.15))
-    seen.update("snapshot" for node in regions.nodes.values() for _ in node.replicas._snapshots._sending)
     if not history.cuts_link:
         await regions.kill(*old_side)
     if history.left_out:
         await regions.kill(history.left_out)
     return seen
+
+
+def _snapshots(regions: VirtualRegions) -> int:
+    return sum(len(node.replicas._snapshots._sending) for node in regions.nodes.values())
 
 
 def _changes(regions: VirtualRegions, name: str) -> Iterator[str]:

@@ -25,6 +25,8 @@ from wheelsched.raft import Heartbeat
 log = structlog.get_logger()
 
 PROBE_MS: Final = 200
+# A group stops this much before the limit, because writes that it has already accepted still commit afterwards.
+IN_FLIGHT_MS: Final = 250
 _PROBES_MAX: Final = 50  # unanswered heartbeats that are remembered for each copy
 _NEVER: Final = -(1 << 62)
 
@@ -63,7 +65,7 @@ class StandbyLagGuard:
 
     def configure(self, lag_max_ms: int, standby: Collection[int], replicas: Iterable[Replica], now_ms: int) -> None:
         """Set the limit, which is 0 for none, and the raft ids of the standby nodes."""
-        self._lag_max_ms, self._standby = lag_max_ms, frozenset(standby)
+        self._lag_max_ms, self._standby = max(lag_max_ms - IN_FLIGHT_MS, 0), frozenset(standby)
         for replica in replicas:
             self.review(replica, now_ms)
         self._is_configured = True
