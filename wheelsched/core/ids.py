@@ -69,8 +69,8 @@ def tenant_key_hash(tenant: str) -> hashlib.blake2b:
 def keyed_job_id(tenant: str, key: str) -> bytes:
     """Derive a job id from an idempotency key, so that a duplicate request reaches the same partition and row as the original.
 
-    The id is a hash of the tenant and key. For a placed key (`placed_keys.py`), it is 64 bits of that hash between the time and the
-    partition that the key names.
+    The id is normally a hash of the tenant and key. A "placed" key also contains a time and a partition that the server suggested. Its id
+    is that time, 64 bits of the hash, and that partition.
     """
     hashing = tenant_key_hash(tenant)
     hashing.update(key.encode())

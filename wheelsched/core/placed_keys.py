@@ -31,12 +31,19 @@ _match_key: Final = re.compile(PLACED_KEY_PATTERN).fullmatch
 
 
 def read_place(header: str | None) -> str:
-    """Return the place in the value of a `Wheelsched-Place` header, or an empty string if the header is missing or malformed."""
+    """Return the value of a `Wheelsched-Place` response header, or an empty string if the header is missing or malformed.
+
+    The value is a "place": an opaque text that the client puts in its next idempotency keys, so that their jobs share a partition.
+    """
     return header if header and _match_place(header) else ""
 
 
 def new_key(place: str) -> str:
-    """Return a new short-lived idempotency key for `place`. If `place` is empty, the key is an ordinary one that every release accepts."""
+    """Return a random idempotency key that the server remembers only briefly, for retrying one request.
+
+    `place`, from a `Wheelsched-Place` response header, goes into the key and chooses the job's partition. If `place` is empty, the key is
+    an ordinary one that every release accepts.
+    """
     return f"{RETRY_KEY_PREFIX}{place} {os.urandom(_RANDOM_BYTES).hex()}" if place else RETRY_KEY_PREFIX + os.urandom(16).hex()
 
 
@@ -49,10 +56,13 @@ def new_keys(place: str, count: int) -> list[str]:
 
 
 def is_placed(key: str) -> bool:
-    """Return whether `key` is a well-formed placed key."""
+    """Return whether `key` is a well-formed placed key: an idempotency key that names the partition of its job."""
     return _match_key(key) is not None
 
 
 def format_place(now_ms: int, partition: int) -> str:
-    """Return the place for a partition. `now_ms` becomes the start of the job ids, so that jobs created together are stored together."""
+    """Return the value of a `Wheelsched-Place` header, which clients put in idempotency keys to have their jobs stored in `partition`.
+
+    `now_ms` becomes the start of those jobs' ids, so that jobs created together are stored together.
+    """
     return f"{now_ms & 0xFFFF_FFFF_FFFF:012x}{partition:04x}"

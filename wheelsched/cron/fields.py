@@ -32,8 +32,9 @@ _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 class Field:
     """The definition of one of the five cron fields.
 
-    Its values range from `low` to `high`. `*` and an open-ended step such as `1/2` stop at `star_high`, which leaves out weekday 7, a
-    second number for Sunday. A bare `H` (a value hashed from the schedule's name) stops at `hash_high`, so that every month has its day.
+    `low`, `high`: the range of valid values.
+    `star_high`: the highest value that `*` or a step such as `1/2` reaches. It leaves out weekday 7, a second number for Sunday.
+    `hash_high`: the highest value for a bare `H` (a value hashed from the schedule's name). It leaves out days that some months lack.
     """
 
     name: str

@@ -141,7 +141,10 @@ def extend(context: ApplyContext, command: Extend) -> Reply:
 
 
 def expire(context: ApplyContext, command: Expire) -> Reply:
-    """End an attempt whose lease or timeout has expired. If `command.attempt` is 0, skip a job that has missed its start deadline."""
+    """End an attempt whose lease or timeout has expired.
+
+    If `command.attempt` is 0, the command is about a job that has not started: skip that job if it has missed its start deadline.
+    """
     if command.attempt == 0:
         return _expire_start(context, command.job_id)
     before = _leased(context, command)
@@ -223,10 +226,13 @@ def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
 
 
 def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
-    """Delete the history rows that record releases of this job, once they are more than `_RELEASE_VERSIONS_KEPT` versions old.
+    """Delete the job's old history rows that record a release (a worker handing the job back).
 
-    A release does not count as an attempt, so nothing else limits the number of these rows. Each call checks only the few versions that
-    have just become too old. It can miss a row if counted attempts or manual changes came in between, but at most one row for each.
+    A release does not count as an attempt, so nothing else limits the number of these rows. A row is old once it is more than
+    `_RELEASE_VERSIONS_KEPT` versions behind the job.
+
+    Each call checks only the few versions that have just become old. A counted attempt or a manual change also advances the version, so
+    each of those can cause at most one row to be missed.
     """
     newest = job.version + 1 - _RELEASE_VERSIONS_KEPT
     for version in range(max(newest - _RELEASE_VERSIONS_CHECKED, 1) + 1, newest + 1):
@@ -237,9 +243,10 @@ def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
 
 
 def backoff_ms(*, attempt: int, initial_ms: int, max_ms: int, jitter: int) -> int:
-    """Return the retry delay with full jitter: jitter / 2^32 of min(max_ms, initial_ms * 2^(attempt - 1)).
+    """Return a random retry delay between 0 and an upper bound that doubles with each attempt, from `initial_ms` up to `max_ms`.
 
-    The result is between 0 and `max_ms` (Brooker, "Exponential Backoff and Jitter", AWS 2015).
+    `jitter` is 32 random bits, and the delay is the bound multiplied by `jitter / 2^32`. This is "full jitter" (Brooker, "Exponential
+    Backoff and Jitter", AWS 2015).
     """
     assert attempt >= 1
     bound_ms = min(max_ms, initial_ms << min(attempt - 1, _SHIFT_MAX))
@@ -295,7 +302,7 @@ def _end_attempt(
 
 
 def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:
-    """Return the job's next `(status, cause)` after an attempt with this outcome. The causes are those of `states.MOVES`."""
+    """Return the job's next status after an attempt with this outcome, and the name of that transition (its cause in `states.MOVES`)."""
     if outcome == _O_SUCCEEDED:
         return SUCCEEDED, "succeeded"
     if before.status == CANCEL_REQUESTED:

@@ -174,11 +174,15 @@ class ApplyContext:
         return status_of(state, max(self.group_state.watermark_ms, self.stamp_ms))
 
     def settle_due(self, due_at_ms: int) -> tuple[int, bool]:
-        """Return `(due time, held)` for a job that should be due at `due_at_ms`. A held job is one that the watermark does not fire.
+        """Adjust a job's requested due time against the log entry's timestamp and the watermark. Return `(due time, held)`.
 
-        A time that has passed becomes the log entry's timestamp, so the `Fire` that follows makes the job QUEUED. A future time may still
-        be at or below the watermark, if the clock went back or the previous leader's clock ran ahead. Such a job is held, because it would
-        otherwise appear QUEUED before its time (`never_early`). Create, update, redrive and retry all use this rule.
+        If `due_at_ms` has passed, the due time is the log entry's timestamp, so the `Fire` that follows makes the job QUEUED.
+
+        `held` means that the watermark must not fire the job. It is True if `due_at_ms` is in the future but the watermark has already
+        reached it, because the clock went back or the previous leader's clock ran ahead. The job would otherwise appear QUEUED before its
+        time (`never_early`).
+
+        Create, update, redrive and retry all use this rule.
         """
         if due_at_ms <= self.stamp_ms:
             return self.stamp_ms, False
@@ -281,7 +285,10 @@ class ApplyContext:
         return after
 
     def cancel(self, before: JobState, *, actor: str, detail: str = "", error: bytes = b"") -> JobState:
-        """Make a waiting job CANCELLED, or a leased job CANCEL_REQUESTED. The log thus decides any race with the job's completion."""
+        """Make a waiting job CANCELLED, or a leased job CANCEL_REQUESTED, and return its new state.
+
+        If a cancellation races with the job's completion, their order in the log decides the outcome.
+        """
         changes = {"version": before.version + 1, "updated_at_ms": self.time_ms}
         if before.status == RUNNING:
             after = replace(before, status=CANCEL_REQUESTED, **changes)

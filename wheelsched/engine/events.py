@@ -110,7 +110,10 @@ def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
 
 
 def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
-    """Record that a problem detected in a queue has started or ended. Each start and end yields at most one event, despite repeats."""
+    """Record that a problem detected in a queue has started or ended, and add an event to the feed if `command.is_event` is set.
+
+    A repeated report of the same start or end changes nothing.
+    """
     trouble = command.trouble
     key = key_of(context.group, TROUBLE, command.tenant, trouble.queue, trouble.code)
     has_begun = context.txn.get(keys.META, key) is not None
@@ -149,9 +152,12 @@ def name_feed(context: ApplyContext, command: SetFeedId) -> Reply:
 
 
 def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
-    """Delete this group's event feed rows of a deleted tenant. Return 0, because range deletions do not count towards `WipeTenant.limit`.
+    """Delete a deleted tenant's event feed rows from this group, as one step of a `WipeTenant` command.
 
-    Deleting the tenant's jobs in the same log entry writes new events. The last `WipeTenant`, which finds no more jobs, deletes those.
+    Always return 0 as the number of deleted items, because range deletions do not count towards `WipeTenant.limit`.
+
+    Wiping the tenant's jobs adds new events at the end of the same log entry. The last `WipeTenant` finds no more jobs, and so leaves the
+    feed empty.
     """
     for letter in (EVENTS, TRIMMED, PROGRESS, TROUBLE):
         prefix = key_of(context.group, letter, tenant)

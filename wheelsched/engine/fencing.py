@@ -17,11 +17,12 @@ _TOKENS_PER_MS: Final = 1_024
 
 
 def follow_clock(state: GroupState, stamp_ms: int) -> None:
-    """Raise a restored group's fencing token counter to a minimum that is derived from the log entry's timestamp `stamp_ms`.
+    """Raise a group's fencing token counter to a minimum that grows with `stamp_ms`, the log entry's timestamp.
 
-    A group counts as restored if its counter is past `FENCING_GAP`. Two restores of one backup start from the same counter, but the later
-    one must issue higher tokens. The nodes of one restore must also agree, although they are restored separately. Only a time from the log
-    is both the same on all replicas and higher for the later restore.
+    This is for groups that were restored from a backup, which are recognised by a counter past `FENCING_GAP`. If one backup is restored
+    twice, both clusters start from the same counter, but the later one must issue higher tokens.
+
+    The time comes from the log because nodes are restored separately, and all replicas must still compute the same minimum.
     """
     if state.format >= 2:
         state.fencing = max(state.fencing, stamp_ms * _TOKENS_PER_MS)

@@ -49,7 +49,10 @@ def clear(context: ApplyContext, command: ClearTasks) -> Reply:
 
 
 def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | None:
-    """Resume the flow of a DEAD task that is being redriven. Return a rejection if the task may not run now, or None."""
+    """Update a flow because `job`, one of its DEAD tasks, is being redriven: mark the task as started, and resume the flow if needed.
+
+    Return a rejection if the task may not run now, and otherwise None.
+    """
     if (found := flow_of(context, job)) is None:
         return None
     flow, index = found

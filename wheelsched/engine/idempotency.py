@@ -13,10 +13,10 @@ from wheelsched.model.rows import DoneRow, JobState, decode_done, done_key_of, e
 
 
 def keep_answer(context: ApplyContext, command: StoreBulkResponse) -> Reply:
-    """Record that a bulk request has started, or store its response.
+    """Record that a bulk request with an idempotency key has started or, if `command.answer` is set, store the request's response.
 
-    The reply's `state` says when the request started. If it had started before, `replayed` is set and `detail` is the stored response, or
-    empty if there is none yet.
+    The reply's `state` is the stored record, which has the time at which the request started. If the command adds nothing to an existing
+    record, the reply is `replayed`, and its `detail` is the stored response, or empty if there is none yet.
     """
     before = context.txn.state(command.job_id)
     if before is not None and before.keep_until_ms <= context.stamp_ms:

@@ -61,7 +61,10 @@ def create(context: ApplyContext, command: Create) -> Reply:
 
 
 def holds_idempotency_key(context: ApplyContext, existing: JobState) -> bool:
-    """Return whether `existing` still reserves its idempotency key. A job always does, and a discarded job's tombstone until it expires."""
+    """Return whether the stored job `existing` still prevents its idempotency key from creating a new job.
+
+    That is always so, unless the job was discarded and the tombstone that it left has expired.
+    """
     return existing.status != DISCARDED or existing.keep_until_ms > context.stamp_ms
 
 
@@ -164,7 +167,10 @@ def _other_version(job: JobState, wanted: int) -> Reply:
 
 
 def _is_retry(job: JobState, command: Update | RunNow | Redrive) -> bool:
-    """Return whether this command is a retry of the last one applied to the job, whatever has happened to the job since."""
+    """Return whether `command` was already applied, and is only being resent. Only the job's latest such command is recognised.
+
+    The job may have been claimed or finished in between.
+    """
     return command.dedup_id != 0 and command.dedup_id == job.change
 
 
@@ -204,7 +210,10 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
 
 
 def cancel(context: ApplyContext, command: Cancel) -> Reply:
-    """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED. The log thus decides any race with the job's completion."""
+    """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED.
+
+    If a cancellation races with the job's completion, their order in the log decides the outcome.
+    """
     before = context.find(command.job_id, command.tenant)
     if before is None or before.run is not None:  # a plain job never has a pending cancellation, so skip the read
         schedules.forget_pending_cancel(context, command.job_id)

@@ -19,7 +19,10 @@ _HOLD_ROW: Final = b"\x01promotion"
 
 
 def promote(context: ApplyContext, command: Promote) -> Reply:
-    """Record the new era, and move the group's fencing tokens beyond any that the old side has issued. An era begins only once."""
+    """Record in this group that the standby nodes have taken over by force, and raise its fencing tokens above the former leaders'.
+
+    Each promotion has a higher number, its era. A command whose era is not above the recorded one changes nothing.
+    """
     if context.group_state.format < 2:
         return Reply(refusal="invalid-request", detail="a promotion needs data format 2")
     txn, key = context.txn, promotion.promotion_key(context.group)
@@ -40,7 +43,7 @@ def promote(context: ApplyContext, command: Promote) -> Reply:
 
 
 def _replace_members(context: ApplyContext, command: Promote) -> None:
-    """Make the promoted nodes the cluster's only members, and record the new replicas of every group."""
+    """Make the promoted standby nodes the cluster's only members, and record the new replicas of every group."""
     txn = context.txn
     if (data := txn.get(keys.META, cluster.CLUSTER_KEY)) is not None:
         row = cluster.decode_cluster(data)

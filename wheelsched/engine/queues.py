@@ -49,7 +49,11 @@ def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
 
 
 def wipe_queue(context: ApplyContext, command: WipeQueue) -> Reply:
-    """Delete up to `limit` tombstones, which hold the idempotency keys of a queue's discarded jobs, and the time of its last start."""
+    """Delete the rows that a queue's former jobs have left in this group. The reply's `count` is the number of tombstones deleted.
+
+    Tombstones hold the idempotency keys of discarded jobs, and at most `command.limit` of them are deleted. So is the row that records, for
+    rate limiting, when the queue last started a job.
+    """
     if context.group_state.format < 2:
         return _NEEDS_FORMAT_2
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, DISCARDED)
@@ -62,7 +66,10 @@ def wipe_queue(context: ApplyContext, command: WipeQueue) -> Reply:
 
 
 def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
-    """Let a restored cluster that is on hold (dispatching no jobs) start dispatching. The reply is `replayed` if it was not on hold."""
+    """Let a cluster that is on hold (dispatching no jobs, as after a restore) start dispatching.
+
+    If the cluster is not on hold, nothing changes and the reply has `replayed` set.
+    """
     if context.txn.get(keys.META, keys.HOLD_KEY) is None:
         return Reply(replayed=True)
     context.txn.delete(keys.META, keys.HOLD_KEY)

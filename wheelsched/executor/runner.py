@@ -128,7 +128,11 @@ class Executor:
 
     @staticmethod
     def _lease_s(job: ClaimedCallback) -> float:
-        """Estimate the length of a new lease, erring on the short side. The result is clamped, because the node's clock may be virtual."""
+        """Return the seconds left on a newly claimed job's lease, erring on the short side.
+
+        The result is kept between `LEASE_S_MIN` and the default lease length, because the node's clock may be virtual and so differ from
+        this process's.
+        """
         left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
 
@@ -172,9 +176,10 @@ class Executor:
         return [InvalidRequest("the executor could not send the report")] * len(completions)
 
     def is_held(self, token: str) -> bool:
-        """Always return False, which tells the `Reporter` that the lease of `token` may have been lost.
+        """Tell the SDK's `Reporter` whether the lease of `token` is certainly still held. The executor always answers False.
 
-        The reporter therefore stops retrying an unacknowledged report after a while, and the lease then expires by itself.
+        The reporter, which sends outcomes to the node, therefore stops retrying an unacknowledged report after a while. The lease then
+        expires by itself.
         """
         return False
 

@@ -60,7 +60,7 @@ def audit_prefix(group: int) -> bytes:
 
 
 def place(at_ms: int, number: int = _LAST) -> bytes:
-    """Return the end of an audit row's key, which makes rows sort newest first. `number` separates requests in the same millisecond.
+    """Return the suffix of an audit row's key, which makes rows sort newest first. `number` separates requests in the same millisecond.
 
     Without `number`, the result is where a scan for the rows at or before `at_ms` starts.
     """

@@ -133,7 +133,7 @@ class ClaimCreated(Command, frozen=True, tag="new"):
 class Complete(Command, frozen=True, tag="d"):
     """Report the outcome of an attempt.
 
-    `jitter`: 32 random bits. The retry delay is jitter / 2^32 of its upper bound.
+    `jitter`: 32 random bits that choose the retry delay, between 0 and the current backoff limit.
     `tenant`: the caller's tenant, which must own the job, or empty for the cluster itself. `Extend` and `Release` use it likewise.
     """
 
@@ -267,7 +267,10 @@ class DropQueue(Command, frozen=True, tag="-queue"):
 
 
 class WipeQueue(Command, frozen=True, tag="wipe-queue"):
-    """Delete what a queue's former jobs have left in one data group: up to `limit` tombstones, and its last start (from format 2 on)."""
+    """Delete the rows that a queue's former jobs have left in one data group. This command needs format 2.
+
+    Those are up to `limit` tombstones of discarded jobs, and the row that records when the queue last started a job.
+    """
 
     tenant: str
     queue: str
@@ -389,9 +392,10 @@ class Backfill(Command, frozen=True, tag="B"):
 
 
 class ChangeMembers(Command, frozen=True, tag="A"):
-    """Write member and group rows atomically (meta group) if the membership is at `if_version`. Version 0 initialises a new cluster.
+    """Change the cluster's members and the placement of its groups, atomically (meta group).
 
-    `era`: the cluster's new era, if it is above the current one. A planned promotion of the standby nodes sets it. Since format 2.
+    `if_version`: the version that the membership must have for the change to apply. Version 0 initialises a new cluster.
+    `era`: set by a planned failover to the standby nodes, and stored if it is above the cluster's current era. Since format 2.
     """
 
     if_version: int
@@ -404,9 +408,10 @@ class ChangeMembers(Command, frozen=True, tag="A"):
 
 
 class Promote(Command, frozen=True, tag="promote"):
-    """Begin a new era in a group that the standby nodes have taken over by force. Since format 2.
+    """Record in a group that the standby nodes have taken it over by force. Since format 2.
 
-    `complete_until_ms`: the time of the group's last entry from the old side.
+    `era`: the number of this promotion, which is higher than that of any earlier one.
+    `complete_until_ms`: the time of the group's last entry from the nodes that were replaced.
     `nodes`, `groups`: the raft ids of the promoted nodes, and the new replicas of every group (meta group only).
     `hold`: start no jobs until an operator releases the cluster (meta group only).
     """

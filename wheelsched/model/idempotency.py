@@ -20,9 +20,10 @@ def is_short_lived(fingerprint: bytes) -> bool:
 
 
 def is_same_request(fingerprint: bytes, other: bytes) -> bool:
-    """Return whether two fingerprints (hashes of a request body) match, ignoring any trailing `SHORT_LIVED_MARK`.
+    """Return whether two fingerprints (hashes of a request body) match.
 
-    The mark is added only from format 2 on, and the cluster may switch formats between a request and its retry.
+    A trailing `SHORT_LIVED_MARK`, which says that the idempotency key is kept only briefly, is ignored. It is added only from format 2 on,
+    and the cluster may switch formats between a request and its retry.
     """
     return fingerprint[:_DIGEST_BYTES] == other[:_DIGEST_BYTES]
 

@@ -39,7 +39,10 @@ SECTION_COUNT: Final = 7
 
 
 class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
-    """The summary of the unfinished jobs that share one job key: the newest, how many are leased, and where their index entries start."""
+    """The summary of the unfinished jobs that share one job key: which is the newest, and how many are leased.
+
+    The key's index has several sorted lists of these jobs ("sections"). `counts` has the length of each, and `firsts` its first position.
+    """
 
     newest: bytes = b""  # job id
     leased: int = 0

@@ -33,7 +33,7 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def first_term(self) -> int:
-        """The lowest Raft term of the new era."""
+        """The lowest Raft term that groups use after this promotion."""
         return self.era * TERMS_PER_ERA
 
     def excluded(self) -> dict[int, str]:
@@ -41,7 +41,11 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
         return self.old_side | self.left_out
 
     def may_replace(self, earlier: Seal) -> bool:
-        """Return whether a node that has the seal `earlier` may accept this one. Within an era, no excluded node is ever let back in."""
+        """Return whether a node that has already made the promise `earlier` may accept this one instead.
+
+        A later promotion (a higher `era`) always may replace it. A seal of the same promotion must not let an excluded node back in, or
+        lift `hold`.
+        """
         if self.era != earlier.era:
             return self.era > earlier.era
         return set(self.nodes) <= set(earlier.nodes) and self.excluded().keys() >= earlier.excluded().keys() and self.hold >= earlier.hold

@@ -49,12 +49,18 @@ def timer_flags(queue_number: int, priority: int, kind: int, callback: bool = Fa
 
 
 def ready_index_of_flags(flags: int) -> int:
-    """Return which of its queue's ready queues a job belongs in, given its timer's flags. It depends on priority and the callback bit."""
+    """Return the index of the ready queue for a job, given its timer's flags.
+
+    Each job queue has one ready queue per priority for ordinary jobs, and another per priority for callbacks.
+    """
     return (flags >> 3 & 3) + (CALLBACK_INDEX_BASE if flags >= CALLBACK else 0)
 
 
 def ready_index_of(state: JobState) -> int:
-    """Return which of its queue's ready queues a QUEUED job belongs in. Each priority has one, and callbacks have their own set."""
+    """Return the index of the ready queue for a QUEUED job.
+
+    Each job queue has one ready queue per priority for ordinary jobs, and another per priority for callbacks.
+    """
     return state.priority + (CALLBACK_INDEX_BASE if state.callback else 0)
 
 
@@ -220,7 +226,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def strict_burst(self) -> float:
-        """How many jobs may start at once under a strict rate (`scheduler/strict_rate.py`), or 0 if the queue has none."""
+        """How many jobs may start at once if the queue has a strict rate limit (one with a `rate_burst`), or 0 if it has none."""
         if self.rate_burst < 0 or self.rate_per_s <= 0:
             return 0
         return self.rate_burst or max(self.rate_per_s, 1.0)

@@ -33,7 +33,7 @@ class MissedRunPolicy(IntEnum):
 
 
 class RunPhase(IntEnum):
-    """Where a schedule's run stands: waiting (NEXT, SET, BUFFERED) or fired (FREE, COUNTED).
+    """The stage of a schedule's run: still waiting (NEXT, SET, BUFFERED) or already fired (FREE, COUNTED).
 
     A waiting run is marked `held`: the watermark does not fire it, so that a command can apply the overlap policy first.
     """
@@ -141,7 +141,10 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class RunAhead(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A schedule's run that was decided before its time. `decided_ms` and `covered_ms` are what `Course` had before that decision."""
+    """A schedule's occurrence that was turned into an ordinary waiting job shortly before it was due ("decided ahead").
+
+    `decided_ms` and `covered_ms` are the earlier values of those fields of `Course`, kept so that the decision can be undone.
+    """
 
     job_id: bytes
     at_ms: int
@@ -180,21 +183,27 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     ahead: RunAhead | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
 
     def note_time(self, now_ms: int) -> bool:
-        """Record the run that was decided ahead as the last run, if it is due by `now_ms`. Return whether that changed anything."""
+        """If the run in `ahead`, which was decided before its time, is due by `now_ms`, record it as the last run and clear `ahead`.
+
+        Return whether anything changed.
+        """
         if self.ahead is None or self.ahead.fire_at_ms > now_ms:
             return False
         self.last_at_ms, self.last_job, self.ahead = self.ahead.at_ms, self.ahead.job_id, None
         return True
 
     def as_shown(self, now_ms: int) -> Course:
-        """Return the progress as clients see it at `now_ms`: a run that was decided ahead is the next occurrence until it is due."""
+        """Return a copy of the progress as clients see it at `now_ms`.
+
+        Clients do not see that a run was decided before its time (`ahead`): it remains their next occurrence until it is due.
+        """
         shown = msgspec.structs.replace(self)
         shown.note_time(now_ms)
         shown.rewind()
         return shown
 
     def rewind(self) -> None:
-        """Set the progress back to what it was before a run was decided ahead. Do nothing if none was."""
+        """Make the run in `ahead`, which was decided before its time, the next occurrence again. Do nothing if there is no such run."""
         if (ahead := self.ahead) is not None:
             self.next_at_ms, self.next_fire_at_ms, self.next_job = ahead.at_ms, ahead.fire_at_ms, ahead.job_id
             self.decided_ms, self.covered_ms, self.ahead = ahead.decided_ms, ahead.covered_ms, None

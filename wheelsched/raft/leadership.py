@@ -359,10 +359,13 @@ class Leadership:
                 self._send_append(node_id, peer, allow_empty=True)
 
     def _is_commit_urgent(self, peer: Progress) -> bool:
-        """Return whether a peer must learn of a commit now, and not from the next append or heartbeat.
+        """Return whether a peer must be told of a commit now, instead of learning of it from the next append or heartbeat.
 
-        Even without `announce_commits` that is so during a leadership transfer, and until the peer has been told that the term's first
-        entry and the latest membership change are committed.
+        That is the case if any of these holds:
+
+        - `announce_commits` is on.
+        - A leadership transfer is under way.
+        - The peer has not yet been told that the term's first entry and the latest membership change are committed.
         """
         return (
             self._config.announce_commits or bool(self.transferee) or peer.sent_commit < max(self.first_own_index, self.pending_conf_index)

@@ -163,5 +163,8 @@ class Progress:
             self._enter(PROBE)
 
     def wants_commit(self, commit: int) -> bool:
-        """Return whether an empty append could advance the peer's commit index, within the entries already sent to it."""
+        """Return whether sending the leader's commit index `commit` in an empty append would help the peer.
+
+        It would if the peer has been sent entries that are now committed, and has not been told so yet.
+        """
         return commit > self.sent_commit and self.sent_commit < self.next - 1

@@ -357,10 +357,10 @@ class Raft:
         return True
 
     def _keeps_promise(self) -> bool:
-        """Return whether this node must ignore vote requests, because a leader's lease may rely on that (thesis 4.2.3, 6.4.1).
+        """Return whether this node must ignore vote requests, because a leader may still be relying on its lease (thesis 4.2.3, 6.4.1).
 
-        This holds during the grace period after a restart. With `check_quorum`, it also holds while this node leads, or has heard from the
-        leader within an election timeout.
+        A lease is safe only if voters help to elect nobody else while it lasts. So the result is True during the grace period after a
+        restart. With `check_quorum`, it is also True while this node leads, or has heard from the leader within an election timeout.
         """
         if self._grace:
             return True
@@ -466,8 +466,8 @@ class Raft:
     def _learn_commit(self, commit: int, commit_term: int) -> None:
         """Advance the commit index to one that a peer reports, if this log holds the same entry.
 
-        This resolves a deadlock: a promoted learner has the longest log but does not yet know that it is a voter, and it may not vote for a
-        candidate with a shorter log, so nobody can be elected (etcd #12359).
+        This prevents a deadlock (etcd #12359). A learner that was promoted may have the longest log without knowing that its promotion is
+        committed. It then neither campaigns nor votes for a candidate with a shorter log, so nobody can be elected.
         """
         if commit <= self.commit or self.leadership is not None or not self.log.has(commit, commit_term):
             return

@@ -499,7 +499,10 @@ def _read_value(key: SettingKey, given: Value) -> Value | _Invalid:
 
 
 def _read_path(key: SettingKey, text: str) -> str | _Invalid:
-    """Expand `~`, and reject what looks like a variable, since it would become the name of a directory."""
+    """Return the value of a path setting with `~` expanded, or the reason why it is invalid.
+
+    Variables such as `$HOME` are rejected: they are not expanded, so they would become the literal name of a directory.
+    """
     if not text.isprintable() and re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
         return _Invalid(f"{key.name} {text!a} contains a character that no path can have")
     # Earlier releases took these names literally, so such a directory may exist and hold data. It then stays in use.

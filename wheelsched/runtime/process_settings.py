@@ -25,9 +25,10 @@ def process_directory(machine: Settings, number: int) -> Path:
 
 
 def generated_secret_file(machine: Settings) -> Path | None:
-    """Return the file for the secret that a single machine makes for its processes, or None if the settings leave no need for one.
+    """Return the path of the generated secret with which the processes of a one-machine cluster authenticate to each other.
 
-    Without a secret, any user of the machine could connect to a peer port and bypass the API's authentication.
+    Without a secret, any user of the machine could connect to a peer port and bypass the API's authentication. Return None if the settings
+    list `cluster.nodes`, or already give a secret or a certificate for peers.
     """
     cluster = machine.cluster
     if cluster.nodes or cluster.secret_file or cluster.tls.cert_file:

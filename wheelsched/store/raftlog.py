@@ -294,7 +294,7 @@ class RaftLog:
     def _estimate_bytes(self, group: int, first: int, last: int) -> int:
         """Estimate the total size of the entries from `first` to `last` by reading a sample of them.
 
-        A log that is kept for an absent member has a size limit, so entries from before a restart must count towards its size too.
+        This restores the log's size after a restart. The size is needed because the entries kept for an absent member have a size limit.
         """
         count = last + 1 - first
         if count <= 0:
@@ -354,7 +354,10 @@ def stored_groups(store: Store) -> dict[int, GroupState]:
 
 
 def add_first_rows(puts: Puts, group: int, group_state: GroupState, hard: HardState | None = None) -> None:
-    """Add the metadata of an empty log that starts after `group_state`, in the batch that writes the last of the group's rows."""
+    """Add the metadata of a new, empty log to the batch `puts`. The log starts after the applied index in `group_state`.
+
+    Use the batch that writes the last of the group's rows.
+    """
     index, term = group_state.applied_index, group_state.applied_term
     rows = puts.setdefault(RAFT_META, {})
     _put_with_crc(rows, b"T", group, _START.pack(index, term))

@@ -103,10 +103,11 @@ class ScanBounds:
             self._due.pop(bound_key, None)
 
     def _evict_if_full(self) -> None:
-        """If the table of bounds is full, evict the least recently trimmed prefix. Its scans then start at the prefix: slower, but correct.
+        """If the table of bounds is full, forget the bound of the least recently trimmed prefix. Its scans become slower, but stay correct.
 
-        A prefix that already has 1% of the deletions needed for a trim gets a second chance. Otherwise thousands of queues' `index`
-        prefixes would evict the few `jobs` prefixes, which collect the deletions of all those queues, before they were ever trimmed.
+        A prefix that already has 1% of the deletions needed for a trim gets a second chance. This protects the few prefixes of the `jobs`
+        family, where the deletions of all queues add up. The thousands of per-queue `index` prefixes would otherwise evict them before they
+        were ever trimmed.
         """
         if len(self._bounds) < self._prefixes_max:
             return

@@ -107,10 +107,10 @@ class EmptySpans:
 
 
 def attempt_keys_in(start: bytes, end: bytes) -> list[bytes] | None:
-    """Return every possible key of [start, end) if that range covers a few attempt rows of one job, otherwise None.
+    """Return every possible key in [start, end) if that range covers only a few history rows of one job, and otherwise None.
 
-    This lets the caller delete the keys one by one. Otherwise every purge of a retried job would leave a range tombstone. The keys are
-    computed instead of being looked up, because the rows lie at a random place on disk.
+    The caller can then delete the keys one by one. With a range deletion, every purge of a retried job would leave a RocksDB range
+    tombstone. The keys are computed and not looked up, because the rows lie at a random place on disk.
     """
     size = _ATTEMPT_KEY_BYTES
     job = start[: size - 4]

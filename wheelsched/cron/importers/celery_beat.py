@@ -306,7 +306,10 @@ def _row_timing(kind: str, row: TypedObject) -> CrontabCall | IntervalCall:
 
 
 def _embedded(task: TypedObject, name: str, empty: str) -> Any:
-    """Parse the JSON text in the column `name` of a dumped task. `empty`, `[]` or `{}`, is the default and sets the required type."""
+    """Parse the JSON text in the column `name` of a task from a django-celery-beat dump.
+
+    `empty` is `"[]"` if the column must hold a list, or `"{}"` if it must hold an object. It is also used if the column is blank.
+    """
     text = task.text(name) or empty
     try:
         value = load_one_json(text)
@@ -455,7 +458,10 @@ def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
 
 
 def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
-    """Return our two day fields for the dates that match both `days` and `weekdays`. Raise `Rejected` if there is no exact equivalent."""
+    """Return the day-of-month and day-of-week cron fields that select the dates in both `days` and `weekdays`.
+
+    Celery requires both to match, while cron normally accepts either. Raise `Rejected` if cron cannot express the same dates.
+    """
     if weekdays == WEEKDAY.everything:
         return (written(DAY, days) if days != DAY.everything else "*"), "*"
     if days == DAY.everything:

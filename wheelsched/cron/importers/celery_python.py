@@ -94,10 +94,10 @@ def _schedule_keys(table: DictValue) -> list[str]:
 
 
 class _CeleryReader(ModuleReader):
-    """A `ModuleReader` that recognises Celery's configuration.
+    """Reads a Python module without running it, and collects the Celery settings that the module makes.
 
-    `conf` is one namespace that collects the settings made on any `.conf` or `.config` attribute, such as `app.conf`. `objects` are the
-    module's own dicts and classes that were loaded as configuration, as by `config_from_object`.
+    `conf`: the settings assigned through any `.conf` or `.config` attribute, as in `app.conf.timezone = "UTC"`.
+    `objects`: the module's dicts and classes that it loads as configuration, as in `app.config_from_object(Config)`.
     """
 
     def __init__(self) -> None:
@@ -139,9 +139,10 @@ class _CeleryReader(ModuleReader):
         return [one for key in table if key.upper() in ("CELERY", "CELERY_CONFIG") for one in self._tables(table, key)]
 
     def _tables(self, table: DictValue, key: str) -> list[DictValue]:
-        """Return `table[key]` in a list if it is a dict or namespace, and otherwise an empty list.
+        """Return `[table[key]]` if that value is a dict or namespace, which could hold Celery settings, and otherwise an empty list.
 
-        If the value is an `Unknown` that may contain a beat schedule, return a stand-in dict whose schedule is that `Unknown`.
+        The value may also be `Unknown` (only running the code would tell) and possibly contain a beat schedule. The list then has a
+        stand-in dict whose schedule is unknown.
         """
         value = table[key]
         if isinstance(value, Unknown) and any(isinstance(one, DictValue) and _schedule_keys(one) for one in value.aliases):

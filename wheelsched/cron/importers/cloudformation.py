@@ -143,9 +143,9 @@ def _state(event: TypedObject) -> Any:
 
 
 def state_of(enabled: Any, member: str) -> str | Unresolved:
-    """Convert the boolean property `member` of a SAM or Serverless event to EventBridge's `State`: `ENABLED` or `DISABLED`.
+    """Convert a SAM or Serverless event's boolean `enabled` to EventBridge's `State`: `ENABLED` or `DISABLED`.
 
-    Return an `Unresolved` if its value, `enabled`, is not a boolean.
+    If the value is not a boolean, return an `Unresolved` placeholder whose message names the property, `member`.
     """
     if isinstance(enabled, bool):
         return "ENABLED" if enabled else "DISABLED"

@@ -106,10 +106,13 @@ def _variable(line: str) -> re.Match[str] | None:
 
 
 def _judge(collector: PlanBuilder, lines: list[str], path: str | None) -> bool:
-    """Return whether `lines` are a system crontab, which has a user before each command.
+    """Guess whether `lines` are a system crontab, which has a user name before each command. Add a note unless it is clearly not one.
 
-    A `path` of `/etc/crontab` or in `/etc/cron.d` is decisive. A similar path, or a header comment that names the user column, counts only
-    if the commands seem to start with users. Without such a hint, all must seem to, and one must be a common account such as `root`.
+    The result is True in any of these cases:
+
+    - `path` is `/etc/crontab` or is in `/etc/cron.d`.
+    - A similar path or a header comment hints at a user column, and the commands seem to start with user names.
+    - All commands seem to start with user names, and one of those is a common account such as `root`.
     """
     users = _users(lines)
     are_users, accounts = bool(users) and "" not in users, _ACCOUNTS.intersection(users)

@@ -89,7 +89,10 @@ def _field(kind: FieldKind, text: str, warnings: list[str]) -> str:
 
 
 def items_of_rules(kind: FieldKind, text: str) -> list[Item]:
-    """Split a cron field at its commas, like `items_of`, but keep a day rule such as `L-3` or `6#2` whole, in `Item.first`."""
+    """Split an EventBridge cron field at its commas, and parse each part into an `Item` (first value, last value and step).
+
+    A part that picks a day relative to the month, such as `L-3` or `6#2`, is not a range. Its whole text becomes the item's first value.
+    """
     found = []
     for part in text.split(","):
         rules = _DAY_RULE if kind is DAY else _WEEKDAY_RULE if kind is WEEKDAY else None
@@ -146,7 +149,10 @@ def _step(kind: FieldKind, item: Item) -> int:
 
 
 def _bounds(text: str, zone: Zone) -> tuple[int | None, int | None]:
-    """Convert a year field, which must be one contiguous range, to a start and an exclusive end. Both are None for `*`."""
+    """Convert a cron year field to the schedule's start and exclusive end, in Unix milliseconds. An open end is None, as both are for `*`.
+
+    Raise `Rejected` unless the years form one contiguous range.
+    """
     if text in ("*", "?"):
         return None, None
     years: set[int] = set()

@@ -41,10 +41,11 @@ _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
 @dataclass(frozen=True, slots=True)
 class ImportProblem:
-    """A message about an import: an entry that could not be imported or, in `Plan.notes`, something that the user should know.
+    """An error or a note about the input of an import. Errors are entries that could not be imported; notes are only for information.
 
-    `place` is the location in the source, `what` the message and `remedy` the advice. `names` are the schedules that the entry would have
-    become. If they are unknown, the problem could concern any schedule of the source.
+    `place`: the location in the source.
+    `what`, `remedy`: the message, and the advice that goes with it.
+    `names`: the schedules that a failed entry would have become. Without names, any schedule of the source may be the affected one.
     """
 
     place: str
@@ -236,9 +237,10 @@ class PlanBuilder:
             self._place, self._names = outer
 
     def identify(self, *names: str, place: str | None = None) -> None:
-        """Name the schedules of the current entry (see `full_name`), so that `--prune` keeps them if the entry has a problem.
+        """Record the names of the schedules that the current entry will become, as `full_name` returns them.
 
-        Call it only if the names are certain. `place` replaces the entry's place in messages.
+        If the entry then fails to import, `--prune` does not take the existing schedules with these names for removed ones. Call this only
+        if the names are certain. `place` replaces the entry's location in messages.
         """
         self._place, self._names = place or self._place, names
 

@@ -54,8 +54,8 @@ class Function:
 class _Branch:
     """A block of code that may or may not run, such as the body of an `if`.
 
-    `writes` records the keys that the block changed in dicts and namespaces that existed before it, so that they can be marked unknown
-    afterwards. Those are the ones whose creation number is at most `serial`.
+    `writes`: the keys that the block changed in dicts and namespaces older than itself. Their values become unknown after the block.
+    `serial`: identifies those older ones. Dicts and namespaces are numbered as they are created, and theirs are at most `serial`.
     """
 
     where: str

@@ -132,7 +132,7 @@ def first_unknown(value: Any) -> Unknown | None:
 
 
 def combine(left: Any, op: ast.operator, right: Any) -> Any:
-    """Return the result of a binary operator, or `NotImplemented`."""
+    """Evaluate `left op right`, such as a sum of `timedelta`s. Return `NotImplemented` if that is unsupported, fails or is too large."""
     match left, op, right:
         case (str(), ast.Add(), str()) | (list(), ast.Add(), list()) | (tuple(), ast.Add(), tuple()):
             return left + right if len(left) + len(right) <= SIZE_MAX else NotImplemented
@@ -207,7 +207,7 @@ def _zone_name(value: Any) -> str | None:
 
 
 def call_method(owner: Any, method: str, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
-    """Return the result of a method of an immutable value, or `NotImplemented`."""
+    """Evaluate `owner.method(...)` for a few known methods of strings, times and time zones. Return `NotImplemented` for any other call."""
     match owner, method, args:
         case str(), _, [] | [str()] if method in _STRING_METHODS and not keywords and "" not in args:
             return getattr(owner, method)(*args) if method in ("strip", "split") or not args else NotImplemented

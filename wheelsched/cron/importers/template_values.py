@@ -87,7 +87,10 @@ def walk(value: Any) -> Iterator[Any]:
 
 
 def mark_repeated_keys(document: Any) -> None:
-    """Replace the value of each key that appears twice with different values by an `Unresolved`, so that using it is a problem."""
+    """Find the keys in `document` that appear twice with different values, and replace each one's value with an `Unresolved` placeholder.
+
+    The repetition is then reported only if the importer uses that value.
+    """
     for one in walk(document):
         for repeated in one.repeated if isinstance(one, ParsedObject) else ():
             if repeated.differs:

@@ -22,9 +22,10 @@ from wheelsched.model.states import Lane
 
 
 def may_decide_ahead(definition: Definition, state: JobState) -> bool:
-    """Return whether the occurrence whose job is `state` is certain to run, whatever happens until its time and however late that is.
+    """Return whether a schedule's next occurrence, whose job is `state`, may be turned into an ordinary waiting job before it is due.
 
-    A job with a start window is left out too, because nobody expects it at an exact time.
+    That requires the occurrence to be certain to run: no overlap policy, missed-run policy, deadline or shadow mode may be able to skip it,
+    and it must not be a flow. A job with a start window does not qualify either, because nobody expects it at an exact time.
     """
     return (
         definition.overlap == ALLOW
@@ -62,7 +63,11 @@ def decide_ahead(context: ApplyContext, command: DecideAhead) -> Reply:
 
 
 def _is_up_to_date(context: ApplyContext, course: Course, command: DecideAhead) -> bool:
-    """Return whether the command is about the schedule's next occurrence, which is not due yet, and whether it could be undone."""
+    """Return whether a `DecideAhead` command still fits the schedule's progress (`course`), which may have changed since it was proposed.
+
+    The command must name the schedule's next occurrence, that occurrence must not be due yet, and `undo_ahead` must be able to reverse the
+    decision.
+    """
     return (
         course.ahead is None
         and 0 <= course.next_at_ms == command.at_ms < command.next.at_ms
@@ -76,9 +81,10 @@ def _is_up_to_date(context: ApplyContext, course: Course, command: DecideAhead) 
 
 
 def undo_ahead(context: ApplyContext, definition: Definition, course: Course) -> bool:
-    """Make the run that was decided ahead the schedule's next occurrence again, and withdraw its successor.
+    """Reverse `decide_ahead`, which turned a schedule's next occurrence into an ordinary waiting job before it was due.
 
-    Return False, and change nothing, if no such run is waiting for its time.
+    That job becomes the schedule's next occurrence again, and the job for the occurrence after it is deleted. Return False, and change
+    nothing, if the schedule has no such job that is still waiting for its time.
     """
     if course.ahead is None:
         return False
@@ -90,7 +96,7 @@ def undo_ahead(context: ApplyContext, definition: Definition, course: Course) ->
 
 
 def is_ahead(context: ApplyContext, state: JobState) -> bool:
-    """Return whether a job is a schedule's run that was decided ahead and is not due yet."""
+    """Return whether a job is a schedule's run that is not due yet, but that `decide_ahead` has already made an ordinary waiting job."""
     run = state.run
     if run is None or not run.schedule_id or run.phase != FREE or state.fire_at_ms <= context.stamp_ms:
         return False
@@ -99,9 +105,12 @@ def is_ahead(context: ApplyContext, state: JobState) -> bool:
 
 
 def detach_ahead(context: ApplyContext, before: JobState, phase: int) -> JobState:
-    """Prepare a run that was decided ahead to be moved or run now (`phase` SET) or cancelled (NEXT). Return its new state.
+    """Prepare for a user's change to a run that `decide_ahead` has already made an ordinary waiting job. Return the run's new state.
 
-    The schedule is left as if the user had done that to its next occurrence: the successor stays, and covers a cancelled run's interval.
+    `phase` is `RunPhase.SET` if the run will be moved or run now, and `RunPhase.NEXT` if it will be cancelled.
+
+    The schedule ends up as if the run had never been decided early. The job for the following occurrence stays. After a cancellation, that
+    job also covers the cancelled run's time interval.
     """
     definition, course = schedule_of_run(context, before)
     assert definition is not None and course is not None and course.ahead is not None

@@ -25,7 +25,11 @@ def load_definition(context: ApplyContext, tenant: str, name: str) -> Definition
 
 
 def load_course(context: ApplyContext, definition: Definition) -> Course:
-    """Return a schedule's progress. Its `ahead` is set only if that run is not due yet; no command marks the moment when it fires."""
+    """Return a schedule's progress row (`Course`), brought up to date.
+
+    A run that was decided before its time (`course.ahead`) fires without a command that could update the row. So if such a run has become
+    due, this function records it as the schedule's last run and clears `ahead`.
+    """
     course = context.txn.course(definition.tenant, definition.name)
     if course is None:
         invariant(False, "course_of_schedule", schedule=definition.name)

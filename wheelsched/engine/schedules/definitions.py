@@ -190,10 +190,10 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
 
 
 def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> None:
-    """Advance `course.decided_ms` to now, so that earlier occurrences are not later treated as missed.
+    """Mark a schedule's occurrences up to now as handled (`course.decided_ms`), so that they are not later treated as missed.
 
-    Stop short of `waiting_ms`, the time of an occurrence that is still waiting to start (-1 for none). The value never moves back, so
-    occurrences that were run or cancelled ahead of time do not come up again.
+    `waiting_ms` is the time of an occurrence that is still waiting to start, or -1 for none. The mark stops just before it. The mark never
+    moves back, so occurrences that were run or cancelled ahead of time do not come up again.
     """
     until_ms = context.stamp_ms if waiting_ms == -1 else min(context.stamp_ms, waiting_ms - 1)
     course.decided_ms = max(course.decided_ms, until_ms)

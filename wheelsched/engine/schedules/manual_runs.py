@@ -129,10 +129,10 @@ def move(context: ApplyContext, before: JobState, successor: Successor | None) -
 
 
 def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
-    """Remove a waiting run from its schedule's progress, before the run is cancelled or moved. Do nothing for other jobs.
+    """Make a schedule stop tracking its waiting run `before`, which is about to be cancelled or moved. Do nothing for other jobs.
 
-    If the run was the schedule's next occurrence, `successor` takes its place. Return False, and change nothing, if `successor` was
-    computed from an outdated state of the schedule.
+    If the run was the schedule's next occurrence, create the job for the following one, which the leader has computed as `successor`.
+    Return False, and change nothing, if the schedule has changed since that computation.
     """
     run = before.run
     if run is None or run.phase not in (NEXT, BUFFERED):

@@ -36,8 +36,9 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
 def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextOccurrence) -> None:
     """Create the job for the occurrence `following`, which comes after the run `before`.
 
-    If the start windows of the two overlap, the time chosen for the new job may have passed while `before` was waiting. That must not count
-    as lateness, so the new job is due no earlier than `before` was. If `before` itself was processed late, that delay still counts.
+    The new job is due no earlier than `before` was, or than now if that is sooner. This matters if their start windows overlap: the time
+    chosen for the new job may have passed while `before` was waiting, which must not make the new job count as late. A delay in processing
+    `before` still counts.
     """
     earliest_ms = min(before.fire_at_ms, context.stamp_ms) if context.group_state.format >= 2 else 0
     insert_next(context, definition, course, following, earliest_ms=earliest_ms)
@@ -64,7 +65,8 @@ def is_valid_successor(
 def take_next(context: ApplyContext, course: Course) -> JobState:
     """Clear the next occurrence in the schedule's progress (`course`), and return the state of its job. The job itself is unchanged.
 
-    If the run before it was decided ahead, that can no longer be undone. It is then treated as a run that a user set to its time.
+    The preceding run may still be waiting too, if `decide_ahead` made it an ordinary job early. That decision cannot be undone without the
+    next occurrence, so the preceding run is from now on treated as one that a user scheduled for its time.
     """
     if course.ahead is not None:
         hold_again(context, load_run(context, course.ahead.job_id), SET)

@@ -188,9 +188,10 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
 
 
 def count_again(context: ApplyContext, state: JobState) -> int:
-    """Add a run that bypasses the overlap policy, such as a redriven one, to its schedule's unfinished runs. Return its `RunPhase`.
+    """Add a run that bypasses the overlap policy, such as a redriven one, to its schedule's unfinished runs, so that later runs see it.
 
-    The phase is COUNTED if the run was added. It is FREE if the schedule is gone, allows overlap or already tracks too many runs.
+    Return `RunPhase.COUNTED` if the run was added. Return `RunPhase.FREE` if it was not, because the schedule is gone, allows overlap or
+    already tracks too many runs.
     """
     definition, course = schedule_of_run(context, state)
     if definition is None or course is None or definition.overlap == ALLOW or _counts_too_many(context, course):

@@ -18,18 +18,19 @@ from wheelsched.model.schedules import Course, Definition, Run
 
 
 def uncovered_from_ms(course: Course, at_ms: int) -> int:
-    """Return the start of the time interval that the run for the occurrence `at_ms` covers: normally the end of the previous run's.
+    """Return the start of the data interval (the period that a run is meant to process) for the occurrence at `at_ms`.
 
-    If a later occurrence was run early, return `at_ms`, which makes the interval empty.
+    That is normally where the previous run's interval ended. If a later occurrence was run early, return `at_ms`, which makes the interval
+    empty.
     """
     return min(course.covered_ms if course.covered_ms >= 0 else course.first_from_ms, at_ms)
 
 
 def assign_interval(course: Course, run: Run) -> Run:
-    """Return `run` with the time interval that it covers, which reaches from the end of the previous run's to its own occurrence.
+    """Return `run` with its data interval (the period that it is meant to process): from the previous interval's end to its occurrence.
 
-    This advances `course.covered_ms` to the interval's end. A backfilled run keeps its own interval, and advances `covered_ms` only if that
-    leaves no gap.
+    This advances `course.covered_ms`, where the next interval starts, to the end of this one. A backfilled run keeps the interval that it
+    already has, and advances `covered_ms` only if that leaves no gap.
     """
     from_ms = uncovered_from_ms(course, run.scheduled_for_ms)
     if run.cause != BACKFILL:
@@ -108,7 +109,10 @@ def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) ->
 
 
 def hold_again(context: ApplyContext, before: JobState, phase: int) -> JobState:
-    """Stop the watermark from firing a run that was decided ahead of its time, and put it in the waiting `phase`. Return its new state."""
+    """Put a run that `decide_ahead` made an ordinary waiting job back under its schedule's control. Return the run's new state.
+
+    The job is marked `held`, so the watermark no longer fires it. `phase` is its new `RunPhase`.
+    """
     assert before.run is not None
     after = replace(before, held=True, run=replace(before.run, phase=phase))
     context.mark_held(before, after)
