@@ -174,7 +174,10 @@ class Api:
             yield piece
 
     async def _dispatch_fairly(self, route: Route, request: Request) -> Response:
-        """Wait for a slot in the route's fair queue, and dispatch the request while holding it."""
+        """Dispatch a request once the fair queue, which shares this node's capacity between tenants, has admitted it.
+
+        The request holds a slot in that queue while it is handled.
+        """
         size = route.item_count(request.body)
         queue, tenant = self.shared.lanes[route.lane], request.tenant
         if route.lane is RequestCategory.WORK and b'"payload_ref"' in request.body:
@@ -240,10 +243,10 @@ def _internal(request_id: str) -> WheelschedError:
 
 
 async def _check_preconditions(route: Route, request: Request, headers: MultiMapping[str]) -> None:
-    """Check `If-Match` and `If-None-Match` before the request is forwarded or anything changes.
+    """Raise `VersionMismatch` if the request's `If-Match` or `If-None-Match` condition is false. This runs before anything changes.
 
-    Repeated lines of either header are first joined in `request.headers`. The check is skipped if the request only lists versions in
-    `If-Match` and the route's handler compares those itself.
+    Repeated lines of either header are first joined in `request.headers`, before the request is forwarded. Some routes' handlers compare
+    versions themselves. For those, nothing is checked here if the only condition is a list of versions in `If-Match`.
     """
     request.headers = joined = CIMultiDict(headers)
     for name in (_IF_MATCH, _IF_NONE_MATCH):

@@ -539,8 +539,9 @@ class Connection(BaseProtocol):
             self.transport.write(_CONTINUE)
 
     def _check_capacity(self, size: int) -> None:
-        """Raise `Unavailable` unless there is memory for a body of `size` bytes. Small bodies always pass, so imports cannot block
-        heartbeats.
+        """Raise `Unavailable` if buffering a body of `size` bytes would exceed the tenant's share of the memory for request bodies.
+
+        Small bodies are always accepted, so that large imports cannot block heartbeats.
         """
         held, more = self._server.body_bytes, size - self._reserved_bytes
         if size > _READ_BUFFER_BYTES and held[self._tenant] + more > BODIES_BYTES_MAX - held.total() - more:
@@ -678,9 +679,10 @@ class Connection(BaseProtocol):
             self._unconfirmed.arrived()
 
     def _judge(self) -> None:
-        """Release the jobs of the last claim response if the client has reset the connection, and otherwise treat them as delivered.
+        """Decide whether the client received the last claim response, and release its jobs if not.
 
-        This runs `JUDGE_AFTER_S` after the client's end of file, so that a reset has had time to arrive.
+        A connection reset means that the response was not read; otherwise it counts as delivered. This runs `JUDGE_AFTER_S` after the
+        client has closed its side of the connection, so that a reset has had time to arrive.
         """
         if self.transport is None:
             return

@@ -37,9 +37,9 @@ async def check_job_at_leader(node: Node, request: Request) -> None:
 
 
 async def check_schedule(node: Node, request: Request) -> None:
-    """Raise unless the schedule is absent or the token may access its queue. This must run on the leader of the schedule's group.
+    """Raise `NotFound` if the schedule exists in a queue that the token may not access. This must run on its group's leader.
 
-    A PUT gets 403 rather than 404, because the caller needs to know that the name is taken.
+    For a PUT, raise `Forbidden` instead, because the caller needs to know that the name is taken.
     """
     name = schedules.name_of(request)
     found = await node.schedules.read(request.tenant, name)
@@ -59,4 +59,7 @@ async def no_queue(node: Node, request: Request) -> None:
 
 
 async def by_lease(node: Node, request: Request) -> None:
-    """Allow the request, because holding a lease token grants access to its job."""
+    """Skip the queue check, for a route that acts on a running attempt, such as a heartbeat.
+
+    Such a request carries a lease token, which is enough to grant access to its job. The lease is verified when the request is handled.
+    """

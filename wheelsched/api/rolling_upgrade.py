@@ -65,7 +65,7 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
 
 
 class _Stored(msgspec.Struct):
-    """The fields of an existing schedule that a PATCH may combine with its own."""
+    """The fields of a stored schedule that are needed to tell whether a PATCH of that schedule requires data format 2."""
 
     max_concurrency: int | None = None
     job_template: dict[str, msgspec.Raw] = {}

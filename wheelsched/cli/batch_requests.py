@@ -231,7 +231,10 @@ def _items(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[str
 
 
 def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
-    """Stream JSON Lines in UTF-8, however long. Read any other layout, such as an array or indented objects, in one piece."""
+    """Yield (line number, JSON text, parsed value) for each item in a file.
+
+    JSON Lines in UTF-8 are streamed, so the file may have any size. Any other layout, such as an array or indented objects, is read whole.
+    """
     begin = source.tell()
     start = source.read(_START_BYTES)
     source.seek(begin)

@@ -294,7 +294,10 @@ def promote(session: Session, force: bool, without: tuple[str, ...], hold: bool,
 
 
 def _request_promotion(session: Session, *, force: bool, without: Sequence[str], hold: bool) -> Any:
-    """Send the promotion, and repeat it after as long as the node asks for, because the old side may need an hour to stop."""
+    """Ask the standby nodes to take over, and return the JSON response.
+
+    The request gets 503 until the formerly active nodes have stopped, which may take an hour. It is retried after each `Retry-After`.
+    """
     remote = session.remote.with_timeout(timeout_s=_PROMOTE_TIMEOUT_S, retries=0)
     for _ in range(_PROMOTE_RETRIES):
         try:
@@ -306,7 +309,7 @@ def _request_promotion(session: Session, *, force: bool, without: Sequence[str],
 
 
 def _promoted_groups(found: Cluster) -> int:
-    """Return how many groups have a leader, and no voter on a standby node."""
+    """Return how many groups have completed a promotion: they have a leader, and none of their voters is on a standby node."""
     standby = {node["id"] for node in found["nodes"] if node["standby"]}
     voters = [{one["node"] for one in group["replicas"] if one["role"] == "voter"} for group in found["groups"] if group["leader"]]
     return sum(standby.isdisjoint(names) for names in voters)

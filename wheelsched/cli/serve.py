@@ -180,9 +180,9 @@ def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
 
 
 def tune_gc() -> None:
-    """Exempt everything loaded so far from garbage collection, and collect a hundred times less often.
+    """Reduce the cost of Python's garbage collector: exempt all existing objects, and collect a hundred times less often.
 
-    Rows, commands and replies are not tracked (`gc=False`), so a collection would find little.
+    Frequent collections would find little, because the most common objects (rows, commands and replies) are not tracked (`gc=False`).
     """
     gc.collect()
     gc.freeze()

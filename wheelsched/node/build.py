@@ -214,7 +214,10 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
 
 
 async def _on_superseded(identity: LocalIdentity, peer_handler: PeerHandler, reason: str) -> None:
-    """Record that the standby nodes were promoted without this node, and stop it. If it is still starting, raise `StoreRefused`."""
+    """Stop this node, because the standby nodes have been promoted and have taken over the cluster without it.
+
+    `reason` is first recorded in the node's stored identity. If the node is still starting, raise `StoreRefused` instead of stopping it.
+    """
     await identity.record_superseded(reason)
     if peer_handler.node is None:
         raise StoreRefused(reason)

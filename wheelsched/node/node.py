@@ -197,10 +197,12 @@ class Node(Components):
         return [new_job_id(now_ms, self.rng) for _ in range(count)]
 
     def place_headers(self, tenant: str, job_count: int) -> tuple[bytes, ...]:
-        """Return the `Wheelsched-Place` header line for the response to a create of `job_count` jobs, or nothing.
+        """Return the `Wheelsched-Place` header line for the response to a create of `job_count` jobs, or an empty tuple.
 
-        Before data format 2, a node of the previous release may still be serving, and it rejects placed keys. A tenant with a
-        `max_due_per_minute` quota gets no place either, because each group enforces an equal part of that quota.
+        The header suggests a partition. The client names it in its next idempotency keys ("placed keys"), so that those jobs share a group.
+
+        There is no header before data format 2, because a node of the previous release would reject such keys. There is none for a tenant
+        with a `max_due_per_minute` quota either: each group enforces an equal part of that quota, so its jobs must be spread evenly.
         """
         if self.upgrade.format < 2 or self.quotas.minute_max(tenant):
             return ()

@@ -47,7 +47,10 @@ class SystemdNotifier:
         self.report_status("; ".join(node.readiness().reasons) or "ready", is_stuck=node.is_stuck)
 
     def report_status(self, status: str, *, is_stuck: bool = False) -> None:
-        """Report that the service is listening, with a line of text for `systemctl status`. If it is stuck, let the watchdog run out."""
+        """Send `status` as the text for `systemctl status`, and reset systemd's watchdog. The first call also reports start-up as complete.
+
+        With `is_stuck`, the watchdog is not reset, so that it eventually expires.
+        """
         lines = [f"STATUS={status}"]
         # READY ignores readiness: workers start after this unit, and a node with a full disk needs them to free space.
         if not self._is_started:

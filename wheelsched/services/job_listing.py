@@ -92,10 +92,12 @@ class JobScanner:
     async def walk(
         self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, one_in: int = 32
     ) -> AsyncGenerator[list[Row], None]:
-        """Yield batches of (sort key, row if the job is finished) for all jobs in `span` that may match the filter, in no particular order.
+        """Yield, in batches and in no particular order, the jobs that may match the filter and whose sort keys are in `span`.
 
-        The caller may narrow `span` between batches. If the filter has labels, about one in `one_in` of the rows without the label is
-        yielded anyway, so that a caller that limits the candidates also limits the rows read.
+        Each item is (sort key, row), and the row is None unless the job is finished. The caller may narrow `span` between batches.
+
+        If the filter has labels, most rows without them are left out, but about one in `one_in` is yielded anyway. A caller that stops
+        after a number of items thereby also limits how many rows are read.
         """
         if wanted.job_key:
             for rows in self._of_key(wanted, groups, span):
@@ -186,9 +188,10 @@ class JobScanner:
             await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
 
     async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueState]) -> bool:
-        """Return whether scanning the `jobs` column family is cheaper than seeking in each queue's index.
+        """Return whether it is cheaper to find the unfinished jobs of `queues` by scanning all jobs by due time than through queue indexes.
 
-        `jobs` has only two ranges per group and includes the labels, but the scan must skip the jobs of all other queues and tenants.
+        The indexes need a seek for each queue in each group. The scan of the `jobs` column family reads only two ranges per group, and its
+        rows include the labels, but it must skip the jobs of all other queues and tenants.
         """
         if len(queues) <= len(Lane) and not wanted.labels:
             return False

@@ -214,7 +214,10 @@ class JobService:
         raise schedule_busy()
 
     def _successor(self, group: int, state: JobState | None) -> Successor | None:
-        """Compute the occurrence after next of the schedule that created this job. Return None if there is no schedule or no next one."""
+        """Compute the occurrence that follows a schedule's pending one, for a command that may remove the pending one.
+
+        `state` is a job that the schedule created. Return None if the job has no schedule, or the schedule has no pending occurrence.
+        """
         if state is None or state.run is None:
             return None
         timetable = self._dispatcher.timetable
@@ -275,9 +278,10 @@ class JobService:
         self._leaders.require(*groups)
 
     def matching(self, wanted: JobFilter, place: bytes, done_row: bytes | None) -> JobRecord | None:
-        """Return the job with the sort key `place`, or None if it fails the filter. The caller checks the queue, time and job key.
+        """Load the job with the sort key `place` (its due time and id), and return it if it matches the filter, or else None.
 
-        `done_row` is the job's row if the job is finished and the caller has already read it.
+        The filter's queue, time range and job key are left for the caller to check. If the job is finished and the caller has already read
+        its row, pass that as `done_row`.
         """
         record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
         if record is None or not _is_of_schedule(wanted, record.state):

@@ -66,9 +66,10 @@ class QueueService:
     # Registering queues.
 
     def load(self) -> None:
-        """Find the queues that are registered in the meta group. Call this at start-up, and after a snapshot has replaced that group.
+        """Read which of this node's queues are registered in the meta group, and forget those that have been deleted from it.
 
-        A queue that has jobs but no row lost that row in a crash before the log was synced. Its next job registers it again.
+        Call this at start-up, and after a snapshot has replaced that group. A queue can have jobs without being registered, if a crash lost
+        the registration before the log was synced. Its next job then registers it again.
         """
         for queue in list(self._dispatcher.queues):
             if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:

@@ -137,9 +137,10 @@ class ScheduleService:
         return Preview(tuple(runs), local, advice)
 
     def _spike_warning(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
-        """Return a warning if many jobs are due in the same minute as the run at `at_ms`.
+        """Return a warning if many jobs are due in the same minute as the schedule's run at `at_ms`, or else an empty tuple.
 
-        The total is extrapolated from one group, which holds an even share of all jobs, give or take one log entry.
+        Only the schedule's own group is counted, and the count is multiplied by the number of groups. That is close enough, because jobs
+        are spread evenly over the groups, to within one log entry.
         """
         at_ms += definition.offset_ms
         group = self._group(definition.tenant, definition.name)
@@ -235,7 +236,10 @@ class ScheduleService:
         return record
 
     def _as_shown(self, definition: Definition, course: Course) -> Course:
-        """Return a schedule's progress as it would be if no run had been decided ahead of its time."""
+        """Return a schedule's progress (`course`) as the API should show it now.
+
+        The scheduler may decide on a run before it is due (`course.ahead`). Until that time comes, the run is still shown as upcoming.
+        """
         if course.ahead is None:
             return course
         return course.as_shown(max(self._clock.wall_ms(), self._replicas.watermark_ms(self._group(definition.tenant, definition.name))))
@@ -258,10 +262,10 @@ class ScheduleService:
         return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
-        """Return the upcoming runs of a stored schedule, starting with the occurrence that it is waiting for (`course.next_at_ms`).
+        """Return the upcoming runs of a stored schedule, starting with its pending occurrence (`course.next_at_ms`).
 
-        That differs from the next time on the calendar if an earlier occurrence was removed, or if the awaited one is due right now. Only
-        the warnings are taken from `preview`.
+        Computing them from the current time could give a different first run: an upcoming occurrence may have been removed, or the pending
+        one may be due right now. `preview` supplies only the warnings.
         """
         rest = self._preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
         zone = self._timetable.zone(definition)
@@ -453,7 +457,10 @@ class ScheduleService:
         return RunPage(jobs, self._skips(group, schedule_id, from_ms, to_ms), None if is_last else rows[-1][0][len(prefix) :])
 
     def _skips(self, group: int, schedule_id: bytes, from_ms: int, to_ms: int) -> list[SkipRow]:
-        """Return a schedule's records of skipped occurrences that begin in [from_ms, to_ms), newest first. It keeps a limited number."""
+        """Return the records of a schedule's skipped occurrences that begin in [from_ms, to_ms), newest first.
+
+        A schedule stores only a limited number of these records, so old ones may be missing.
+        """
         start, end = keys.skip_key(group, schedule_id, from_ms), keys.skip_key(group, schedule_id, to_ms)
         return [decode_skip(row) for _, row in reversed(self._store.scan(keys.SCHEDULES, start, end, 2_000))]
 

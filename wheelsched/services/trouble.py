@@ -87,9 +87,10 @@ class QueueLoad(msgspec.Struct, array_like=True, gc=False):
         )
 
     def is_at_rate(self, settings: QueueSettings, now_ms: int) -> bool:
-        """Return whether the queue is at its rate limit.
+        """Return whether the queue is starting jobs about as fast as its rate limit allows.
 
-        This uses recent starts instead of the token bucket, because a cluster node holds no tokens until it requests some.
+        This is judged from recent job starts. The rate limiter's token bucket would mislead: a cluster node has no tokens until it asks for
+        some, so its bucket can be empty while the queue is idle.
         """
         rate = settings.rate_per_s
         if rate < 1:

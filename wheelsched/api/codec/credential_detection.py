@@ -52,7 +52,10 @@ def _is_enabled(node: Node, request: Request) -> bool:
 
 
 def needs_check(node: Node, request: Request) -> bool:
-    """Return whether the body seems to contain a credential that the tenant rejects. Such a request must be fully decoded for `check`."""
+    """Return whether the tenant has `reject_credentials` set and the raw body seems to contain a credential.
+
+    If so, the caller must decode the whole body and pass it to `check`, which decides.
+    """
     return _is_enabled(node, request) and bool(find_credential(request.body))
 
 

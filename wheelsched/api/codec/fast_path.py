@@ -43,9 +43,9 @@ def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes
 
 
 def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> Any:
-    """Parse the body of a single create in compiled code, and return a tuple like one item of `scan_jobs`.
+    """Parse the body of a request that creates one job, in compiled code. Return None if the caller must decode it in Python instead.
 
-    Return None if the caller must decode the body in Python instead.
+    Otherwise return a tuple of the job's fields, as described in `scan_jobs`. `specs` is a cache of job options that were parsed earlier.
     """
     if BATCHES is None:
         return None

@@ -124,7 +124,10 @@ class _TransitionBuilder:
         return self._rows[index].cause == "redrive" and not any(row.cause in ("redrive", "run") for row in self._rows[index + 1 :])
 
     def _lead_to(self, status: Status, index: int) -> None:
-        """Add the inferred transitions (becoming due, being claimed) that brought the job to `status` before the stored row at `index`."""
+        """Add the transitions that have no stored row (becoming due, being claimed) and that the job needed to reach `status`.
+
+        `index` is the position of the next stored row, which starts from that status.
+        """
         if status is Status.QUEUED or (status in LEASED and self._seen not in LEASED):
             self._fire()
         if status in LEASED and self._seen not in LEASED:

@@ -186,7 +186,10 @@ def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Faul
 
 
 def with_default_retry(spec: ParsedSpec, default: RetryDefault | None) -> ParsedSpec:
-    """Return `spec` with its queue's default retry policy, unless it has its own. A flow is not retried itself; its tasks are."""
+    """Return `spec` with the queue's default retry policy, `default`, filled in.
+
+    Return `spec` unchanged if the job has its own policy, or if it is a flow, because only a flow's tasks are retried.
+    """
     if default is None or spec.names_retry or spec.spec.graph:
         return spec
     fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms"), default, strict=True)

@@ -31,13 +31,17 @@ def sees_all(request: Request) -> bool:
 
 
 def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None) -> bool:
-    """Return whether the content of a job in `queue` must be hidden from the caller."""
+    """Return whether a job's content must be hidden, because its `queue` is private and the caller lacks the `operate` scope.
+
+    For a flow, pass its `spec`, so that its tasks' queues are checked too.
+    """
     return not sees_all(request) and node.queues.is_private(request.tenant, queue, spec)
 
 
 async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make: Callable[[], Awaitable[bytes]]) -> Response:
-    """Return a response from the tenant's cache, calling `make` on a miss. A change to the privacy of the tenant's queues invalidates
-    it.
+    """Return the tenant's cached response for `key`, or call `make` for the body and cache it for `ttl_s`.
+
+    The entry is no longer used once the privacy of any of the tenant's queues changes, so it cannot show content that is now private.
     """
     tenant = request.tenant
     return Response(200, await request.shared.cache.get((tenant, node.queues.privacy_epochs[tenant], key), ttl_s, make))

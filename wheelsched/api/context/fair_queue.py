@@ -158,7 +158,10 @@ class FairQueue:
         return True
 
     async def pass_through(self, tenant: str, size: int) -> None:
-        """Wait until the request is admitted, then release its capacity at once. This suits a request that may go on to block."""
+        """Wait for the tenant's turn in the queue, but keep no capacity afterwards.
+
+        Use this for a request that may then wait for something else, such as a leader, and must not hold up other requests meanwhile.
+        """
         if not self.enter(tenant, size):
             await self.wait(tenant, size)
         self.leave(size)

@@ -115,9 +115,10 @@ async def _run_action(node: Node, request: Request, action: _Action, model: Bulk
 
 
 def _runs_with_its_flow(reply: Reply) -> bool:
-    """Return whether the reply to a redrive shows a flow, or a flow's task, that has already been restarted.
+    """Return whether the job in a redrive's reply is a flow, or a flow's task, that has already been restarted.
 
-    Redriving a flow also redrives its tasks, and vice versa, so an earlier command of the same request may have restarted the job.
+    Redriving a flow also restarts its tasks, and redriving a task restarts its flow. So an earlier command of the same bulk request may
+    have restarted this job.
     """
     state = reply.state
     if state is None or state.run is None or not (state.run.flow or state.run.flow_run):

@@ -116,7 +116,10 @@ async def _complete(node: Node, request: Request, ends: list[End]) -> Results:
 
 
 def _made_nothing_due(ends: list[End], results: Results) -> bool:
-    """Return whether all `ends` were accepted as successes of jobs that belong to no schedule or flow, whichever nodes lead them."""
+    """Return whether the completions `ends`, which have been applied with these `results`, cannot have made another job due.
+
+    That is true if each was accepted as a success, and its job belongs to no schedule or flow. The jobs may be led by any node.
+    """
     for end, result in zip(ends, results, strict=True):
         if type(end) is not tuple or end[3] != _SUCCEEDED or not isinstance(result, Reply):
             return False

@@ -108,7 +108,10 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
 
 
 def _admits_each(node: Node, request: Request) -> bool:
-    """Return whether the jobs of a batch must pass the tenant's limits one by one, instead of together."""
+    """Return whether to check each job of a batch against the tenant's quotas separately, instead of accepting all or none.
+
+    This is true if the request has the header `Wheelsched-Admit: each` and the tenant has quotas.
+    """
     wanted = request.headers.get("Wheelsched-Admit")
     if wanted not in (None, "each"):
         raise InvalidRequest(f"Wheelsched-Admit {strict_json.shown(wanted)} is not supported; send each, or omit the header")

@@ -147,7 +147,10 @@ async def _render_overview(node: Node, tenant: str) -> bytes:
 
 
 def history_info(from_ms: int, series: list[list[int | None]]) -> diagnostics.HistoryInfo:
-    """Render the time series of the last hour, which are in the order of `queue_stats.SERIES`."""
+    """Render the last hour's job statistics for a response.
+
+    `series` has one time series for each name in `queue_stats.SERIES`, in that order. Each starts at `from_ms`.
+    """
     return diagnostics.HistoryInfo(format_instant(from_ms), STEP_MS // 1000, *series)
 
 

@@ -330,10 +330,9 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 @contextmanager
 def _count_wait(shared: SharedState, tenant: str) -> Iterator[None]:
-    """Count the request as waiting for a job's result while the block runs. Raise `Unavailable` if its tenant has too many waiting.
+    """Hold one of the node's `RESULT_WAITS_MAX` slots for requests that wait for a job's result, while the block runs.
 
-    The node has `RESULT_WAITS_MAX` slots for such requests. A tenant gets another only while it holds fewer than are free, so that it
-    cannot lock other tenants out.
+    Raise `Unavailable` if the tenant already holds at least as many slots as remain free. This keeps one tenant from taking them all.
     """
     counts = shared.result_waits
     if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():

@@ -150,11 +150,13 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
 
 
 def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSettings:
-    """Return `settings` with `rate_burst` set if the queue needs the strict rate limiter, which exists from data format 2 on.
+    """Return `settings` with `rate_burst` set to `burst` (0 for the default size), if the queue needs the strict rate limiter.
 
-    `burst` is the requested burst size, or 0 for the default. The strict limiter is used if a burst is given. It is also used for a rate
-    below one job per second, at which a restart could otherwise let a job start too early. Before format 2, raise `Unavailable` for a burst
-    or for a rate below `_FORMAT_1_RATE_MIN`.
+    Setting `rate_burst` selects that limiter. A queue needs it if a burst is given, or if its rate is below one job per second, because a
+    restart could otherwise let a job start too early.
+
+    The strict limiter needs data format 2. On an older format, raise `Unavailable` for a burst or a rate below `_FORMAT_1_RATE_MIN`, and
+    otherwise return `settings` unchanged.
     """
     if burst or 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
         node.upgrade.require(2, "rate_burst" if burst else f"a rate_per_s below {_FORMAT_1_RATE_MIN}")

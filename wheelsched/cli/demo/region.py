@@ -82,17 +82,23 @@ class RegionDemo(ClusterDemo):
         self._planned_s = time.time()
 
     def _has_first_jobs(self, group: dict[str, Any]) -> bool:
-        """Return whether a group's standby copies have what was created at the start. Only a very busy machine makes that take long."""
+        """Return whether the jobs created at the start of the demo have been replicated to a group's standby replicas.
+
+        `group` is the group's entry in the cluster status. Replication takes long only on a very busy machine.
+        """
         return group["standby_lag_s"] is not None and group["standby_lag_s"] + 1 < time.time() - self._planned_s
 
     def _until_s(self, job_id: str) -> float:
-        """Return the `complete_until` of a job's group, as a Unix time."""
+        """Return the Unix time up to which the promoted standby nodes have every write of this job's group (`complete_until`)."""
         parsed = parse_job_id(job_id)
         assert parsed is not None
         return self._complete_until_s[str(group_of(parsed, _GROUP_COUNT))]
 
     def _repeat_recent_creates(self, remote: Remote) -> int:
-        """Repeat the creates that the promotion does not vouch for, with their idempotency keys. Return how many had been lost."""
+        """Create again the acknowledged jobs that were lost in the failover, with their original idempotency keys. Return their number.
+
+        Only recent jobs are checked: those acknowledged after the time up to which the standby nodes are known to have every write.
+        """
         with self.lock:
             recent = [known for key, known in self.acknowledged.items() if self.acknowledged_at_s[key] >= self._until_s(known[1])]
         lost = 0
@@ -105,7 +111,11 @@ class RegionDemo(ClusterDemo):
         return lost
 
     def _account(self, outage: Outage, replayed: int, mistakes: int) -> DemoResults:
-        """Account for every job. A start that the old side had not replicated yet is repeated, and is counted apart from the others."""
+        """Collect the outcome of every job, including what the failover lost.
+
+        A job runs again if its start had not reached the standby nodes when the active ones were killed. Such starts are counted in
+        `starts_lost`, and not as duplicate runs.
+        """
         results = super()._account(outage, replayed, mistakes)
         results.creates_lost = self._creates_lost
         for one in results.finished:
@@ -116,6 +126,9 @@ class RegionDemo(ClusterDemo):
 
 
 def lost_starts(job: JobOutcome, *, from_s: float, to_s: float) -> list[HandlerStart]:
-    """Return the handler's starts between two Unix times that the cluster has forgotten: it repeated their attempt, or never made it."""
+    """Return the starts of a job's handler in [from_s, to_s), in Unix time, of which the cluster lost its record in the failover.
+
+    A start was lost if the same attempt number started again later, or if the cluster has no such attempt.
+    """
     last = {run.attempt: run for run in sorted(job.runs, key=lambda run: run.at_s)}
     return [run for run in job.runs if from_s <= run.at_s < to_s and (run is not last[run.attempt] or run.attempt > len(job.attempts))]

@@ -35,10 +35,12 @@ class HandlerStart:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """The Unix times of the kill, the restart and the return of service (`ready_s`).
+    """The demo's outage: the Unix times of the kill, the restart and the return of service (`ready_s`).
 
-    In a cluster, service returns when other nodes take over, and `back_s` is when the killed node is ready again. `node` is then its name,
-    and `groups` is how many groups it led. `era` is set if all active nodes were killed, and the standby nodes were promoted.
+    In the cluster demo, service returns when other nodes take over. `node` is the killed node's name, `groups` is how many groups it led,
+    and `back_s` is when it was ready again.
+
+    `era` is 0, except in the region demo, in which all active nodes are killed and the standby nodes are promoted.
     """
 
     killed_s: float

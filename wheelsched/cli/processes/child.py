@@ -32,12 +32,10 @@ log = structlog.get_logger()
 
 
 class ChildProcess:
-    """One of a machine's node processes, through all of its restarts.
+    """The parent's handle on one of a machine's node processes. The same object is kept when the process restarts.
 
-    `is_serving`: the process is running and listening.
-    `has_served`, `has_exited`: whether that was ever so, and whether it has ever exited.
-    `status`: the latest description of its state.
-    `error`: the message with which it last exited, if it gave one.
+    `is_serving` is True while the process is running and listening, and `has_served` once it has ever done so. `has_exited` is True once it
+    has exited at least once. `status` is the latest description of its state, and `error` is the message with which it last exited, if any.
     """
 
     def __init__(self, settings: Settings, *, without: Sequence[str], notify_address: str) -> None:
@@ -75,7 +73,7 @@ class ChildProcess:
             self._process, self.is_serving, self.has_exited = None, False, True
 
     def on_message(self, text: str) -> None:
-        """Take note of a notification from the process."""
+        """Update the process's state from a message that it sent in systemd's notification format, such as `READY=1`."""
         fields = dict(line.partition("=")[::2] for line in text.splitlines())
         self.status, self.error = fields.get("STATUS", self.status), fields.get("X_ERROR", self.error)
         if "READY" in fields and self._process is not None:

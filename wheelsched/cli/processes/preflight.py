@@ -18,7 +18,7 @@ from wheelsched.store.directory import DB_NAME
 
 
 def check_no_data_left_out(machine: Settings) -> None:
-    """Raise `CommandFailed` if the data directory has data of a process that `cluster.processes` no longer covers."""
+    """Raise `CommandFailed` if `cluster.processes` was lowered while the data directory still has data of the processes that it drops."""
     count = machine.cluster.processes
     try:
         found = [path.parent for path in (data_dir(machine) / PROCESSES_NAME).glob(f"*/{DB_NAME}")]

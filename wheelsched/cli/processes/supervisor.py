@@ -115,15 +115,19 @@ class ProcessSupervisor:
             delay_s = min(2 * delay_s, delay_max_s)
 
     def _is_fatal(self, child: ChildProcess, code: int) -> bool:
-        """Return whether a process's exit should stop the whole machine: its disk has failed, or the machine cannot start at all.
+        """Return whether a process's exit with `code` should stop all of the machine's processes, instead of restarting that one.
 
-        All processes use the same files, so the first one's failure to start speaks for all. Another process may only be waiting to be
-        added or replaced, and the rest must be running for that.
+        A storage failure is always fatal. A failure to start is fatal if it is a usage error, or if it is the first process's: all
+        processes use the same files, so the others would fail too. A later process may fail only because it has yet to be added to the
+        cluster or replaced, and the rest must keep running for that.
         """
         return code == EXIT_STORAGE_FAILED or (code > 0 and not child.has_served and (code == USAGE or child is self._children[0]))
 
     def _receive(self) -> None:
-        """Pass the waiting notifications to the processes that sent them, and ignore those from anybody else."""
+        """Read the pending status messages from the notification socket, and pass each to the `ChildProcess` object of its sender.
+
+        Messages from any other process are ignored.
+        """
         with suppress(BlockingIOError):
             while True:
                 text, attached, _, _ = self._socket.recvmsg(8_192, socket.CMSG_SPACE(_CREDENTIALS.size))

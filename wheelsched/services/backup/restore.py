@@ -107,10 +107,13 @@ def fill_group(
 
 
 def _deleted_tenants(store: Store, folder: Path) -> list[str]:
-    """Return the tenants that were deleted during the backup, after some of their rows had been copied.
+    """Return the tenants that were deleted while the backup was being taken, but still have rows in it.
 
-    The meta group is copied last, so it no longer has such a tenant, or has a new one of the same name. Marking the tenant as deleted
-    makes the restored cluster wipe those rows. All groups' files are read, because every node must come to the same result."""
+    A backup copies the meta group last. So such a tenant is missing from the restored meta group, or a newer tenant there has its name. The
+    caller marks these tenants as deleted, so that the restored cluster removes their rows.
+
+    The files of all groups are read, even those that this node does not hold, because every node must get the same result.
+    """
     manifest = read_manifest(folder)
     began_ms = parse_instant(manifest.began_at)
     deleted: set[str] = set()

@@ -118,10 +118,12 @@ class GroupSplitter:
             counts.stored_bytes += state.stored_bytes
 
     def _split_events(self, tenant: str, value: bytes) -> Iterable[tuple[int, bytes]]:
-        """Give each event to its job's new group, so that a job's events stay in order.
+        """Split one row of the event feed, which may hold events of many jobs, into (new group, row) pairs.
 
-        Each part keeps the position of the whole row, which is that of its last event. An event can thus only move to a later position,
-        so a sink that had delivered part of the row may repeat an event, but never misses one.
+        Each event goes to its job's new group, so that a job's events stay in order.
+
+        Every new row keeps the feed position of the original, which is that of its last event. So an event can only move to a later
+        position: a sink (an event webhook) that had received part of the row may get an event twice, but never misses one.
         """
         row = events.decode(value)
         if row.trouble is not None:
@@ -135,6 +137,9 @@ class GroupSplitter:
         return [(group, events.encode(part)) for group, part in parts.items()]
 
     def _widen_sink(self, value: bytes) -> bytes:
-        """Give a sink a starting position in each new group, equal to the one that it had in the old group."""
+        """Return the row of a sink (an event webhook), rewritten for the larger number of groups.
+
+        The row has a starting position in each group's event feed. Each new group gets the position of the group that it was split from.
+        """
         sink = events.decode_sink(value)
         return events.encode(replace(sink, starts=[start for start in sink.starts for _ in range(self._factor)]))

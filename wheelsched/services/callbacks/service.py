@@ -94,7 +94,10 @@ class CallbackService:
         return replies
 
     def _end_forgotten(self) -> None:
-        """Free the slots of callbacks whose heartbeats have stopped. The executor may have given up on delivering their results."""
+        """Stop counting a callback as in flight if the executor has sent no heartbeat for it in `SILENT_S_MAX`.
+
+        The executor may have given up on reporting its result, and the callback would then occupy a request slot for ever.
+        """
         now_s = time.monotonic()
         if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
             self._checked_at_s = now_s

@@ -54,7 +54,11 @@ class JobQuery(msgspec.Struct, frozen=True):
 
 
 class FoundJobs(msgspec.Struct, array_like=True):
-    """The result of a search. `cursor` continues the scan of ids. `is_exact` is False if other jobs may have the job key too."""
+    """One page of the results of a job search.
+
+    `cursor` is where the scan for matching job ids continues, or None if it is complete. `is_exact` is False if the search by job key
+    stopped at a limit, so that more jobs may have the key.
+    """
 
     jobs: list[JobRecord] = []
     cursor: bytes | None = None
@@ -134,7 +138,11 @@ class JobSearch:
         return _newest(jobs, is_exact=is_exact)
 
     async def _finished(self, query: JobQuery, queue: str, digest: bytes, status: Status, budget: int) -> FoundJobs:
-        """Return the jobs that have the key among the newest `budget` jobs with one final status in the key's group."""
+        """Find the finished jobs in `queue` that have this `status` and whose job key is `query.text`.
+
+        `digest` is the key's hash, which determines the group to scan. The scan goes newest first and stops after about `budget` rows, a
+        large row counting as several. If it stops early, the result's `is_exact` is False.
+        """
         wanted = JobFilter(query.tenant, queue, frozenset({status}), descending=True, is_basic=True)
         group, partition, key = group_of(digest, self._leaders.group_count), partition_of(digest), query.text.encode()
         found = FoundJobs()

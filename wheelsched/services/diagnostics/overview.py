@@ -168,7 +168,10 @@ class OverviewService:
         return self._since_start(queue.activity.history.read(own_step), step)
 
     def _since_start(self, history: list[list[int]], step: int) -> list[list[int]]:
-        """Remove the steps before this node started from series that end with `step`."""
+        """Trim each time series in `history` to the values since this node started.
+
+        A series has one value per 10-second step, and `step` is the number of the last one.
+        """
         known = max(step - self._first_step + 1, 1)
         return [values[-known:] for values in history]
 

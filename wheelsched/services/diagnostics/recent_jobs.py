@@ -64,7 +64,10 @@ class RecentJobs:
         return found, None
 
     def _unchanged_since(self, wanted: JobFilter, state: JobState) -> JobRecord | None:
-        """Return the job of an event if the job matches the filter and has had no later event."""
+        """Return the job that an event describes, or None if the job has changed since that event or does not match the filter.
+
+        `state` is the job's state as recorded in the event.
+        """
         if wanted.queue not in ("", state.queue) or wanted.job_key not in ("", state.job_key):
             return None
         if not wanted.from_ms <= state.fire_at_ms < wanted.to_ms:

@@ -48,7 +48,7 @@ _MEDIA_TYPE: Final = "application/cloudevents-batch+json"
 
 
 class SinkRetryThrottle:
-    """Spaces out the retries of one tenant's sinks that are down."""
+    """Limits how often a tenant's sinks (event webhooks) that are down are retried: one at a time, with a pause before each."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -195,10 +195,10 @@ class SinkSender:
 
     @asynccontextmanager
     async def _slot(self, sink: Sink) -> AsyncIterator[None]:
-        """Wait for a free slot for an outgoing request to `sink`, and hold it. Sinks share these slots with callbacks.
+        """Wait for one of the limited slots for outgoing HTTP requests, which callbacks also use, and hold it for a request to `sink`.
 
-        Sinks that are not known to be healthy might hang and use up the slots. So each of them gets one request of its own, which tests
-        whether it responds. Their further requests share one limit per tenant, as if they all went to a single callback target.
+        A sink that is not known to be healthy might hang, and many such requests would use up the slots. Each such sink may have one
+        request in flight, to test whether it responds. Any further requests count against a limit shared by all such sinks of the tenant.
         """
         async with sink.slot_lock:  # be fair between sinks, however many groups each has waiting
             await _wait_while_paused(sink)

@@ -69,7 +69,11 @@ def convert_directory(old: RocksStore, path: Path, settings: StoreSettings, *, f
 
 
 def finish_conversion(path: Path) -> None:
-    """Move the new database into place if the old one has been moved away. A crash can fall between the two renames."""
+    """Complete a conversion from format 0 by renaming the new database into place. Do nothing unless that is the only step left.
+
+    A conversion ends with two renames: the old database is moved away, and the new one takes its place. This also recovers from a crash
+    between the two.
+    """
     built = path / ASIDE_NAME / DB_NAME
     if not (built.is_dir() and (path / KEPT_NAME).is_dir()) or (path / DB_NAME).exists():
         return

@@ -23,10 +23,12 @@ _READ_AT_ONCE: Final = 100
 
 
 def apply_tail(log: RaftLog, new: Store, group: int, state: GroupState, configuration: Configuration) -> Configuration:
-    """Apply the rest of the old log to the converted rows and to `state`, and return the configuration after it.
+    """Apply the unapplied entries of a group's format 0 `log` to the converted store `new` and to `state`.
 
-    Entries that are not known to be committed are applied too. That is safe because only the replica with the most complete log is
-    kept (`replica_selection.py`): Raft would have elected it, and committed the same entries.
+    Return the group's Raft membership after the last entry; `configuration` is the membership before the first.
+
+    Entries that are not known to be committed are applied too. That is safe because only the replica with the most complete log is kept
+    (`replica_selection.py`): Raft would have elected it, and committed the same entries.
     """
     machine, last_index = GroupMachine(group), log.last_index(group)
     for first in range(state.applied_index + 1, last_index + 1, _READ_AT_ONCE):

@@ -90,8 +90,10 @@ class AccessRequirement(Protocol):
 class Principal:
     """An authenticated caller: this node's cached view of one token.
 
-    `tenant` is empty for a cluster token, and `scopes` includes implied scopes. `admitted` caches the result of `AccessControl.admit` by
-    `id(route)`, for requests that name no tenant.
+    `tenant` is empty for a cluster token, which belongs to no tenant. `scopes` has the token's scopes and those that they imply.
+
+    `admitted` remembers the routes for which this caller has already been authorised. It maps `id(route)` to the result of
+    `AccessControl.admit`, and is used only for requests that name no tenant.
     """
 
     name: str
