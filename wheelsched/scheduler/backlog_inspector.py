@@ -45,7 +45,8 @@ class BacklogInspector:
     async def heads(self, queue: QueueState) -> list[Head]:
         """Return (due time, lane, whether it is a callback) for the first job in each of a queue's ready queues.
 
-        A bulk cancel leaves thousands of stale records in front of those jobs, so this yields to the event loop while it drops them.
+        Records of jobs that are no longer QUEUED are dropped on the way. A bulk cancel can leave thousands of them, so this yields to the
+        event loop between batches.
         """
         while True:
             heads, dropped = self._read_heads(queue)
@@ -113,5 +114,8 @@ class BacklogInspector:
 
 
 def _has_no_stale(queue: QueueState) -> bool:
-    """Return whether the queue's ready records can be trusted without reading rows: one per QUEUED job, and no callbacks."""
+    """Return whether every record in the queue's ready queues stands for a job that is still QUEUED, so that no row need be read.
+
+    This is assumed if the queue has no callbacks, and has exactly as many records as QUEUED jobs.
+    """
     return not queue.has_callbacks and queue.ready_count == sum(queue.queued)

@@ -110,10 +110,10 @@ class CallbackQueue:
             await self._sweep()
 
     async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
-        """Run the timer of a recurring pause in handing out callbacks, until cancelled.
+        """End a recurring pause in handing out callbacks `pause_ms` after each time that it begins. Run until cancelled.
 
-        Each time `began` is set, wait for `pause_ms` and let due jobs start. Then call `end` to lift the pause, and requeue the jobs that
-        were waiting for their targets.
+        Setting `began` signals a new pause. After `pause_ms`, wait for any precise jobs that are due to start, call `end` to lift the
+        pause, and requeue the callbacks whose targets have capacity again.
         """
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
@@ -209,10 +209,11 @@ class CallbackQueue:
         return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
 
     def _review_last_take(self) -> None:
-        """Keep the jobs of an unavailable endpoint from holding up other callbacks, based on what the previous claim found.
+        """Adjust how the next claim picks callbacks, so that jobs for an unavailable endpoint do not hold up the others.
 
-        If most of a tenant's jobs were parked (set aside until their target has capacity), every second claim takes from its queues round
-        robin instead of earliest first. If many were, the tenant is also skipped until no other job is about to start.
+        The previous claim may have *parked* jobs: set them aside because their target could take no call. If it parked most of the jobs
+        that it took from a tenant, every second claim takes from that tenant's queues round robin instead of earliest first. If it parked
+        many, the tenant is also skipped until no other job is about to start.
 
         This runs before the next claim instead of when the previous one completes, because several claims can be in flight at once.
         """
@@ -244,7 +245,10 @@ class CallbackQueue:
         return by_tenant
 
     def _next_queues(self, tenants: Iterable[str]) -> list[QueueState]:
-        """Return up to `QUEUES_LOOKED_AT` queues, divided evenly among the tenants, and move them to the back of the order."""
+        """Choose up to `QUEUES_LOOKED_AT` queues with ready callbacks for the next claim, with an equal quota for each tenant.
+
+        The chosen tenants and queues move to the back of the line, so that later claims reach the others.
+        """
         queues = []
         looked_at = list(islice(tenants, QUEUES_LOOKED_AT))
         for tenant in looked_at:
@@ -292,9 +296,9 @@ class CallbackQueue:
         return True
 
     def on_stale(self) -> None:
-        """Requeue more of the jobs that are waiting for their targets, after ready records of changed jobs were dropped.
+        """Requeue more of the callbacks that wait for their targets. Call this after dropping ready records whose jobs had changed.
 
-        A dropped record may have been requeued for capacity that it will now never use.
+        A target may have been keeping capacity for a dropped job. That call will never be made, so another job can have the capacity.
         """
         self.targets.on_stale()
         self._unpark_soon()

@@ -91,7 +91,11 @@ class Host:
         self.last_error = ""
 
     def route_of(self, url: str) -> tuple[str, str]:
-        """Return the key in `routes` for a URL, and the URL's pattern: its path without ids and query. The route may not exist yet."""
+        """Return (route key, pattern) for a URL. The pattern is the URL's path without ids and query.
+
+        The key says which entry of `routes` the URL belongs to, though that entry may not exist yet. It is the URL itself, or the pattern
+        once many URLs share that, or a catch-all once the host has `ROUTES_MAX` routes.
+        """
         if (route := self.routes.get(url)) is not None:
             return url, route.pattern
         pattern = _ID_OR_QUERY.sub("", "/" + url.partition("://")[2].partition("/")[2]) + " *"
@@ -102,9 +106,9 @@ class Host:
         return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
 
     def allows_trial(self, target: Target) -> bool:
-        """Return whether a route may make one call although the host's circuit breaker allows none.
+        """Return whether `target`, one of this host's URLs, may make a single trial call although the host's circuit breaker allows none.
 
-        This keeps one broken URL from holding up the host's other routes.
+        The host's failures may all come from one broken URL, which should not hold up the others.
         """
         if target.in_flight or target.key in self.failed:
             return False
@@ -287,9 +291,9 @@ class CallbackTargets:
 
     @property
     def is_pacing(self) -> bool:
-        """Whether a call to an unresponsive target has been counted against the rate limit on such calls since the last `next_step`.
+        """Whether any of the current interval's quota of calls to unresponsive targets has been used.
 
-        The caller must call `next_step` `PACE_MS` after this becomes True.
+        Such calls are rate limited. `PACE_MS` after this becomes True, the caller must call `next_step` to renew the quota.
         """
         return bool(self._paced)
 
@@ -298,9 +302,9 @@ class CallbackTargets:
         self._paced.clear()
 
     def acquire_slot(self, target: Target) -> bool:
-        """Try to hold a slot until `release_slot`, ignoring the breakers.
+        """Take one of the node's call slots for `target`, ignoring circuit breakers, and return whether one was available.
 
-        Event sinks use this, since they have their own targets and backoff.
+        Free the slot with `release_slot`. This is for delivering events to their sinks, which have their own targets and backoff.
         """
         has_capacity = self._left(target) > 0
         if has_capacity:
@@ -357,9 +361,10 @@ class CallbackTargets:
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
     def end(self, call: CallbackSlot, endpoint: TargetHealth, *, retry_after_ms: int = -1, error: str = "") -> bool:
-        """Free a call's slot and report its outcome to the circuit breakers of its route and host.
+        """Free a call's slot, and report its outcome to the circuit breakers of its URL and of its host.
 
-        Return False if the call was a failed probe or trial, which does not count against the job's attempt limit.
+        Return whether the attempt counts against the job's attempt limit. It does not if the call failed while only testing whether a
+        failing target had recovered.
         """
         target, host = call.target, call.target.host
         self._hold(target, -1)
@@ -515,9 +520,10 @@ class CallbackTargets:
 
     @staticmethod
     def _unpark_probe(target: Target, queues: dict[QueueState, None]) -> int:
-        """Requeue one waiting job to probe a half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
+        """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
 
-        The ready queues take turns to supply their oldest job, so that a job that breaks its receiver goes behind the others.
+        Successive probes come from different ready queues in turn. So a job that itself makes the receiver fail is not used for every
+        probe.
         """
         for ref in list(target.parked):
             if ref.queue.may_take():
@@ -568,8 +574,10 @@ class CallbackTargets:
     def oldest_parked(self, queue: QueueState, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
         """Return (due time, lane) of the queue's oldest job that is waiting for its target, or None if none is known.
 
-        The result may lag by one second for every `SWEPT` targets. `due_at_ms(lane, (fire_at, serial))` returns None for a stale record,
-        which is then dropped.
+        The result can be out of date, because a background search finds that job, and visits only `SWEPT` targets per second.
+
+        `due_at_ms(lane, (fire_at, serial))` must return when a job became due, or None if it is no longer QUEUED. The record of such a job
+        is dropped.
         """
         for _ in range(DROPPED):
             found = self._oldest.get(queue)
@@ -587,9 +595,10 @@ class CallbackTargets:
         return None
 
     def on_stale(self) -> None:
-        """Forget how many requeued jobs each target is expecting, so that the next `unpark` can requeue others.
+        """Free the capacity that targets keep for the jobs that `unpark` has requeued, so that the next `unpark` can requeue others.
 
-        Call this after dropping ready records of changed jobs. Those calls will never be made, and their targets are unknown.
+        Call this after dropping ready records whose jobs had changed, since those calls will never be made. A record does not name its
+        target, so all targets are reset.
         """
         self._returning.clear()
         for target in self._expected:
@@ -602,7 +611,10 @@ class CallbackTargets:
         return queue in self._oldest
 
     def _find_oldest(self, count: int) -> list[Target]:
-        """Advance the search for each queue's oldest parked job by `count` targets, and return those targets."""
+        """Visit the next `count` targets that have waiting jobs, noting each queue's oldest such job. Return the visited targets.
+
+        Once all targets have been visited, the findings replace those that `oldest_parked` reports, and a new round begins.
+        """
         if self._left_in_round <= 0:
             self._left_in_round = len(self._parked)
         targets = list(islice(self._parked, count))

@@ -53,7 +53,11 @@ class ClaimOnCreate:
         self._on_started = on_started
 
     def before_entries(self, inboxes: Inboxes, stamp_ms: int) -> None:
-        """Propose claims for the due jobs that `inboxes` will create. The entries are cut right afterwards, with the time `stamp_ms`."""
+        """Add claims for waiting workers to the next log entries, if those entries will create jobs that are due at once.
+
+        Call this just before the queued commands (`inboxes`, by group) are batched into entries. `stamp_ms` is the timestamp that the
+        entries will have.
+        """
         claims, replicas = self._claims, self._replicas
         if not claims.waiter_count or replicas.inbox_count > PENDING_COMMANDS_MAX or not claims.is_open or self._loader.is_behind:
             return
@@ -110,9 +114,10 @@ class ClaimOnCreate:
 
 
 def _due_creates(inboxes: Inboxes, stamp_ms: int) -> dict[tuple[str, str], dict[int, list[Create]]]:
-    """Return the waiting creates of jobs that may be due at `stamp_ms`, by (tenant, queue) and then by group.
+    """Return the queued `Create` commands whose jobs may be due at `stamp_ms`, by (tenant, queue) and then by group.
 
-    Return nothing if another command may make a job ready, as a `Fire` does, or if two creates have the same job id.
+    Return an empty dict if two creates have the same job id, or if any command other than `Create` or `Complete` is queued. Such a command,
+    a `Fire` for example, may make other jobs ready.
     """
     found: dict[tuple[str, str], dict[int, list[Create]]] = {}
     job_ids: set[bytes] = set()
@@ -130,12 +135,15 @@ def _due_creates(inboxes: Inboxes, stamp_ms: int) -> dict[tuple[str, str], dict[
 
 
 def _is_plain(create: Create) -> bool:
-    """Return whether the job is for a worker, and is due at the time that the command states."""
+    """Return whether the new job is for a worker, not a callback, and has no start window or spread that could shift its due time."""
     return not (create.window_ms or create.spread_ms or decode_spec(create.spec).target)
 
 
 def claimed_on_create(effects: Sequence[Effect]) -> set[int]:
-    """Return a set of serial numbers of jobs that an entry has claimed, which includes all that it has also created."""
+    """Return the serial numbers of the jobs that one log entry both created and claimed, given that entry's effects.
+
+    The set may also include older jobs that the entry claimed.
+    """
     return {
         state.serial
         for effect in effects

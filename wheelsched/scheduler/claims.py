@@ -319,9 +319,10 @@ class Claims:
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
     def end_promise(self, waiter: Waiter, jobs: list[ClaimedJob]) -> bool:
-        """End a long poll's wait for the jobs that were being claimed for it. Return whether the poll accepted `jobs`.
+        """Give a long poll the `jobs` that were claimed on its behalf, and return whether it accepted them.
 
-        If `jobs` is empty, the waiter resumes waiting unless it has timed out or the node is stopping.
+        The poll was *promised* jobs, and so was kept out of its queues while that claim was in flight. If `jobs` is empty, it goes back to
+        waiting, unless it has timed out or the node is stopping.
         """
         waiter.is_promised = False
         if waiter.future.done():
@@ -459,10 +460,11 @@ class Claims:
             self.serve(part.queue)
 
     def _end_unclaimed(self, parts: list[_ClaimPart], error: BaseException) -> None:
-        """End the reservations of a failed claim.
+        """End the reservations of a claim that failed with `error`, and either requeue or drop its jobs' records.
 
-        Jobs that were rejected before reaching the log return to their ready queues. The records are dropped in two cases: another node
-        leads the group and has loaded the jobs itself, or the outcome is unknown, so the jobs are either leased or with the next leader.
+        After `NotLeader` they are dropped, because the new leader loads the jobs itself. After `OutcomeUnknown` they are dropped too,
+        because the jobs are either leased or with the next leader. Any other error means that the claim never reached the log, so the jobs
+        return to their ready queues.
         """
         self._end_reservations(parts)
         is_gone = isinstance(error, (NotLeader, OutcomeUnknown))

@@ -76,7 +76,10 @@ class Cap(ABC):
         self.reserved -= 1
 
     def is_reserved(self, job_id: bytes) -> bool:
-        """Return whether a claim of this job is known to be in flight. A job with a key can be in its ready queue twice."""
+        """Return whether a claim of this job is known to be in flight.
+
+        A job with a job key can be in its ready queue twice, so one claim may take it while another is still in flight.
+        """
         return False
 
     @property

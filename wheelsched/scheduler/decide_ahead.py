@@ -30,7 +30,9 @@ _PAUSE_S_MAX: Final = 0.02
 
 
 class DecideAheadLoop:
-    """The loop that finds crowded seconds among the upcoming occurrences, and decides their occurrences a slice at a time.
+    """The loop that decides early whether to run or skip schedule occurrences, if many of them are due in the same second.
+
+    Each decision takes a command. Proposing those in small batches (*slices*) beforehand lets all the runs start on time.
 
     Args:
         yield_to_due_jobs: Waits until a slice of background work will not delay a precise job.
@@ -71,13 +73,16 @@ class DecideAheadLoop:
             await self._pause(self._clock.mono_ms() - began_ms)
 
     async def run_once(self) -> None:
-        """Decide all occurrences that may be decided ahead now, without pausing, and wait until the commands are applied."""
+        """Decide whether to run or skip every occurrence that may be decided early now, and wait until the commands are applied."""
         self._plan()
         while self._slices:
             await self._decide_slice(None)
 
     def _plan(self) -> None:
-        """List the slices that are left to decide. Groups that still have a slice in flight are left out until the next plan."""
+        """Find the upcoming seconds in which many occurrences are due, and divide those occurrences into batches to decide early.
+
+        A group whose previous batch is still being committed is left out until the next call.
+        """
         self._planned_mono_ms = self._clock.mono_ms()
         self._inflight.take_completed()
         counts = self._upcoming.within_lead(self._clock.wall_ms())
@@ -98,9 +103,10 @@ class DecideAheadLoop:
         return self._replicas.group_state(group).format >= 2
 
     async def _pause(self, spent_ms: int) -> None:
-        """Pause after a slice that took `spent_ms`, and wait for a gap between due jobs, but only as long as there is time to spare.
+        """Let other work run between two batches of early decisions. `spent_ms` is how long the last batch took.
 
-        Work that is left at the instant would delay other jobs just as much, and make the runs late too.
+        Sleep briefly and wait for a gap between due jobs, but only while the remaining batches can still finish before their occurrences
+        are due. Deciding them at their due time would delay other jobs just as much, and make the runs late too.
         """
         left_ms = self._slices[0].due_s * 1_000 - self._clock.wall_ms() if self._slices else 0
         spare_s = (_TIME_SHARE * left_ms / max(len(self._slices), 1) - spent_ms) / 1_000

@@ -498,15 +498,18 @@ class Dispatcher:
         return self.leases.count_runs(tenant, schedule)
 
     def _on_rebuilt(self, group: int) -> None:
-        """Requeue the schedule runs that had to wait until the group was loaded, because the number of running ones was unknown."""
+        """Handle the end of a group's loading: requeue the runs of schedules that are below their `max_concurrency`.
+
+        Those runs had to wait during the loading, because it was not known how many others were running.
+        """
         self._suspended.forget(group)
         for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def _on_stale(self) -> None:
-        """Requeue more of the jobs that are waiting for a limit, after ready records of changed jobs were dropped.
+        """Requeue more of the jobs that wait for a limit. Call this after dropping ready records whose jobs had changed.
 
-        A dropped record may have been requeued for free capacity that it will now never use. Nothing else would wake the next waiting job.
+        A dropped job may have been requeued because its limit had room. It will never start, so nothing else would wake the next job.
         """
         self.callbacks.on_stale()
         for queue in self.caps.unpark_runs():

@@ -21,10 +21,10 @@ _BYTES_MAX: Final = 16 * TIMER_BYTES
 
 
 def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: QueueRegistry) -> list[QueueState]:
-    """Put copies of due timers into their ready queues before the `Fire` is proposed, so that waiting workers can claim the jobs early.
+    """Add due jobs to their ready queues before their `Fire` is proposed, so that one log entry can both fire and claim them.
 
-    Only queues with no limit in force, whose waiting workers can take all the jobs, get copies. Return those queues, which the caller must
-    pass to `Claims.serve` at once.
+    Only copies of the timer records are added; the originals still wait for the `Fire`. A queue gets copies only if no limit is in force
+    and its waiting workers can take all the jobs. Return those queues, which the caller must pass to `Claims.serve` at once.
     """
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
@@ -44,9 +44,9 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
 
 
 def still_waiting(records: bytes, job_cache: JobCache) -> bytes:
-    """Return the fired `records` without those whose jobs have changed, for example because a worker has already claimed them.
+    """Return the timer `records` that a `Fire` has just fired, without those whose jobs have changed, for example by an early claim.
 
-    A batch that is too large for early claims is returned unchanged.
+    An *early claim* is one in the same log entry as the `Fire`. Large batches never get one, so they are returned unchanged.
     """
     if len(records) > _BYTES_MAX:
         return records

@@ -220,8 +220,8 @@ class FireLoop:
     def _propose(self, now_ms: int) -> None:
         """Propose a `Fire` for every group that has due jobs waiting for one and no proposal in flight.
 
-        This includes jobs left from earlier passes. A `Fire` cannot move the watermark past its log entry's timestamp, so it misses its
-        jobs if the clock was set back just before that timestamp was taken.
+        This includes jobs that an earlier `Fire` missed. That happens if the clock was set back just before its log entry got its
+        timestamp, because a `Fire` cannot move the watermark past that timestamp.
         """
         waiting = [group for group, pending in self._pending.items() if pending]
         for group in dict.fromkeys((*self._unnamed, *waiting)):

@@ -34,10 +34,11 @@ _SAMPLES_MAX, _SORTED_AT_ONCE = 4, 128
 
 
 class KeyReader:
-    """Reads the index of job keys on a group's leader.
+    """Reads from the store how many jobs of a job key are leased, and which of its waiting jobs come next.
 
     Args:
-        will_read: Returns whether the loader has yet to reach a job of a group. Such a job must not be claimed before that.
+        will_read: Given a group and a job, returns whether the loader has yet to read that job from disk. Such a job must not be claimed
+        yet.
     """
 
     def __init__(
@@ -230,9 +231,10 @@ class LargeKeyFilter:
         return [queue for cap in caps for queue in self._caps.unpark(cap)]
 
     def without_large_keys(self, queue: QueueState, lane: int, ready_index: int, records: bytes) -> bytes:
-        """Return the records that may enter a ready queue now. Keep for `sort_slice` those whose job key may have a large backlog.
+        """Return the `records` that may enter a ready queue now, holding back those whose job key may have a large backlog.
 
-        Call `unpark_changed` before the next await.
+        `sort_slice` later checks the held-back records one by one. Call `unpark_changed` before the next await, so that the next jobs of a
+        large key become ready.
         """
         for _ in range(_SAMPLES_MAX):
             middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES

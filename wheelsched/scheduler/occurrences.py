@@ -113,7 +113,7 @@ class OccurrenceLoop:
                 self._replicas.propose_many(cancels, own=True)
 
     def begin_again(self) -> None:
-        """Restart firing for all groups after an outage, so that occurrences that fell due during it count as missed."""
+        """Treat this moment as the end of an outage in all led groups, so that occurrences that were due earlier count as missed."""
         for group in self._began_ms:
             self.begin(group)
 
@@ -143,9 +143,9 @@ class OccurrenceLoop:
         self._wakeup.wake()
 
     def __contains__(self, job_id: bytes) -> bool:
-        """Return whether the occurrence with this job id is being decided or is awaiting a retry.
+        """Return whether a decision to run or skip the occurrence with this job id is in progress, or is waiting to be retried.
 
-        An occurrence that is only queued for a decision does not count, because `Timers` still lists it.
+        This is False for a due occurrence whose turn has not come yet. `Timers` still tracks such an occurrence.
         """
         return job_id in self._named
 

@@ -77,15 +77,15 @@ class MovingCount:
         return self._total, buckets[0][0] if buckets else now_ms
 
     def peak(self, from_ms: int) -> int:
-        """Return the higher event count of the window's two newest time buckets, ignoring any whose last event was before `from_ms`.
+        """Return how many events the busier of the two newest time buckets has. Buckets with no event since `from_ms` are ignored.
 
-        Two are compared because the last may have only just begun.
+        The newest bucket alone would understate the current rate, because it may have only just begun.
         """
         return max((count for _, last_ms, count in self._buckets[-2:] if last_ms >= from_ms), default=0)
 
 
 class QueueHistory:
-    """One queue's values of `SERIES` over the last hour.
+    """One queue's last hour of activity, in ten-second steps: how many jobs were ready and running, and how many started, failed or died.
 
     There may be 100,000 queues, so only the steps in which something happened are stored: none for an idle queue, and 9 KB for a busy one.
     The caller increments `started`, `failed` and `dead`, and `sample` moves those counts into a step.
@@ -99,7 +99,7 @@ class QueueHistory:
         self._rows = array("I")  # for each stored step, oldest first: the step, and then a value for each of `SERIES`
 
     def sample(self, step: int, ready: int, running: int) -> None:
-        """Record the gauges at `step`, and the events since the previous call."""
+        """Record, for the time step `step`, the numbers of ready and running jobs and the events counted since the previous call."""
         rows, width = self._rows, self._WIDTH
         gauges = (rows[1 - width], rows[2 - width]) if rows else (0, 0)
         if (ready, running) == gauges and not (self.started or self.failed or self.dead):

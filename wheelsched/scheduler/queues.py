@@ -42,7 +42,10 @@ class Reservation(list[tuple[int, bytes]]):
     # There is no `__init__`, because it would cost each claim a microsecond.
     @classmethod
     def under(cls, epoch: int) -> Self:
-        """Return an empty reservation that is valid while `QueueState.epoch` equals `epoch`."""
+        """Return an empty reservation that remembers `epoch`, the queue's current `QueueState.epoch`.
+
+        The queue's epoch changes when this node loses its share of the queue's limits, which makes the reservation invalid.
+        """
         reservation = cls()
         reservation.epoch = epoch
         return reservation
@@ -71,9 +74,10 @@ class LimitSharingHook(Protocol):
         ...
 
     def on_started(self, queue: QueueState) -> None:
-        """Note that jobs have started in a queue with a strict rate limit.
+        """Note that jobs have started in a queue with a strict rate limit, and so have used up rate tokens.
 
-        The node that allocates the cluster's rate tokens must be told, because it does not replace a token until it knows that it was used.
+        This must be reported to the node that hands out the cluster's tokens. Under a strict limit, that node issues a replacement for a
+        token only once it knows that the token was used.
         """
         ...
 
@@ -342,7 +346,7 @@ class QueueState:
         return self.ready_count + self.callback_count if self.has_callbacks else self.ready_count
 
     def head(self) -> tuple[int, int] | None:
-        """Return (lane, fire_at) of the next ready task, ignoring priorities, or None if no task is in memory."""
+        """Return (lane, fire_at) of the first ready job for workers, ignoring priorities, or None if no such job is in memory."""
         for lane in LANES:
             queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
             heads = [head[0] for queue in queues if queue is not None and (head := queue.head()) is not None]
@@ -384,9 +388,9 @@ class QueueState:
         return None if self._tokens >= 1 else max(1, int((1 - self._tokens) * 1000 / rate) + 1)
 
     def _refill(self) -> None:
-        """Add the rate limit's tokens that have accrued.
+        """Bring the number of available rate limit tokens up to date.
 
-        In a cluster, tokens are granted to the node instead, so this only drops them once they have expired.
+        A single node adds the tokens that have accrued. A cluster node is granted its tokens instead, so it only drops expired ones.
         """
         now_ms = self._clock.mono_ms()
         if self.sharing is not None:
@@ -421,9 +425,9 @@ class QueueState:
         return max(self._clock.wall_ms() - at_ms, 0) if at_ms else NEVER_STARTED
 
     def note_started(self, count: int) -> None:
-        """Tell a strict rate limit that `count` jobs have started, so that it can begin to replace their tokens.
+        """Tell the queue's strict rate limit that `count` reserved jobs have started. The caller must first subtract them from `reserved`.
 
-        The caller must already have subtracted the jobs from `reserved`.
+        A strict limit begins to replace a job's rate token only when the job starts, not when it is reserved.
         """
         if self._bucket is not None:
             self._bucket.fill(self._clock.mono_ms(), self.reserved + count)
@@ -450,7 +454,7 @@ class QueueState:
         return left
 
     def take_stale_tokens(self) -> int:
-        """Return how many tokens of a strict rate have expired unused since the last call."""
+        """Return how many rate tokens granted to this node have expired unused since the last call. Only strict limits count them."""
         self._refill()
         count, self._stale_tokens = self._stale_tokens, 0
         return count
@@ -644,7 +648,10 @@ class TenantCap(QueueState):
         return sum(min(queue.wanting_count, queue.own_capacity()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
 
     def capacity_for(self, queue: QueueState, wanted: int) -> int:
-        """Return how many more of the tenant's jobs may start. If that is less than `wanted`, list `queue` to be served later."""
+        """Return how many more jobs the tenant's concurrency limit lets start.
+
+        If that is less than `wanted`, the number that `queue` could start, remember the queue so that it is served when there is room.
+        """
         capacity = self.own_capacity()
         if capacity < wanted:
             self.held_back[queue] = None

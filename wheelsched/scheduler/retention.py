@@ -42,9 +42,9 @@ _PURGED = sorted((*FINAL, Status.DISCARDED))
 
 
 class _ScannedRange(NamedTuple):
-    """Consecutive rows of finished jobs that were already scanned, and need no new scan before `check_at_ms`.
+    """A key range of finished jobs that was scanned for expired ones, and needs no new scan before `check_at_ms`.
 
-    `end` is the key at which they end, without its range's prefix. `job_count` is how many unexpired jobs the scan saw.
+    `end` is the key at which the range ends, without the prefix that all its keys share. `job_count` is how many unexpired jobs it had.
     """
 
     end: bytes
@@ -230,7 +230,11 @@ class JobPurger:
         return await self._propose(group, command)
 
     async def _propose(self, group: int, command: Purge) -> int:
-        """Propose a purge and return how many jobs it removed. Return 0 if the group has not responded to it or to the previous one."""
+        """Propose a purge and return how many jobs it removed.
+
+        Return 0 if the purge does not complete within `PATIENCE_S`. If the group's previous purge is still pending, propose nothing and
+        return 0.
+        """
         self._inflight.take_completed()
         if group in self._inflight:
             return 0
@@ -247,7 +251,7 @@ class JobPurger:
 
 
 def _append(stretches: list[_ScannedRange], stretch: _ScannedRange) -> None:
-    """Append a stretch, merging it with the previous one if both are small, so that the list stays short."""
+    """Append a scanned key range to the list. Merge it with the previous one if both have few jobs, so that the list stays short."""
     if stretches and stretches[-1].job_count + stretch.job_count <= SLICE_JOBS:
         last = stretches.pop()
         stretch = _ScannedRange(stretch.end, min(last.check_at_ms, stretch.check_at_ms), last.job_count + stretch.job_count)

@@ -25,9 +25,10 @@ class StrictBucket:
         self._filled_at_ms = now_ms
 
     def fill(self, now_ms: int, out: int) -> None:
-        """Add the tokens that have accrued since the last call, up to `burst - out`.
+        """Add the tokens that have accrued since the last call, until the bucket holds `burst - out`.
 
-        `out` is the number of tokens that were taken during that time and are not yet known to be used. They still count against the burst.
+        `out` is the number of tokens that were handed out for jobs that are not yet known to have started. Those jobs could still all start
+        at once, so their tokens count against the burst.
         """
         self.tokens = min(self.tokens + self.rate_per_s * (now_ms - self._filled_at_ms) / 1000, self.burst - out)
         self._filled_at_ms = now_ms

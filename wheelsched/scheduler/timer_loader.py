@@ -107,9 +107,9 @@ class TimerLoader:
         self.wakeup = Wakeup(clock)
 
     def start(self, group: int) -> None:
-        """Schedule the loading of a group that has nothing in memory.
+        """Begin loading the jobs of a group that has nothing in memory. This only notes the work, and wakes the loader.
 
-        `rebuild_lane` reads the rows at or below the group's watermark, and `load_ahead` reads the later ones.
+        `rebuild_lane` then reads the jobs whose `fire_at` the watermark has reached, and `load_ahead` reads the later ones.
         """
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
@@ -179,7 +179,10 @@ class TimerLoader:
                 await asyncio.sleep(0)
 
     def _move_mark(self, group: int, lane: int, until_ms: int) -> None:
-        """Extend the time range that is loaded for a group and lane to `until_ms`. The added rows are only noted here, and read later."""
+        """Advance `Timers.loaded_ms`, the time up to which jobs are loaded, to `until_ms` for one group and lane.
+
+        This reads nothing. The rows in the added time range are only noted as unread, and are read later.
+        """
         marks = self._timers.loaded_ms[lane]
         if until_ms > marks[group]:
             start, _ = self._ahead.get((lane, group), (keys.job_range(group, lane, marks[group]), b""))

@@ -170,10 +170,10 @@ class Timetable:
         }
 
     def last_started(self, definition: Definition, before_ms: int) -> int:
-        """Return the last occurrence that was due to start before `before_ms`, or -1 if there is none.
+        """Return the time of the schedule's last occurrence that was due to start before `before_ms`, or -1 if there is none.
 
-        Start times include the schedule's jitter and the occurrence's position in its start window. If windows overlap, an earlier
-        occurrence may start after a later one; it counts as having started with the later one.
+        An occurrence starts later than its own time if the schedule has jitter or a start window. If windows overlap, an earlier occurrence
+        may even start after a later one. It then counts as having started with the later one.
         """
         timing = self.timing(definition)
         at_ms = timing.last_before(before_ms - definition.offset_ms)
@@ -267,9 +267,10 @@ class _MissedRunPlanner:
         return max(last_ms, self._at_ms) if self._fire_at_ms < before_ms else last_ms
 
     def _leave(self, from_ms: int, to_ms: int, reason: SkipReason) -> None:
-        """Skip the occurrences in [from_ms, to_ms) for `reason`.
+        """Record that the missed occurrences in [from_ms, to_ms) are skipped for `reason`.
 
-        Only the first missed occurrence already has a job, which records the reason itself. The others are recorded together as one range.
+        The first occurrence that the outage missed already has a job, so its reason is stored in that job. The others have no jobs, and are
+        recorded together as one time range.
         """
         if from_ms >= to_ms:
             return

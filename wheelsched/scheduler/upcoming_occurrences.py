@@ -19,10 +19,10 @@ class DueSecond(NamedTuple):
 
 
 class UpcomingOccurrences:
-    """The occurrences that could be decided ahead of their time and have not been considered for that yet.
+    """An index of upcoming schedule occurrences by due second, from which `DecideAheadLoop` picks those to run or skip ahead of time.
 
-    An occurrence may be decided `lead_s` before its time, but no more than half of its schedule's period. So a frequent schedule is not
-    decided while its previous run is starting.
+    That decision may be made up to `lead_s` before an occurrence is due, but at most half of its schedule's period before. So a frequent
+    schedule's next occurrence is not decided while its previous run is starting.
     """
 
     def __init__(self, lead_s: int) -> None:
@@ -65,7 +65,7 @@ class UpcomingOccurrences:
         return Counter({second: len(job_ids) for parts in near for second, job_ids in parts.items() if second.from_s <= now_s})
 
     def take(self, second: DueSecond, count: int) -> list[bytes]:
-        """Remove up to `count` of these occurrences, and return their job ids."""
+        """Remove up to `count` occurrences of the group and due time that `second` identifies, and return their job ids."""
         taken = list(islice(self._job_ids.get(second.due_s, {}).get(second, {}).items(), count))
         for serial, _ in taken:
             self.remove(serial)

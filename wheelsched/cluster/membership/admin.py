@@ -174,10 +174,10 @@ class ClusterAdmin:
             await self._membership.send(leader, GroupStep(found.group, GroupStepKind.TRANSFER, member.raft_id))
 
     async def promote_planned(self, *, author: Author = NOBODY) -> int:
-        """Start a planned promotion of the standby nodes, of which this node must be one, and return the new era.
+        """Start swapping the roles of the standby and active nodes, without losing data. Return the new *era*, which numbers promotions.
 
-        Raise `InvalidRequest` with the reason, and change nothing, if that would be unsafe. Repeating the call while the voters are moving
-        returns the same era. `view` shows the progress.
+        This node must be a standby node. Raise `InvalidRequest` with the reason, and change nothing, if the swap would be unsafe. Repeating
+        the call while the swap is under way returns the same era. `view` shows the progress.
         """
         table, obstacle = self._table, ""
         for check in range(_PROMOTION_CHECKS):

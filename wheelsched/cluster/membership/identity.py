@@ -89,7 +89,8 @@ class LocalIdentity:
     def open(cls, store: Store, settings: Settings, rng: Rng) -> LocalIdentity:
         """Load or create the identity of a node that is listed in `cluster.nodes`.
 
-        Raise `StoreRefused` if the data was restored from a backup for different settings, or belongs to a side that was replaced.
+        Raise `StoreRefused` if the data was restored from a backup for different settings, or if the standby nodes have taken over the
+        cluster without this node.
         """
         cluster, name = settings.cluster, settings.node.id
         identity = cls.load(store) or cls.create(store, cluster_name=cluster.name, group_count=cluster.group_count, node_id=name, rng=rng)

@@ -73,12 +73,12 @@ class _Side:
         self._least_crowding = [self._spread.crowding(best[:count]) for count in range(len(best) + 1)]  # by the number of replicas
 
     def has_room(self) -> bool:
-        """Return whether another change may start on this side."""
+        """Return whether another replica move may start. Only standby nodes have a limit here: `STANDBY_CHANGES_MAX` moves at once."""
         changes = (row.change for row in self._rows.values() if row.change is not None)
         return not self._standby or sum(change.as_learner for change in changes) < STANDBY_CHANGES_MAX
 
     def _holders(self, row: GroupRow) -> list[int]:
-        """Return the nodes that will have this side's replicas of a group when its current change is complete."""
+        """Return the nodes that will be a group's voters once its current change is complete, or its learners if placing standby nodes."""
         nodes = self._state.standby_copies(row) if self._standby else list(row.voters)
         if (change := row.change) is not None:
             nodes = [node for node in nodes if node != change.leave]
@@ -97,12 +97,15 @@ class _Side:
         return found
 
     def _free(self, row: GroupRow) -> list[int]:
-        """Return the candidates that do not have one of this side's replicas of the group."""
+        """Return the nodes that could take a new replica of the group: those available that neither have one nor are about to get one."""
         taken = {*row.voters, *self._holders(row)}
         return [node for node in self._candidates if node not in taken]
 
     def _newcomer(self, row: GroupRow, *, preferred: Collection[int] = ()) -> int:
-        """Return the best node for another replica of the group, or 0 if there is none. Nodes in `preferred` win regardless of load."""
+        """Return the best node for another replica of the group, or 0 if there is none.
+
+        The best node shares a zone or machine with the fewest other replicas. Ties go to a node in `preferred`, then to the least loaded.
+        """
         state, free = self._state, self._free(row)
         if not free:
             return 0
@@ -153,7 +156,7 @@ class _Side:
         return None
 
     def spreading_change(self, row: GroupRow) -> GroupChange | None:
-        """Return the move that most improves the spread of a data group's replicas, if any does."""
+        """Return the replica move that best spreads a data group over more zones or machines, or None if no move helps."""
         state, nodes = self._state, self._holders(row)
         if len(nodes) >= len(self._least_crowding) or self._spread.crowding(nodes) <= self._least_crowding[len(nodes)]:
             return None
@@ -164,7 +167,10 @@ class _Side:
         return GroupChange(enter, leave, as_learner=self._standby)
 
     def balancing_change(self) -> tuple[GroupRow, GroupChange] | None:
-        """Return a group's row, and a change that moves its replica from a fuller node to an emptier one without spoiling its spread."""
+        """Choose a replica to move from a node with many groups to a node with few. Return its group's row and the change, or None.
+
+        A move that would concentrate the group in fewer zones or machines is never chosen.
+        """
         state = self._state
         if len(self._candidates) < 2 or self._candidates != self._active or state.is_switching:
             return None  # do not rebalance while an active node is down, because it may return at any time
@@ -190,7 +196,10 @@ class _Side:
 
 
 def _best_swaps(state: PlanInput, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
-    """Return the (entering, leaving) pairs that improve the spread of `nodes` the most. Return none while one of `nodes` is down."""
+    """Return the best ways to spread a group over more zones or machines by replacing one of its `nodes` with one of `free`.
+
+    Each is a pair of (node to add, node to remove). The list is empty if no swap helps, or while one of `nodes` is down.
+    """
     if any(node not in state.reports for node in nodes):
         return []
     gains = {(enter, leave): state.spread.gain(nodes, enter=enter, leave=leave) for enter in free for leave in nodes}
@@ -199,9 +208,10 @@ def _best_swaps(state: PlanInput, nodes: Collection[int], free: Collection[int])
 
 
 def _next_demoted(state: PlanInput, row: GroupRow) -> int:
-    """Return the voter that should next make way in a planned promotion, or 0 if the group has no voter on the standby side.
+    """Return the group's next voter to replace during a planned promotion, or 0 if there is none.
 
-    A node that is down goes first, so that the group keeps its majority. The leader goes last, so that the leadership moves only once.
+    A planned promotion swaps the roles of the active and standby nodes, so the voters on what are now standby nodes must be replaced. A
+    node that is down goes first, so that the group keeps its majority. The leader goes last, so that the leadership moves only once.
     """
     if not state.is_switching:
         return 0
@@ -210,7 +220,11 @@ def _next_demoted(state: PlanInput, row: GroupRow) -> int:
 
 
 def _demotion(state: PlanInput, row: GroupRow, node: int, successor: int) -> GroupChange | None:
-    """Return the change in which a voter on the standby side makes way for `successor`, or for nobody if the active side is too small."""
+    """Return the change that replaces the voter `node`, which has become a standby node, with `successor`.
+
+    If `successor` is 0, the change only removes the voter, provided that the group has more voters than there are active nodes to hold
+    them. Otherwise return None.
+    """
     if successor:
         return GroupChange(successor, node)
     return GroupChange(0, node, force=True) if 0 < state.expected_count() < len(row.voters) else None
@@ -257,7 +271,7 @@ def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
 def meta_voters_wanted(spread: Spread, nodes: Collection[int], replication_factor: int) -> int:
     """Return how many voters the meta group should have among these nodes.
 
-    A large cluster has five, unless most of them would be in one zone or on one machine, and three would not.
+    A large cluster normally has five. It has three if three could survive the loss of any one zone, or any one machine, and five could not.
     """
     count = meta_voter_count(len(nodes))
     if count > META_VOTERS >= replication_factor:

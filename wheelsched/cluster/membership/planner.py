@@ -92,7 +92,10 @@ class PlanInput:
         return [node for node in sorted(self.members) if self.is_active(node) and self.is_standby(node) == standby]
 
     def candidates(self, *, standby: bool = False) -> list[int]:
-        """Return the nodes of one side that may be given replicas: those that are active and have just reported."""
+        """Return the nodes that may be given replicas: those that have joined, are not draining and have just reported.
+
+        With `standby`, return only standby nodes, and otherwise only the others.
+        """
         return [node for node in self.active(standby=standby) if node in self.reports]
 
     def expected(self) -> list[int]:

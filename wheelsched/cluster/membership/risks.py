@@ -53,7 +53,10 @@ def _remedy(word: str, replication_factor: int) -> str:
 
 
 def unnamed_places(members: Mapping[int, MemberRow]) -> Iterator[str]:
-    """Yield a warning if only some nodes of a side name their zone, because the others are then assumed to share a zone with nobody."""
+    """Yield a warning if some nodes set `node.zone` and others do not, because each of the latter counts as a zone of its own.
+
+    Active nodes and standby nodes are checked separately.
+    """
     for standby in (False, True):
         rows = [row for row in members.values() if row.state == MemberState.ACTIVE and row.standby == standby]
         if (unnamed := [row.name for row in rows if not row.zone]) and len(unnamed) < len(rows):

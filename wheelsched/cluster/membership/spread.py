@@ -19,7 +19,7 @@ UNCROWDED: Final[Crowding] = (0, 0)
 
 
 class FailureDomain(IntEnum):
-    """A kind of place whose nodes can all fail together. The value is its position in a `Crowding`."""
+    """A kind of place whose nodes can all fail together: a zone or a machine. The value indexes (zone, machine) pairs of counts."""
 
     ZONE = 0
     MACHINE = 1
@@ -54,13 +54,16 @@ class Spread:
         return sum(in_zone for in_zone, _ in shared) // 2, sum(on_machine for _, on_machine in shared) // 2
 
     def gain(self, nodes: Collection[int], *, enter: int, leave: int) -> Crowding:
-        """Return by how much the crowding of `nodes` falls if `enter` replaces `leave`. Less than `UNCROWDED` means that it rises."""
+        """Return how many fewer pairs of `nodes` share a zone, and how many fewer share a machine, if `enter` replaces `leave`.
+
+        A result that compares less than `UNCROWDED`, which is (0, 0), means that the swap makes the spread worse.
+        """
         rest = [node for node in nodes if node != leave]
         before, after = self.sharing(leave, rest), self.sharing(enter, rest)
         return before[0] - after[0], before[1] - after[1]
 
     def best(self, nodes: Collection[int], count: int) -> list[int]:
-        """Choose `count` of the nodes, or all if there are fewer, with the least possible crowding."""
+        """Choose `count` of the nodes, or all if there are fewer, so that as few as possible share a zone or a machine."""
         chosen: list[int] = []
         for _ in range(min(count, len(nodes))):
             chosen.append(min((node for node in nodes if node not in chosen), key=lambda node: self.sharing(node, chosen)))

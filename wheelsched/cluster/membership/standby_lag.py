@@ -23,7 +23,10 @@ _NOTES_PER_LAG: Final = 64
 
 
 class StandbyLag:
-    """Tracks the standby lag of the groups that this node leads. `heard_at_ms` is `Transport.heard_at_mono_ms`."""
+    """Measures, for each group that this node leads, how far its replicas on standby nodes are behind, in milliseconds.
+
+    `heard_at_ms(node)`: returns the monotonic time at which a node last responded, or None if it is not connected.
+    """
 
     def __init__(
         self, replicas: MultiRaft, groups: Sequence[int], roster: StandbyRoster, clock: Clock, heard_at_ms: Callable[[int], int | None]
@@ -37,7 +40,10 @@ class StandbyLag:
         self._last_heard_ms: dict[int, int] = {}  # standby node -> when it last responded, even if its connection is gone
 
     def lag_ms(self, group: int) -> int | None:
-        """Return the group's lag, or None if this node is not its leader or the cluster has no standby nodes."""
+        """Return how far a majority of the group's standby replicas is behind this node.
+
+        Return None if this node is not the group's leader, or the cluster has no standby nodes.
+        """
         if not self._roster.nodes or self._replicas.leader_of(group) != self._replicas.node_id:
             self._notes.pop(group, None)
             return None
@@ -60,7 +66,7 @@ class StandbyLag:
         return {group: lag for group in self._groups if (lag := self.lag_ms(group)) is not None}
 
     async def run(self) -> None:
-        """Take notes until cancelled."""
+        """Periodically record the commit index of each led group with the time, until cancelled. The lag is computed from these records."""
         while True:
             now_ms, before = self._clock.mono_ms(), self._last_heard_ms
             self._last_heard_ms = {node: self._heard_at_ms(node) or before.get(node, now_ms) for node in self._roster.nodes}

@@ -221,9 +221,10 @@ class MemberTableEditor:
         return (await self._change(decide, author))[-1]
 
     async def swap_sides(self, *, if_version: int, era: int, author: Author = NOBODY) -> bool:
-        """Make the standby nodes active and the active nodes standby, and start `era`. Return False if the table has changed meanwhile.
+        """Make the standby nodes active and the active nodes standby. Return False, and change nothing, if the table has changed.
 
-        `if_version` is the version of the table at which the caller found the swap safe (`planned_promotion.py`).
+        `if_version`: the version of the table at which the caller found the swap safe.
+        `era`: the number to record for this promotion.
         """
         rows = [msgspec.structs.replace(row, standby=not row.standby) for row in self._table.live()]
         reply = await self._propose(ChangeMembers(if_version, rows, author=author, era=era))

@@ -43,14 +43,21 @@ Reports = Mapping[int, ParticipantReport]
 
 @dataclass(frozen=True, slots=True)
 class PromotionOutcome:
-    """The result of a promotion: the new era and, for each group, the time before which it kept every acknowledged write."""
+    """The result of a forced promotion of the standby nodes.
+
+    `era`: the number of this promotion.
+    `complete_until_ms`: for each group, the time up to which no acknowledged write was lost.
+    """
 
     era: int
     complete_until_ms: Mapping[int, int]
 
 
 class ForcedPromotion:
-    """Promotes the standby nodes without the active side.
+    """Makes the standby nodes take over the cluster after the active nodes have been lost.
+
+    It first *seals* each standby node, which durably promises to accept nothing more from the nodes that do not take part. It then
+    continues each group from its most complete standby replica.
 
     `ask`: sends an RPC, like `Transport.request`.
     """
@@ -99,7 +106,11 @@ class ForcedPromotion:
     # ---- before the seal
 
     async def _prepare(self, without: Collection[str], hold: bool) -> tuple[Seal, Reports]:
-        """Return the seal to use and the reports of its nodes, once all of them respond and none hears the other side."""
+        """Check that a forced promotion is safe. Return its `Seal`, which lists the nodes that take part, and a report from each of them.
+
+        Wait up to `PATIENCE_MS` until all those nodes respond and none still hears from a leader among the active nodes. Raise
+        `InvalidRequest` if that does not happen.
+        """
         until_ms = self._clock.mono_ms() + PATIENCE_MS
         while True:
             own = await self._call(self._own_id, INSPECT, 0)
@@ -120,7 +131,10 @@ class ForcedPromotion:
             await self._sleep(_RETRY_MS)
 
     def _check_side(self, own: ParticipantReport) -> None:
-        """Raise `InvalidRequest` unless this node is on the side that is to take over, or repeats the promotion that made it active."""
+        """Raise `InvalidRequest` unless this node may run a forced promotion. `own` is its own report.
+
+        It may if it is a standby node, if a planned promotion is under way, or if it is repeating the promotion that made it active.
+        """
         members = self._table.members
         if (row := members.get(self._own_id)) is None:
             raise InvalidRequest("this node has not received the member table yet; run the command at another standby node")
@@ -131,7 +145,7 @@ class ForcedPromotion:
             raise InvalidRequest(f"{row.name} is not a standby node; run the command at a node of the side that is to take over")
 
     def _check_table_is_newest(self, own: ParticipantReport, reports: Reports) -> None:
-        """Raise `InvalidRequest` if another node knows of a change of sides that this node has missed."""
+        """Raise `InvalidRequest` if another node's report shows a promotion, or a change of standby nodes, that this node has missed."""
         for node, report in reports.items():
             if report.table_version <= own.table_version or (own.seal is not None and report.era <= own.seal.era):
                 continue
@@ -140,7 +154,7 @@ class ForcedPromotion:
                 raise InvalidRequest(f"{name} has a newer list of the standby nodes than this node; run the command at {name}")
 
     def _find_obstacle(self, seal: Seal, reports: Reports) -> str:
-        """Return why the nodes must not be sealed now, or an empty string."""
+        """Return why the promotion must not begin now, such as a sign that the active nodes are still alive, or an empty string."""
         name_of = self._table.name_of
         for node, report in reports.items():
             if report.hears:
@@ -164,11 +178,13 @@ class ForcedPromotion:
     # ---- from the seal on
 
     async def _seal_all(self, seal: Seal) -> Reports:
-        """Seal every node, and return reports that were all true at one moment.
+        """Make every participating node freeze its logs and promise to ignore the other nodes. Return reports that all held at one moment.
 
-        Nodes are sealed in the order of their ids, so the first node that two conflicting runs share decides between them. The reports
-        are then collected until they repeat. A single round could see one copy just before another run promotes it, and a second copy
-        just after it has received part of those entries, and would then choose the second.
+        Two runs of the promotion may overlap. Nodes are sealed in the order of their ids, so the first node that both runs reach decides
+        which one wins.
+
+        Reports are collected until two rounds agree. A single round could see one replica just before the other run promotes it, and a
+        second replica just after it has received part of the promotion's entries. The second would then wrongly be chosen.
         """
         reports = {node: await self._call(node, SEAL, seal) for node in seal.nodes}
         while True:
@@ -179,7 +195,11 @@ class ForcedPromotion:
                 return reports
 
     async def _outwait_old_side(self, reports: Reports) -> None:
-        """Wait until `cluster.standby_lag_max_s` has stopped the old side, if it is set. A tenth is added for clock drift."""
+        """Wait until the formerly active nodes must have stopped working, if `cluster.standby_lag_max_s` is set.
+
+        They stop that long after they lose the standby nodes; a tenth is added for clock drift. If more than `WAIT_MS_MAX` remains, raise
+        `Unavailable` instead of waiting.
+        """
         if META_GROUP not in _unpromoted(reports):
             return  # an earlier run has waited
         lag_max_ms = max(report.lag_max_ms for report in reports.values())
@@ -194,7 +214,10 @@ class ForcedPromotion:
         await self._sleep(max(wait_ms, 0))
 
     async def _append(self, seal: Seal, plans: Sequence[GroupPlan], author: Author) -> None:
-        """Promote the chosen copy of each group that needs it. The meta group is last, because its promotion starts all the others."""
+        """Tell the node that each plan chose to append the log entries that promote its group. Skip groups that are already promoted.
+
+        The meta group is last, because all other groups stay frozen until it has been promoted.
+        """
         orders: dict[int, AppendOrder] = {}
         for plan in plans:
             if not plan.is_promoted and plan.group != META_GROUP:
@@ -206,7 +229,10 @@ class ForcedPromotion:
             await self._send(meta.node, APPEND, AppendOrder(seal, [(meta, command)]))
 
     async def _give_up_late_failures(self, era: int) -> None:
-        """Wait until this node has the new member table, and declare lost any node that was left out after that table was written."""
+        """Wait until this node has the member table of promotion `era`, then remove by force any member that the promotion left out.
+
+        The table still lists such a node if the operator left it out only in a repeated run, after the table was written.
+        """
         until_ms = self._clock.mono_ms() + STEP_TIMEOUT_MS
         while (own := await self._call(self._own_id, INSPECT, era)).era < era:
             if self._clock.mono_ms() >= until_ms:
@@ -235,20 +261,29 @@ class ForcedPromotion:
 
 
 def _new_seal(own_id: int, own: ParticipantReport) -> Seal:
-    """Return the seal for a promotion that has not begun yet, according to this node's own report."""
+    """Return the `Seal` for a new promotion: its number, the nodes that take part and those that it shuts out.
+
+    The nodes come from the member table in `own`, this node's report.
+    """
     side = _side_of(own_id, own.members)
     old_side = {row.raft_id: row.name for row in own.members if row.state != MemberState.REMOVED and row.raft_id not in side}
     return Seal(own.era + 1, side, {}, old_side)
 
 
 def _side_of(own_id: int, members: Iterable[MemberRow]) -> tuple[int, ...]:
-    """Return the raft ids of the nodes that are on the same side as `own_id`. One that never joined or was declared lost is on neither."""
+    """Return the raft ids of all standby nodes if `own_id` is one, and otherwise those of all active nodes.
+
+    Nodes that never joined, were removed or were declared lost are left out.
+    """
     rows = {row.raft_id: row for row in members if row.state != MemberState.REMOVED and not row.is_gone and row.incarnation}
     return tuple(sorted(node for node, row in rows.items() if own_id in rows and row.standby == rows[own_id].standby))
 
 
 def _leave_out(seal: Seal, without: Collection[str], hold: bool, table: MemberTable, own_id: int) -> Seal:
-    """Return the seal with the operator's options added. Raise `InvalidRequest` if `without` names a node that cannot be left out."""
+    """Return `seal` with the operator's options applied: the nodes named in `without` take no part, and `hold` keeps jobs from starting.
+
+    Raise `InvalidRequest` if `without` names this node, or a node that is not a standby node.
+    """
     names = {table.members[node].name: node for node in seal.nodes}
     for name in without:
         if names.get(name) == own_id:
@@ -261,7 +296,10 @@ def _leave_out(seal: Seal, without: Collection[str], hold: bool, table: MemberTa
 
 
 def _merged(seal: Seal, earlier: Seal, table: MemberTable) -> Seal:
-    """Return a seal that may replace both `seal` and `earlier`, which another run has placed. It has only the nodes that both have."""
+    """Combine this run's `seal` with `earlier`, which a node accepted from another run of the promotion, into one that may replace both.
+
+    Only the nodes that take part in both still take part.
+    """
     nodes = tuple(node for node in earlier.nodes if node in seal.nodes)
     dropped = {node: table.name_of(node) for node in earlier.nodes if node not in nodes}
     left_out = seal.left_out | dropped | earlier.left_out

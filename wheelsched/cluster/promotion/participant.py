@@ -56,7 +56,10 @@ class ParticipantReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class AppendOrder(msgspec.Struct, array_like=True, frozen=True):
-    """Tells a node to promote its copies of some groups. It is valid only while the node still has `seal`."""
+    """A request that a node append the log entries that promote its replicas of `groups`.
+
+    The node rejects it unless `seal` is still the promise that it has made for this promotion.
+    """
 
     seal: Seal
     groups: list[tuple[GroupPlan, Promote]]
@@ -96,10 +99,10 @@ class PromotionParticipant:
             replicas.seal(identity.seal)
 
     async def run(self) -> None:
-        """On a standby node with a lag limit, save the applied entries regularly, until cancelled.
+        """Regularly flush the applied entries to disk until cancelled, if this is a standby node and `cluster.standby_lag_max_s` is set.
 
-        A replica otherwise saves its commit index only with the next entry. After a crash, a promotion would drop a quiet group's last
-        entries as uncommitted, however old they are.
+        A replica otherwise saves its commit index only with the next entry. After a crash, a quiet group's last entries would look
+        uncommitted, and a forced promotion would drop them, however old they are.
         """
         while True:
             await self._clock.sleep_until(self._clock.mono_ms() + SAVE_MS)
@@ -114,7 +117,11 @@ class PromotionParticipant:
         return msgspec.msgpack.encode(await self._seal(_decode(body, Seal)) if method == SEAL else self._report(_decode(body, int)))
 
     async def _seal(self, seal: Seal) -> ParticipantReport:
-        """Accept a seal, and return a report that still holds after a crash."""
+        """Durably promise to accept nothing more from the nodes that `seal` excludes, and freeze this node's logs.
+
+        Return this node's report, once the state that it describes is on disk. Raise `VersionMismatch` if another run of the promotion has
+        overtaken this one.
+        """
         identity, earlier = self._identity, self._identity.seal
         if seal != earlier:
             if identity.raft_id not in seal.nodes or (earlier is not None and not seal.may_replace(earlier)):
@@ -133,7 +140,7 @@ class PromotionParticipant:
         return report
 
     async def _append(self, order: AppendOrder) -> None:
-        """Promote the ordered copies, except those that already are, and return once that is durable."""
+        """Append and commit the promotion's log entries in each group of `order` that lacks them, and return once they are durable."""
         replicas = self._replicas.replicas
         ordered = [replicas[plan.group] for plan, _ in order.groups]
         await self._wait_applied(ordered)
@@ -174,7 +181,10 @@ class PromotionParticipant:
         return VersionMismatch(f"{self._identity.name} is taking part in another run of the promotion")
 
     def _report(self, era_min: int) -> ParticipantReport:
-        """Return this node's report. A seal from before `era_min` belongs to an earlier promotion, and is left out."""
+        """Describe this node's member table, replicas and promise (`Seal`) for the node that runs the promotion.
+
+        A seal whose promotion number (era) is below `era_min` belongs to an earlier promotion, and is left out.
+        """
         table, now_ms = self._table, self._clock.mono_ms()
         table.refresh()
         seal, era = self._identity.seal, table.era

@@ -39,9 +39,10 @@ class CopyReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class GroupPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How one group is promoted: the copy at `node` appends entries of `term` after `index`, which lead to `configuration`.
+    """How one group continues after a forced promotion.
 
-    If `is_promoted`, that copy already has them, and there is nothing to do.
+    The replica on `node` keeps its log up to `index`. It then appends entries in `term` that change the group's members to `configuration`.
+    If `is_promoted`, it already has those entries, and there is nothing to do.
     """
 
     group: int
@@ -91,9 +92,10 @@ def group_rows(plans: Iterable[GroupPlan]) -> list[GroupRow]:
 def promotion_entries(
     before: Configuration, after: Configuration, command: Promote, *, group_format: int, stamp_ms: int
 ) -> Sequence[tuple[EntryKind, bytes]]:
-    """Return the kind and payload of each log entry that takes a group from the members `before` to `after`, and then promotes it.
+    """Return the (kind, payload) of the log entries that change a group's members from `before` to `after`, and then apply `command`.
 
-    Several voters change at once, so the entries enter a joint configuration and leave it. One that was under way is left first.
+    Several voters change at once, so the entries enter a joint configuration and leave it. If `before` is itself a joint configuration, the
+    first entry leaves that one.
     """
     changes = [Change(ChangeKind.REMOVE, node) for node in before.members() if node not in after.members()]
     changes += [Change(ChangeKind.ADD_VOTER, node) for node in after.voters]

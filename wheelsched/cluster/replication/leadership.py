@@ -181,10 +181,11 @@ class LeadershipTracker:
         self.review(replica)
 
     def _note_round(self, asked_at_ms: int) -> None:
-        """Record whether the heartbeat round that started at `asked_at_ms` was confirmed late, for `is_answered_late`.
+        """Record whether a majority answered the heartbeats sent at `asked_at_ms` too late. `is_answered_late` reports a long series.
 
-        A round is late if the leader lease that it grants ends before the next round can be confirmed. The length of a series of late
-        rounds is measured by their start times, so that one stall of the event loop, which makes a few rounds very late, does not count.
+        A round of heartbeats is late if the leader lease that it grants ends before the next round can be confirmed. The length of a series
+        is measured between the times at which its rounds were sent. So one stall of the event loop, which makes a few rounds very late,
+        does not count as a long series.
         """
         settings, now_ms = self._settings, self._clock.mono_ms()
         if now_ms - asked_at_ms <= settings.lease_ms - settings.raft.heartbeat_tick * settings.tick_ms:
@@ -207,10 +208,11 @@ class LeadershipTracker:
         self._touch(replica)
 
     def _end_transfer(self, replica: Replica) -> None:
-        """Clean up after a leadership transfer has succeeded or timed out.
+        """Clean up after a leadership transfer has succeeded or timed out. If it failed late, start an election to make this node leader.
 
-        A leader that has told the target to campaign cannot use its leader lease for the rest of the term. So if the transfer failed after
-        that point, this node forces its own re-election. That takes one round, and overrides the voters' promise not to elect a new leader.
+        Once a leader has told the target to campaign, it cannot trust its leader lease for the rest of the term, so it needs a new term. It
+        gets one by sending `TimeoutNow` to itself. That election takes one round, because voters take part in it even if they have just
+        heard from a leader.
         """
         replica.transferring = 0
         raft = replica.raft

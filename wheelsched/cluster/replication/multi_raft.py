@@ -474,11 +474,18 @@ class MultiRaft:
         return future
 
     def seal(self, seal: Seal) -> None:
-        """Freeze every replica that a forced promotion has not reached yet, and ignore the nodes that do not take part in it."""
+        """Begin this node's part in a forced promotion, in which the standby nodes take over from the lost active nodes.
+
+        Each replica that has not been promoted yet stops taking part in Raft until it is. Messages from the nodes that `seal` excludes are
+        ignored.
+        """
         self.sealed = SealedReplicas(seal, self._replicas, self._store, self._touch)
 
     def limit_standby_lag(self, lag_max_ms: int, standby: Collection[int]) -> None:
-        """Stop a data group whenever most of its copies on the nodes `standby` are over `lag_max_ms` behind. 0 means no limit."""
+        """Make each data group stop accepting writes while most of its standby replicas are more than `lag_max_ms` behind.
+
+        `standby` has the raft ids of the standby nodes. A `lag_max_ms` of 0 means no limit.
+        """
         self._standby_guard.configure(lag_max_ms, standby, self._replicas.values(), self._clock.mono_ms())
 
     # ---- the loop

@@ -109,7 +109,10 @@ class ReplicaRemoval:
         return message
 
     def _send_notice(self, replica: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
-        """Tell the sender of a pre-vote request that it was removed, if the configuration in `left` excludes it. Return True if so."""
+        """Tell the sender of a pre-vote request that it was removed from the group, and return whether it was told.
+
+        It is told only if it is missing from the committed membership that `left` records.
+        """
         voters = left.configuration.voters
         if not voters or request.sender in left.configuration.members():
             return False

@@ -232,7 +232,7 @@ class Replica(AppliedGroup):
 
 
 def _has_lost(key: tuple[int, int], index: int, term: int) -> bool:
-    """Return whether the entry at `key`, an (index, term) pair, can never be committed now that another was at `index` and `term`."""
+    """Return whether the entry at `key`, an (index, term) pair, is lost, now that a different entry was committed at (`index`, `term`)."""
     return key[0] <= index or key[1] < term
 
 

@@ -23,7 +23,10 @@ _NO_LEADER = 0
 
 
 class SealedReplicas:
-    """Tracks which of a sealed node's replicas are frozen, and filters the Raft messages that reach them.
+    """Keeps this node's replicas from changing while the standby nodes take over the cluster by force (a *forced promotion*).
+
+    A replica is *frozen* until both it and the meta group have been promoted: it starts no election, and gets no Raft message from before
+    the promotion. `seal` says which nodes take part.
 
     `touch(replica)`: marks the replica's Raft core as having work.
     """
@@ -43,7 +46,7 @@ class SealedReplicas:
                 touch(replica)
 
     def promotion_of(self, replica: Replica) -> PromotionRow | None:
-        """Return the replica's record of this era's promotion, or None if it has not applied the `Promote` command yet."""
+        """Return the row in which the replica recorded the current promotion, or None if it has not applied the `Promote` command yet."""
         if replica.state.applied_term < self._seal.first_term or replica.installation is not None:
             return None
         data = self._store.get(keys.META, promotion.promotion_key(replica.group))
@@ -59,9 +62,10 @@ class SealedReplicas:
         return replica.group == keys.META_GROUP or self._replicas[keys.META_GROUP] not in self._frozen
 
     def before_tick(self) -> None:
-        """Thaw the replicas that have been promoted since the last tick, and put off the election timeout of the others.
+        """Let the replicas that have been promoted since the last tick resume Raft, and keep the others from starting an election.
 
-        Frozen replicas must still see time pass, because Raft grants no vote shortly after a restart or a leader's last message.
+        The others get a longer election timeout instead of skipping the tick. They must still see time pass, because Raft grants no vote
+        shortly after a restart or a leader's last message.
         """
         for replica in self._replicas.values():
             if replica not in self._frozen:
@@ -75,7 +79,10 @@ class SealedReplicas:
                 raft.campaign()
 
     def removable(self) -> list[Replica]:
-        """Return the replicas that may be deleted if they have left their group. A frozen one needs a notice from the new era."""
+        """Return the replicas that may be deleted if this node was removed from their groups.
+
+        A replica that still waits for its promotion is included only if a promoted peer has told it of the removal.
+        """
         return [replica for replica in self._replicas.values() if replica not in self._frozen or replica.removal_notice is not None]
 
     def append_committed(self, replica: Replica, term: int, payloads: Sequence[tuple[EntryKind, bytes]]) -> None:

@@ -13,11 +13,11 @@ from wheelsched.model.keys import META_GROUP
 
 
 class PlacePicker:
-    """Picks one partition for new jobs, and moves on to another group after `JOBS_PER_PLACE` of them.
+    """Chooses the partition that this node suggests to clients for new jobs, so that jobs created together land in one group.
 
-    It picks among the groups that this node leads (`led`, a live list), so that creates need no forwarding. If the cluster has more
-    machines than a group has replicas, it picks among all groups instead, or a client that stays with one node would fill only some of the
-    disks.
+    The suggestion moves on to another group after `JOBS_PER_PLACE` jobs. It is normally a group that this node leads (`led`, a live list),
+    so that creates need no forwarding. If the cluster has more machines than a group has replicas, it can be any group, or a client that
+    stays with one node would fill only some of the disks.
     """
 
     JOBS_PER_PLACE = ENTRY_COMMANDS_MAX

@@ -80,9 +80,11 @@ class PromotionFence:
     is_final: bool = False
 
     def refusal(self, era: int, theirs: Hello, *, is_peer: bool) -> Refusal | None:
-        """Return a refusal if the sender of `theirs` is shut out by a node of the given era.
+        """Return a refusal if a forced promotion has excluded the node that sent the hello `theirs`, or else None.
 
-        That includes an unknown node of an earlier era, which joined the old side too late for the standby nodes to hear of it.
+        `era` is the number of this node's latest forced promotion. A current peer (`is_peer`) and a node without a cluster are never
+        refused here. A node that `excluded` does not list is refused if its era is lower: it joined the old cluster too late for the
+        standby nodes to hear of it.
         """
         if not theirs.cluster_id or is_peer or (theirs.raft_id not in self.excluded and theirs.era >= era):
             return None
@@ -170,10 +172,11 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
 
 
 def is_expected_by_name(newcomer: Hello, member: Hello) -> bool:
-    """Return whether a node without a cluster has reached the member that it meant, although that member may have another raft id.
+    """Return whether `newcomer` has no cluster yet, and expects the raft id that is derived from `member`'s name.
 
-    Such a node knows only the ids that follow from the names in its settings. A member that was replaced or added again has a different
-    one, and after two promotions that can be true of every member.
+    If so, it has reached the node that it meant, even if that node's actual raft id differs. A newcomer can only derive ids from the names
+    in its settings, but a member that was replaced or added again has a different id. After two promotions, that can be true of every
+    member.
     """
     return not newcomer.cluster_id and bool(member.cluster_id) and newcomer.expects == raft_id_of(member.name)
 

@@ -318,7 +318,11 @@ class RemoteClaims:
         return await self._search(wanted, states, nodes) if nodes else []
 
     def _has_nothing(self, node: int, queue: QueueState, now_ms: int) -> bool:
-        """Return whether a peer has recently reported that it has no job of this queue, or none that it would not offer unasked."""
+        """Return whether there is no point in asking a peer for jobs of this queue, according to its recent report.
+
+        That is so if the peer has no ready jobs. It is also so if its limits let none start now and it knows that workers here are waiting,
+        because it then offers the jobs as soon as it can.
+        """
         cached = self._hints.get(queue, {}).get(node)
         if cached is None or now_ms >= cached.until_ms:
             return False
@@ -327,9 +331,10 @@ class RemoteClaims:
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
     ) -> list[ClaimedJob]:
-        """Return `jobs` topped up with jobs from the nodes not yet `asked`, so that a claim's batch does not shrink as the cluster grows.
+        """Return `jobs` plus more jobs claimed from the nodes that are not in `asked`, up to the claim's `jobs_max`.
 
-        If `needs_hints` is True, first ask the nodes what they have ready.
+        Each node has only a part of a queue's jobs, so without this a worker's batches would shrink as the cluster grows. If `needs_hints`
+        is True, first ask the nodes what they have ready.
         """
         if needs_hints:
             await self._refresh_hints(queues, self._nodes, has_jobs=True)
@@ -351,7 +356,10 @@ class RemoteClaims:
         return await self._claim_local(wanted, wanted.jobs_max, self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
     def _lacks_share(self, queue: QueueState) -> bool:
-        """Return whether some node has ready jobs that it may start only with a share of a cluster-wide concurrency or rate limit."""
+        """Return whether the queue has a cluster-wide concurrency or rate limit, and this node or a peer has ready jobs in it.
+
+        Those jobs may be waiting for their node to be granted a share of the limit.
+        """
         if not queue.needs_share:
             return False
         now_ms = self._clock.mono_ms()
@@ -565,10 +573,12 @@ class RemoteClaims:
             self._sending.discard(node)
 
     def _is_between_polls(self, queue: QueueState, now_ms: int) -> bool:
-        """Return whether no worker is waiting for the queue, but one was a moment ago.
+        """Return whether the queue's workers seem to be between two long polls: none is waiting now, but one was a moment ago.
 
-        The demand then stands. Withdrawing it would cost a request to every peer at the next poll, whereas it now costs a refused offer
-        only at the peers that have jobs. Demand for a limited queue is always exact, because it attracts shares of the limit.
+        If so, the peers are not told that this node has stopped wanting jobs. Telling them would cost another request to every peer at the
+        next poll. Not telling them costs only a refused offer from each peer that has jobs.
+
+        This is always False for a queue with a cluster-wide limit. Demand attracts shares of that limit, so it must be exact.
         """
         return not queue.wanted_jobs and not queue.needs_share and now_ms < self._interest.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
 

@@ -124,7 +124,8 @@ class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class _NodeShare:
     """The coordinator's record of one node's share of one queue's limits.
 
-    `open` maps group to term for the groups in which this node may still be running jobs: no leader of a later term has reported them yet.
+    `open` has the groups in which this node may still be running jobs, each with the term in which the node led it. A group is removed once
+    a leader of a later term reports it.
     """
 
     __slots__ = (
@@ -332,9 +333,10 @@ class _Ledger:
         return allotment.limit, is_wanted
 
     def _reserved_for_others(self, allotment: _NodeShare, targets: dict[int, int], now_ms: int) -> int:
-        """Return how many free slots to keep for the nodes that are ahead of this one in `targets` and have less than their target.
+        """Return how many free slots of the concurrency limit to withhold from the node `allotment`, because other nodes come first.
 
-        Those nodes have been asked to report, or soon will, and get the slots then.
+        `targets` has the number of slots that each node should get, in order of precedence. Slots are kept for each earlier node that is
+        below its target. It has been asked to report, or soon will, and gets them in the response.
         """
         ahead = 0
         for node, target in targets.items():  # in the order of `_rank`
@@ -396,11 +398,12 @@ class _Ledger:
         self._bucket = max(min(self._bucket, max(self._rate, 1.0) - out), 0.0)
 
     def deal(self, allotment: _NodeShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
-        """Grant rate tokens to a node that has just reported and still holds `unused` ones. Return (tokens, ms until it should ask again).
+        """Grant rate tokens to a node that has just reported. Return (tokens granted, ms until it should ask again or 0 if it need not).
 
-        Tokens expire, so if the queue also has a concurrency limit, they go to nodes that can start jobs within their `allowance` of that
-        limit. A node gets more tokens than that only while the bucket is over half full, which it never is if the rate is what limits the
-        queue.
+        `unused` is how many tokens the node still holds, and `allowance` is how many jobs it may run at once.
+
+        Tokens expire, so if the queue also has a concurrency limit, a node gets only as many as it can use within its allowance. It gets
+        more only while the bucket is over half full, which shows that the rate is not what limits the queue.
         """
         if self._rate <= 0:
             return 0, 0
@@ -437,11 +440,13 @@ class _Ledger:
 
 
 class _StrictLedger(_Ledger):
-    """A `_Ledger` for a queue with a strict rate limit, whose tokens are never presumed gone just because time has passed.
+    """Tracks how a queue's limits are divided among the nodes, if its rate limit is strict and so bounds when jobs actually start.
 
-    Tokens count as outstanding until their node reports them as used or returned, or until other nodes lead all its groups. A new ledger
-    grants no tokens until every group has been reported, and then starts its bucket from the latest job start that any of them has
-    recorded.
+    Unlike `_Ledger`, it never assumes that a granted rate token is gone just because time has passed. The token counts against the limit
+    until its node reports it as used or returned, or until other nodes lead all of that node's groups.
+
+    A new ledger grants no tokens until every group's leader has reported. It then treats its bucket as having been empty at the latest job
+    start that any of them recorded.
     """
 
     def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:

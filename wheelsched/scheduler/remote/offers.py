@@ -189,9 +189,10 @@ class Offers:
         return hints
 
     def _add_demand(self, queue: QueueState, node: int) -> _Demand:
-        """Add a node to the queue's round robin. From the third node on, its position differs from leader to leader.
+        """Add a node to the round robin in which the queue's jobs are offered, and return its new demand record.
 
-        Demand reaches all leaders in the same order. If they kept that order, they would all offer their jobs to the same few nodes.
+        The first two nodes are appended, and later ones are inserted at a position that differs from leader to leader. All leaders hear of
+        waiting workers in the same order, so if they kept that order, they would all offer their jobs to the same few nodes.
         """
         turns, demand = list(self._demand.get(queue, {}).items()), _Demand()
         turns.insert(hash((self._salt, node)) % (len(turns) + 1) if len(turns) >= 2 else len(turns), (node, demand))
@@ -222,9 +223,10 @@ class Offers:
     # Offers.
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Offer the queue's ready jobs to the nodes that have demand, round robin. If several nodes do, each gets half at most.
+        """Offer the queue's ready jobs, round robin, to the nodes whose workers are waiting for them.
 
-        Every share costs its own messages and log entries, so the jobs are not divided among more nodes just because there are more.
+        If several nodes are waiting, one offer has at most half of the jobs. They are not divided further among more nodes, because every
+        offer costs its own messages and log entries.
         """
         now_ms, ready_count = self._clock.mono_ms(), queue.ready_count
         while queue.ready_count:
