@@ -34,6 +34,9 @@ class CreateResult(msgspec.Struct, gc=False):
             return item_error(self.status, self.problem)
         # The payload is a view of the response. Whoever keeps one job must not keep the whole batch in memory.
         force_setattr(job, "payload_raw", job.payload_raw.copy())
+        if self.status != 201:  # only an existing job has these
+            for name in ("result_raw", "progress_raw", "last_error_raw"):
+                force_setattr(job, name, getattr(job, name).copy())
         return job
 
 

@@ -228,3 +228,30 @@ async def test_after_a_batch_is_rejected_as_a_whole_creates_are_sent_alone(statu
 async def test_a_closed_client_fails_every_caller(client: AsyncClient) -> None:
     await client.close()
     assert [type(error) for error in await results(client.jobs.create("mail"), client.jobs.create("mail"))] == [RuntimeError] * 2
+
+
+async def test_a_repeated_create_does_not_keep_its_batchs_response_in_memory(client: AsyncClient) -> None:
+    await client.jobs.create("mail", 1, idempotency_key="k")
+    (claimed,) = await client.claim("mail")
+    await client.complete(claimed.lease_token, "succeeded", result="sent")
+    job, _ = await asyncio.gather(client.jobs.create("mail", 1, idempotency_key="k"), client.jobs.create("mail"))
+    assert job.result == "sent"
+    # Only a view of a larger buffer has a copy other than itself.
+    assert all(raw.copy() is raw for raw in (job.payload_raw, job.result_raw, job.progress_raw, job.last_error_raw))
+
+
+async def test_a_job_without_a_key_is_created_once_if_another_job_of_its_batch_is_unavailable(
+    api: Any, sent: list[Request], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auto_batch, "RETRY_AFTER_S_DEFAULT", 0)
+
+    async def fail_second_look_at_key(_commands: object) -> None:
+        if api.node.proposals == first + 2:
+            raise Unavailable("the group has no leader", retry_after_s=0)
+
+    async with AsyncClient(api.url, auto_idempotency=False, backoff=SOON) as client:
+        await client.jobs.create("other", 1, idempotency_key="k")
+        first, api.node.before_propose = api.node.proposals, fail_second_look_at_key
+        job, error = await results(client.jobs.create("mail"), client.jobs.create("other", 2, idempotency_key="k"))
+        assert sizes(sent)[1] == 2 and isinstance(error, IdempotencyKeyReused)
+        assert [claimed.job_id for claimed in await client.claim("mail", jobs_max=2)] == [job.job_id]

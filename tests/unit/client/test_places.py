@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -129,3 +130,16 @@ def test_a_busy_producer_moves_on_after_a_while_if_its_keys_are_placed(
     for _ in range(6):
         client.jobs.create("mail")
     assert [url for url, _ in nodes.sent] == visited
+
+
+def test_a_place_expires_unless_a_response_names_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise an idle producer's next batch would fill one group's share of a per-minute quota that was set in the meantime."""
+    now_s, place = 0.0, "01a1aaefba800279"
+    monkeypatch.setattr(places, "time", SimpleNamespace(monotonic=lambda: now_s))
+    known = places.Places()
+    for _ in range(2):
+        known.note("node", "POST", "/v1/jobs", place)
+        now_s += 59
+        assert known.of("node") == place
+    now_s += 1
+    assert known.of("node") == ""

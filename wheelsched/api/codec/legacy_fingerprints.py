@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.api.codec.idempotency import fingerprint
-from wheelsched.core.errors import IdempotencyKeyReused
+from wheelsched.core.errors import IdempotencyKeyReused, WheelschedError
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.idempotency import is_short_lived
 
@@ -67,5 +67,11 @@ async def replay_creates(
         again = [replace(creates[index], fingerprint=old[creates[index].fingerprint]) for index in rejected]
     except (ValueError, KeyError, RecursionError):  # a body that the format 0 release could not have read either
         return list(replies)
-    replayed = dict(zip(rejected, await propose(again), strict=True))
+    try:
+        replayed = dict(zip(rejected, await propose(again), strict=True))
+    except WheelschedError as error:
+        if len(again) == len(creates):
+            raise
+        # The batch's other jobs may exist by now, so the error must not say that the whole request was rejected.
+        replayed = dict.fromkeys(rejected, Reply(error.code, error.detail))
     return [replayed.get(index, reply) for index, reply in enumerate(replies)]
