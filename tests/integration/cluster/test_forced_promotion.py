@@ -200,3 +200,33 @@ async def test_an_empty_node_joins_a_cluster_whose_members_have_all_been_added_a
             regions.wipe(old)
             await regions.add(old, at=new, standby=True)
             await regions.settle(new, lambda cluster: len(cluster["nodes"]) == 2)
+
+
+async def test_the_lag_limit_also_stops_an_old_side_that_is_cut_off_during_a_planned_promotion() -> None:
+    """The old side's nodes are then flagged as standby nodes, but still lead, and must not confirm their own writes."""
+    async with open_regions(active=1, standby=1, lag_max_s=5) as regions:
+        await regions.call("s1", "POST", "/v1/cluster:promote")
+        regions.cut(["n1"], ["s1"])
+        old = Load(regions, ["n1"]).start()
+        await regions.until(lambda: old.claims, "jobs_run")
+        await promote(regions, "s1")
+        promoted_ms = regions.clock.wall_ms()
+        await asyncio.sleep(3)
+        old.stop()
+    assert max(*old.acknowledged.values(), old.claims[-1][0]) < promoted_ms
+
+
+async def test_a_new_node_is_not_taken_for_the_old_side_by_a_member_that_has_not_heard_of_it() -> None:
+    async with open_regions(active=3, standby=3, group_count=1) as regions:
+        await regions.kill(*OLD)
+        await promote(regions, "s1")
+        await regions.settle("s1")
+        regions.cut(["s3"], ["s1", "s2"])
+        await asyncio.sleep(5)
+        regions.wipe("n1")
+        await regions.add("n1", at="s1", standby=True)
+        await regions.until(lambda: "n1" in regions.nodes or "n1" in regions.ended, "nodes_start")
+        await asyncio.sleep(3)
+        assert "n1" not in regions.ended
+        regions.links.heal()
+        await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 4)

@@ -50,7 +50,7 @@ class BootstrapPeers(Protocol):
 
     async def wait_connected(self, node: int) -> None: ...
 
-    def adopt(self, cluster_id: bytes) -> None: ...
+    def adopt(self, cluster_id: bytes, *, era: int) -> None: ...
 
     def set_peers(self, peers: Mapping[int, PeerAddress]) -> None: ...
 
@@ -238,7 +238,7 @@ class _Bootstrap:
         if self._identity.is_blank:
             await self._identity.found(self._founding)
             log.info("cluster_founded", cluster_id=self._founding.cluster_id.hex(), nodes=[node.name for node in self._founding.nodes])
-        self._transport.adopt(self._identity.cluster_id)
+        self._transport.adopt(self._identity.cluster_id, era=self._identity.era)
 
     async def _query_until_accepted(self, node: int, name: str) -> None:
         refused_mono_ms: int | None = None

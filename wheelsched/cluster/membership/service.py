@@ -110,7 +110,7 @@ class MembershipService:
 
     def _on_members(self, table: MemberTable) -> None:
         use_members(self._transport, table, self._identity, self._nodes, self._roster)
-        self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.nodes)
+        self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.other_side)
 
     def on_sealed(self) -> None:
         """Disconnect from the nodes that a forced promotion has just excluded."""
@@ -126,7 +126,7 @@ class MembershipService:
     def set_shared_settings(self, settings: Settings) -> None:
         """Apply `cluster.standby_lag_max_s`, and update the settings that peers compare with their own during the handshake."""
         self.standby_lag_max_ms = settings.cluster.standby_lag_max_s * 1_000
-        self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.nodes)
+        self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.other_side)
         self._transport.set_shared_settings(shared_settings(settings))
 
     async def answer(self, method: str, body: bytes) -> bytes:

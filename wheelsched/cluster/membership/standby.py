@@ -27,18 +27,22 @@ class StandbyRoster:
     """What one node knows about the cluster's standby nodes. It is updated whenever the member table changes.
 
     `nodes`: the raft ids of the standby nodes that have joined and are not lost.
+    `other_side`: the same for the region that this node is not in, whose nodes could be promoted by force without this one.
     `is_standby`: this node is a standby node and serves no callers.
     `left_out`: the peers that this node leaves out of requests and clock comparisons, because they are standby nodes and it is not.
     """
 
     nodes: frozenset[int] = frozenset()
+    other_side: frozenset[int] = frozenset()
     is_standby: bool = False
     left_out: frozenset[int] = frozenset()
 
     def update(self, members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow], own_id: int) -> None:
-        live = [row for row in members.values() if row.standby and row.state != MemberState.REMOVED and not row.is_gone]
+        joined = [row for row in members.values() if row.state not in (MemberState.JOINING, MemberState.REMOVED) and not row.is_gone]
         idle = frozenset(() if is_switching(members, groups) else (row.raft_id for row in members.values() if row.standby))
-        self.nodes = frozenset(row.raft_id for row in live if row.state != MemberState.JOINING)
+        self.nodes = frozenset(row.raft_id for row in joined if row.standby)
+        is_flagged = own_id in members and members[own_id].standby
+        self.other_side = frozenset(row.raft_id for row in joined if row.standby != is_flagged)
         self.is_standby = own_id in idle
         self.left_out = frozenset() if self.is_standby else idle
 

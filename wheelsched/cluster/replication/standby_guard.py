@@ -6,6 +6,9 @@ passed since the latest moment that a majority of its standby copies has confirm
 
 A forced promotion seals a majority of the standby copies, which then confirm nothing more. Once it has waited for the limit, the old side
 has therefore stopped, even if it is still running somewhere.
+
+A planned promotion puts leaders in both regions for a while. So the standby copies are always those in the region that the leader is not
+in, whichever nodes the member table calls standby nodes.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class StandbyLagGuard:
         return bool(self._lag_max_ms and self._standby)
 
     def configure(self, lag_max_ms: int, standby: Collection[int], replicas: Iterable[Replica], now_ms: int) -> None:
-        """Set the limit, which is 0 for none, and the raft ids of the standby nodes."""
+        """Set the limit, which is 0 for none, and the raft ids of the nodes in the other region."""
         self._lag_max_ms, self._standby = max(lag_max_ms - IN_FLIGHT_MS, 0), frozenset(standby)
         for replica in replicas:
             self.review(replica, now_ms)
@@ -96,7 +99,7 @@ class StandbyLagGuard:
         for node, copy in guarded.copies.items():
             while copy.probes and copy.probes[0][0] <= raft.leadership.peers[node].read_seq:
                 copy.confirmed_ms = max(copy.confirmed_ms, copy.probes.popleft()[1])
-        confirmed = sorted((now_ms if node == raft.node_id else copy.confirmed_ms for node, copy in guarded.copies.items()), reverse=True)
+        confirmed = sorted((copy.confirmed_ms for copy in guarded.copies.values()), reverse=True)
         replica.works_until_ms = confirmed[len(confirmed) // 2] + self._lag_max_ms
         self._report(replica, guarded, is_stopped=now_ms >= replica.works_until_ms)
 
@@ -110,7 +113,7 @@ class StandbyLagGuard:
         number = raft.next_read_number()
         for node, copy in guarded.copies.items():
             told = min(raft.commit, raft.leadership.peers[node].match)
-            if node != raft.node_id and (covered := bisect_right(commits, (told, now_ms))):
+            if covered := bisect_right(commits, (told, now_ms)):
                 copy.probes.append((number, commits[covered - 1][1]))
                 raft.send_now(Heartbeat(replica.group, raft.node_id, node, raft.term, told, number))
 

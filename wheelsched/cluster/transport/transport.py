@@ -167,9 +167,12 @@ class Transport:
         for peer in self._peers.values():
             self._outbound_rpcs.fail_all(peer, "this node stops")
 
-    def adopt(self, cluster_id: bytes) -> None:
-        """Set the cluster id and close all connections, so that new handshakes announce it."""
-        self.identity = replace(self.identity, cluster_id=cluster_id)
+    def adopt(self, cluster_id: bytes, *, era: int = 0) -> None:
+        """Set the cluster's id and era, and close all connections, so that new handshakes announce them.
+
+        They must change together, because peers take an unknown member of an earlier era for a node of a side that was replaced.
+        """
+        self.identity = replace(self.identity, cluster_id=cluster_id, era=era)
         for connection in list(self._links):
             connection.close("this node joined its cluster")
 
