@@ -298,9 +298,10 @@ class _Bootstrap:
         return True
 
     async def _join(self, node: int, response: BootstrapResponse) -> bool:
-        """Join the responder's cluster, to which an operator must have added this node. Always return False, for "not a founder".
+        """Join the cluster of `node`, which sent `response`. An operator must have added this node to that cluster.
 
-        Raise `StartRefused` if this node may not join, or `Unavailable` if the responder has no cluster yet.
+        Always return False, which tells the caller that this node is not one of the cluster's initial members. Raise `StartRefused` if this
+        node may not join, or `Unavailable` if `node` has no cluster yet.
         """
         identity = self._identity
         if identity.restored is not None and response.cluster_id:

@@ -36,7 +36,11 @@ _NEVER: Final = -(1 << 62)
 
 @dataclass(slots=True)
 class _StandbyCopy:
-    """What one standby copy has confirmed. `probes` has, for each unanswered heartbeat, its number and the moment that it would confirm."""
+    """The leader's record of how current one standby replica is.
+
+    `confirmed_ms`: the monotonic time up to which the replica is known to be current.
+    `probes`: for each unanswered heartbeat, its number and the value that `confirmed_ms` gets if it is answered.
+    """
 
     confirmed_ms: int
     probes: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=_PROBES_MAX))
@@ -74,7 +78,10 @@ class StandbyLagGuard:
         self._is_configured = True
 
     def review(self, replica: Replica, now_ms: int) -> None:
-        """Take in the responses of a group's standby copies, probe them again if that is due, and update `works_until_ms`."""
+        """Update `replica.works_until_ms`, the time at which the group must stop unless its standby replicas confirm more progress.
+
+        This reads their responses to earlier heartbeats, and sends them another if one is due.
+        """
         raft, group = replica.raft, replica.group
         nodes = [node for node in raft.configuration.members() if node in self._standby]
         if not self._lag_max_ms or not nodes or group == META_GROUP:
