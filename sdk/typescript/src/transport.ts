@@ -22,6 +22,8 @@ const TIMEOUT_S_MAX = 86_400;
 // A node accepts 8 blob uploads at once, from all of its clients together.
 const UPLOADS_MAX = 4;
 const PLACE = /^[0-9a-f]{16}$/;
+// A place is used for this long. The tenant may get `max_due_per_minute` meanwhile, and its jobs must then spread over all groups.
+const PLACE_KEPT_MS = 60_000;
 // What a status means if it comes from a proxy, without a problem document. Its 503 may come after it has forwarded the request.
 const CODE_BY_STATUS: Record<number, Problem["code"]> = {
   401: "unauthenticated",
@@ -77,7 +79,7 @@ export class Transport {
   readonly uploads = new Semaphore(UPLOADS_MAX);
   readonly #access: Access;
   readonly #connections: Connections;
-  readonly #places = new Map<string, string>();
+  readonly #places = new Map<string, { place: string; expiresAtMs: number }>();
   #index: number;
   #isClosed = false;
 
@@ -113,7 +115,8 @@ export class Transport {
    * If the node has named a place in its `Wheelsched-Place` header, the key includes it. Jobs with the same place share log entries.
    */
   newKey(): string {
-    const place = this.#places.get(this.#address.url);
+    const named = this.#places.get(this.#address.url);
+    const place = named && performance.now() < named.expiresAtMs ? named.place : "";
     return `${RETRY_KEY_PREFIX}${place ? `${place} ` : ""}${randomUUID()}`;
   }
 
@@ -125,7 +128,7 @@ export class Transport {
   /** Remembers the place in the response to a create. A response without one withdraws it. */
   notePlace(response: HttpResponse): void {
     const place = String(response.headers["wheelsched-place"]);
-    this.#places.set(response.url, PLACE.test(place) ? place : "");
+    this.#places.set(response.url, { place: PLACE.test(place) ? place : "", expiresAtMs: performance.now() + PLACE_KEPT_MS });
   }
 
   forgetPlaces(): void {

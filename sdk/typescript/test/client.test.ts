@@ -94,6 +94,16 @@ test("keys use the latest place, until a response names none", async (t) => {
   assert.deepEqual(prefixes, [plain, placed, placed, placed, plain, plain]);
 });
 
+test("a place expires unless a response names it again", async (t) => {
+  let nowMs = 0;
+  t.mock.method(performance, "now", () => nowMs);
+  const node = await fakeNode(t, (request) => accept(request, { "Wheelsched-Place": PLACE }));
+  const client = clientOf(t, node.url);
+  for (nowMs of [0, 59_000, 118_000, 178_000]) await client.jobs.create("q", 1);
+  const arePlaced = node.requests.flatMap(keysOf).map((key) => key.includes(PLACE));
+  assert.deepEqual(arePlaced, [false, true, true, false]);
+});
+
 test("only the items of a batch that failed for the moment are repeated", async (t) => {
   const results = [{ status: 201, job: { job_id: "job_0" } }, ...[problem(503, "unavailable"), problem(400, "run-at-too-far")].map(item)];
   const node = await fakeNode(t, (request) => (node.requests.length === 1 ? { body: { results } } : accept(request)));
