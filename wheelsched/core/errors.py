@@ -133,7 +133,7 @@ class TooManyToReplace(WheelschedError):
 
 
 class QueueInUse(WheelschedError):
-    """The queue cannot be deleted because it has jobs, a schedule or waiting workers."""
+    """The queue cannot be deleted because it has jobs, a schedule or waiting workers, or is private."""
 
     code, status, title = "queue-in-use", 409, "Queue in use"
 

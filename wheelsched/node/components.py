@@ -156,7 +156,7 @@ class Components:
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
-        self.queue_deleter = QueueDeleter(store, queues, self.schedules, leaders)
+        self.queue_deleter = QueueDeleter(store, queues, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)

@@ -1,4 +1,4 @@
-"""Deletes a queue that is not in use: it has no jobs, no schedule and no waiting worker.
+"""Deletes a queue that is not in use: it has no jobs, no schedule and no waiting worker, and it is not private.
 
 The check and the deletion are not one atomic step, because the jobs and the settings are in different Raft groups. A job that arrives in
 between is kept, and the queue then exists again with default settings, just as if the job had arrived after the deletion.
@@ -6,6 +6,7 @@ between is kept, and the queue then exists again with default settings, just as 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,26 +17,30 @@ from wheelsched.core.schemas.problem import refusal
 from wheelsched.model import keys
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import DropQueue, WipeQueue
+from wheelsched.model.flows import task_queues
 from wheelsched.model.rate_limit_rows import last_start_key
+from wheelsched.model.rows import decode_definition
 from wheelsched.model.states import Status
 from wheelsched.services.queues import QueueService
-from wheelsched.services.schedules import ScheduleService
 from wheelsched.store import Store
+from wheelsched.store.scanning import scan_rows
 
 # The most `WipeQueue` commands that one request proposes to each group.
 _WIPES_MAX: Final = 20
+_SCAN: Final = 100
 
+QUEUE_SCHEDULE: Final[Rpc[str]] = Rpc("queue_schedule", tuple[str, str, list[int]], str, is_safe=True)
 QUEUE_LEFTOVERS: Final[Rpc[list[int]]] = Rpc("queue_leftovers", tuple[str, str, list[int]], list[int], is_safe=True)
 
 
 class QueueDeleter:
     """Deletes an unused queue's settings, and the rows that its former jobs have left in the other groups."""
 
-    def __init__(self, store: Store, queues: QueueService, schedules: ScheduleService, leaders: LeaderRouter) -> None:
+    def __init__(self, store: Store, queues: QueueService, leaders: LeaderRouter) -> None:
         self._store = store
         self._queues = queues
-        self._schedules = schedules
         self._leaders = leaders
+        leaders.serve(QUEUE_SCHEDULE, self._find_schedule)
         leaders.serve(QUEUE_LEFTOVERS, self._groups_with_leftovers)
 
     async def delete(self, tenant: str, queue: str, author: Author) -> None:
@@ -50,16 +55,31 @@ class QueueDeleter:
         view = await self._queues.view(tenant, queue)
         if view is None:
             raise NotFound(f"queue {queue} not found")
-        after: str | None = ""
-        while after is not None:
-            schedules, after = await self._schedules.page(tenant, queue=queue, after=after, limit=1)
-            if schedules:
-                name = schedules[0].definition.name
-                raise QueueInUse(f"schedule {name} creates jobs in queue {queue}; delete the schedule or change its queue first")
+        if names := [name for name in await self._leaders.ask_all(QUEUE_SCHEDULE, lambda groups: (tenant, queue, groups)) if name]:
+            raise QueueInUse(f"schedule {min(names)} creates jobs in queue {queue}; delete the schedule or change its queue first")
         if jobs := [f"{sum(counts):,} {status.name}" for status, counts in view.depth.items() if any(counts)]:
             raise QueueInUse(f"queue {queue} still has jobs ({', '.join(jobs)}); cancel the unfinished ones, then discard all of them")
         if view.load.waiting_workers:
             raise QueueInUse(f"workers are polling queue {queue} and would create it again; stop them first")
+        if view.settings.private:
+            raise QueueInUse(
+                f"queue {queue} is private, and deleting it would reveal the errors in its events and the payloads of flows with tasks "
+                "in it; to delete it anyway, turn `private` off first"
+            )
+
+    async def _find_schedule(self, tenant: str, queue: str, groups: Sequence[int]) -> str:
+        """Return the name of a schedule in `groups` that puts its job, or a task of its flow, in the queue. It is empty if none does."""
+        self._leaders.require(*groups)
+        prefixes = [keys.definition_key(group, tenant, "") for group in groups]
+        rows = (row for prefix in prefixes for _, row in scan_rows(self._store, keys.SCHEDULES, prefix, size=_SCAN))
+        for scanned, row in enumerate(rows):
+            definition = decode_definition(row)
+            if queue in (definition.queue, *task_queues(definition.spec)):
+                return definition.name
+            if scanned % _SCAN == _SCAN - 1:
+                await asyncio.sleep(0)
+        self._leaders.require(*groups)
+        return ""
 
     async def _wipe(self, tenant: str, queue: str) -> None:
         """Delete the queue's remaining rows in the data groups. Retention only visits queues that exist, so it would never find them."""

@@ -19,7 +19,7 @@ from wheelsched.testing import open_test_node
 
 async def test_a_deleted_queue_stays_gone_and_comes_back_with_default_settings() -> None:
     async with open_test_node() as node:
-        await node.client.queues.put("old", max_concurrency=3, private=True)
+        await node.client.queues.put("old", max_concurrency=3)
         await node.client.queues.pause("old")
         await node.client.queues.delete("old")
         await node.crash()
@@ -99,7 +99,7 @@ async def test_deleting_needs_the_operate_scope_and_access_to_the_queue(tmp_path
 @pytest.mark.virtual_time
 async def test_every_node_forgets_the_queue_even_one_that_learns_it_from_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_test_cluster() as cluster:
-        await cluster.call(1, "PUT", "/v1/queues/old", {"private": True})
+        await cluster.call(1, "PUT", "/v1/queues/old", {"max_concurrency": 3})
         lagging = cluster.face(3)
         for part, method in ((lagging.dispatcher, "drop_queue"), (lagging.queues, "on_effects")):
             monkeypatch.setattr(part, method, lambda *_: None)  # a snapshot brings rows without effects
@@ -109,3 +109,27 @@ async def test_every_node_forgets_the_queue_even_one_that_learns_it_from_a_snaps
         monkeypatch.undo()
         lagging.on_replaced(keys.META_GROUP)
         assert (await cluster.call(3, "GET", "/v1/queues"))["queues"] == []
+
+
+async def test_a_queue_that_only_a_task_of_a_schedule_uses_is_kept(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        flow = {"queue": "flows", "tasks": {"send": {"queue": "mail"}}}
+        await callers.ok("PUT", "/v1/schedules/digest", {"cron": "@daily", "job_template": flow})
+        await callers.ok("POST", "/v1/queues/mail:pause")
+        assert (await callers.call("DELETE", "/v1/queues/mail")).status == 409
+        await callers.ok("DELETE", "/v1/schedules/digest")
+        assert (await callers.call("DELETE", "/v1/queues/mail")).status == 204
+
+
+async def test_a_private_queue_is_kept_because_it_hides_more_than_its_own_jobs(tmp_path: Path) -> None:
+    async with open_callers(tmp_path) as callers:
+        reader = await callers.token("read")
+        await callers.ok("PUT", "/v1/queues/payroll", {"private": True}, tenant="acme")
+        flow = {"queue": "flows", "delay_s": 3_600, "payload": "hush", "tasks": {"pay": {"queue": "payroll"}}}
+        await callers.ok("POST", "/v1/jobs", flow, tenant="acme")
+        deletion = await callers.call("DELETE", "/v1/queues/payroll", tenant="acme")
+        (listed,) = (await callers.ok("GET", "/v1/jobs?view=preview", token=reader))["jobs"]
+        assert "payload_preview" not in listed
+        assert deletion.status == 409
+        await callers.ok("PUT", "/v1/queues/payroll", {}, tenant="acme")
+        assert (await callers.call("DELETE", "/v1/queues/payroll", tenant="acme")).status == 204
