@@ -190,13 +190,13 @@ class VirtualRegions:
             if not isinstance(failure, StoreError):
                 raise failure
 
-    async def until(self, condition: Callable[[], object], name: str, *, within_s: float = 60, every_s: float = 0.02) -> None:
+    async def until(self, condition: Callable[[], object], name: str, *, within_s: float = 60) -> None:
         """Wait until the condition holds. If it never does, fail with the invariant `name`."""
         until_s = self.loop.time() + within_s
         while not condition():
             self.check_failures()
             ensure(self.loop.time() < until_s, name, up=sorted(self.nodes), ended=self.ended)
-            await asyncio.sleep(every_s)
+            await asyncio.sleep(0.02)
 
     async def settle(self, at: str, condition: Callable[[Any], object] = lambda _cluster: True) -> Any:
         """Wait until every group is led, no replica is being moved and the condition holds, and return `/v1/cluster`."""

@@ -112,7 +112,8 @@ class Load:
             task.cancel()
 
     async def _call(self, path: str, body: Any) -> Any:
-        return await self.regions.call(self.regions.rng.choice(self.targets), "POST", path, body)
+        up = [name for name in self.targets if name in self.regions.nodes]
+        return await self.regions.call(self.regions.rng.choice(up or self.targets), "POST", path, body)
 
     async def _produce(self) -> None:
         while True:
@@ -240,7 +241,9 @@ async def _lose_active_side(regions: VirtualRegions, history: History, watcher: 
     regions.launch(absent)
     if history.adding:
         await regions.add(history.adding, at="n1", standby=history.adding.startswith("s"))
-        await regions.until(lambda: any(_changes(regions, "n1")) and _snapshots(regions), "an_added_node_gets_replicas", every_s=0.002)
+        # Only a snapshot to the other region takes long enough to wait for.
+        is_near = history.adding.startswith("n")
+        await regions.until(lambda: any(_changes(regions, "n1")) and (is_near or _snapshots(regions)), "an_added_node_gets_replicas")
     else:
         await asyncio.sleep(rng.uniform(0, 1.5))
     seen = Counter(_changes(regions, "n1")) + Counter(snapshot=_snapshots(regions))

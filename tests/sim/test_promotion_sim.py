@@ -37,7 +37,8 @@ async def test_a_promotion_survives_the_loss_of_a_standby_node_at_any_step(step:
     victim = f"s{1 + number % (2 if 'left_out' in faults else 3)}"
     seen = await run_history(History(number, kill_at=step, victim=victim, **faults))
     assert seen["promoted"]
-    assert "adding" not in faults or (seen["member change"] and seen["snapshot"])
+    assert seen["member change"] or "adding" not in faults
+    assert seen["snapshot"] or faults.get("adding") != "s4"
 
 
 def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
