@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.apply import AppliedGroup, Applier, PendingEntry
+from wheelsched.cluster.replication.apply import Applier, GroupApplyState, PendingEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.core.ids import group_of, order_at
@@ -45,8 +45,8 @@ from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
 from wheelsched.scheduler import reserved_jobs
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.fast_path import BatchedJobTracker
-from wheelsched.scheduler.job_tracker import JobTracker
+from wheelsched.scheduler.fast_path import BatchedJobChangeHandler
+from wheelsched.scheduler.job_tracker import JobChangeHandler
 from wheelsched.scheduler.reserved_jobs import ReservedJob
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
@@ -136,7 +136,7 @@ class Group:
         self.log = RaftLog(self.store, (GROUP,))
         self._effects: list[Effect] = []
         self.applier = Applier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
-        self.member = AppliedGroup(GROUP, self.log.group_state(GROUP))
+        self.member = GroupApplyState(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
         self._keeps_cache = keeps_cache
 
@@ -265,7 +265,7 @@ async def memories(batches: list[list[Create]], *, one_by_one: bool) -> Any:
         seen = []
         with pytest.MonkeyPatch.context() as patch:
             if one_by_one:
-                patch.setattr(BatchedJobTracker, "on_change", JobTracker.on_change)
+                patch.setattr(BatchedJobChangeHandler, "on_change", JobChangeHandler.on_change)
             for batch in batches:
                 replies = await node.node.propose_many(batch)
                 assert not any(reply.refusal for reply in replies)

@@ -117,7 +117,7 @@ class Writer:
         job_id = b"tombstone".ljust(16, b"\0")
         self.enter(META, c.PutQueue("a", "unused"))
         self.enter(DATA, c.StoreBulkResponse(job_id, "a", "unused", bytes(16), b"{}"))
-        self.enter(DATA, c.WipeQueue("a", "unused"))
+        self.enter(DATA, c.PurgeQueueRemnants("a", "unused"))
         self.enter(META, c.DropQueue("a", "unused", self._author()), c.DropQueue("a", "unused", self._author()))
 
     def _decide_ahead(self) -> None:
@@ -126,7 +126,7 @@ class Writer:
         for kind in range(9):
             at_ms = self._now_ms = self._now_ms + 5 * MINUTE_MS
             first, second, third = (NextOccurrence(at_ms + number * MINUTE_MS, before_ms=at_ms) for number in (1, 2, 3))
-            self.enter(DATA, c.PutSchedule(encode_row(definition), first), c.DecideAhead("a", "ahead", 1, first.at_ms, second))
+            self.enter(DATA, c.PutSchedule(encode_row(definition), first), c.DecideOccurrenceEarly("a", "ahead", 1, first.at_ms, second))
             course = self._course("ahead")
             assert course is not None and course.ahead is not None
             commands = (

@@ -23,7 +23,7 @@ from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
 from wheelsched.scheduler.callback_targets import Target
-from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.scheduler.circuit_breaker import CallHealthSignal
 from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 from wheelsched.services.views import JobRecord
 from wheelsched.store.memory import MemoryStore
@@ -37,15 +37,15 @@ class Answer(NamedTuple):
     """What a call gets: after how long, and what the executor makes of it."""
 
     after_s: float
-    endpoint: TargetHealth
+    endpoint: CallHealthSignal
     outcome: Outcome
     retry_after_s: float = -1
 
 
-OK: Final = Answer(0.1, TargetHealth.SUCCESS, Outcome.SUCCEEDED)
-FAILS: Final = Answer(0.1, TargetHealth.FAILURE, Outcome.RETRYABLE_FAILURE)
-GONE: Final = Answer(0.1, TargetHealth.ALIVE, Outcome.FATAL_FAILURE)
-HANGS: Final = Answer(30, TargetHealth.FAILURE, Outcome.TIMED_OUT)
+OK: Final = Answer(0.1, CallHealthSignal.SUCCESS, Outcome.SUCCEEDED)
+FAILS: Final = Answer(0.1, CallHealthSignal.FAILURE, Outcome.RETRYABLE_FAILURE)
+GONE: Final = Answer(0.1, CallHealthSignal.ALIVE, Outcome.FATAL_FAILURE)
+HANGS: Final = Answer(30, CallHealthSignal.FAILURE, Outcome.TIMED_OUT)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from tests.harness.browser import work
 from wheelsched.client import Job
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.scheduler.circuit_breaker import CallHealthSignal
 from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 from wheelsched.testing import TestNode
 
@@ -67,9 +67,9 @@ async def callbacks_fail(node: TestNode, error: str = "http-status: answered 503
     service = CallbackService(inner, inner.dispatcher.callbacks, inner.metrics, lambda _: None)
     while jobs := await service.claim(jobs_max=1, wait_ms=0, worker="executor"):
         state = jobs[0].state
-        end: tuple[Any, ...] = (Outcome.SUCCEEDED, b"", b"", -1, TargetHealth.SUCCESS)
+        end: tuple[Any, ...] = (Outcome.SUCCEEDED, b"", b"", -1, CallHealthSignal.SUCCESS)
         if decode_target(jobs[0].spec.target).url.startswith(DOWN):
-            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, TargetHealth.FAILURE, "http-status", error)
+            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, CallHealthSignal.FAILURE, "http-status", error)
         await service.complete_many([CallbackResult(state.job_id, state.attempt, state.fencing, *end)])
     while not (await node.client.sinks.get("oncall")).last_error:
         for number in await inner.sinks.outbox.take(service, 0.2):

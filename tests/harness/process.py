@@ -34,7 +34,7 @@ from typing import Any, Final
 from wheelsched.core.settings import StoreSettings
 from wheelsched.store.directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.synced_mark import SyncedMark
+from wheelsched.store.synced_mark import WalSyncMarker
 
 START_S_MAX: Final = 60.0
 _PR_SET_PDEATHSIG: Final = 1
@@ -289,7 +289,7 @@ class _SlowDisk:
 
 
 class _NotedMark:
-    def __init__(self, mark: SyncedMark, notes: _Notes) -> None:
+    def __init__(self, mark: WalSyncMarker, notes: _Notes) -> None:
         self._mark, self._notes = mark, notes
 
     def read(self) -> int:

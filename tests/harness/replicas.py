@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.apply import EffectSink
-from wheelsched.cluster.replication.peer_outbox import NoPeers
+from wheelsched.cluster.replication.peer_outbox import NullPeerSender
 from wheelsched.core.clock import Clock
 from wheelsched.raft import make_configuration
 from wheelsched.store import Store
@@ -21,7 +21,7 @@ async def replicas_alone(store: Store, clock: Clock, groups: Sequence[int], on_e
         RaftLog(store, groups),
         clock,
         random.Random(1),
-        NoPeers(),
+        NullPeerSender(),
         1,
         groups,
         first_configuration=lambda _: make_configuration((1,)),

@@ -22,7 +22,7 @@ from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
 from wheelsched.api.codec.history import archive_line
-from wheelsched.cluster.replication.apply import AppliedGroup, PendingEntry
+from wheelsched.cluster.replication.apply import GroupApplyState, PendingEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
@@ -43,7 +43,7 @@ from wheelsched.node.clock_skew_check import ClockGuard
 from wheelsched.node.components import Components, PeerNetwork
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
-from wheelsched.runtime.clock import GuardedClock
+from wheelsched.runtime.clock import JumpGuardedClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.store import StoreFailed
 from wheelsched.store.raftlog import RaftLog
@@ -75,7 +75,7 @@ class Watcher:
     def on_leadership(self, node: int, group: int, begins: bool) -> None: ...
 
 
-class SeenClock(GuardedClock):
+class SeenClock(JumpGuardedClock):
     """What a node believes, told to the watcher: the latest instant that anybody can have fired or stamped anything at."""
 
     def __init__(self, clock: Clock, on_wall: Callable[[int], None]) -> None:
@@ -270,7 +270,7 @@ class VirtualNode(Machine):
         applier, life = replicas._applier, self.life
         apply, run = applier.apply, applier._run
 
-        def ran(member: AppliedGroup, txn: Any, entry: EntryPayload) -> Any:
+        def ran(member: GroupApplyState, txn: Any, entry: EntryPayload) -> Any:
             done = run(member, txn, entry)
             if self.life == life:
                 self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[1])

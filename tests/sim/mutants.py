@@ -58,7 +58,7 @@ from wheelsched.scheduler.remote.limit_coordinator import _Ledger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
-from wheelsched.scheduler.timetable import Timetable
+from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.views import ZonesReloaded
@@ -264,7 +264,7 @@ def passes_what_waits(context: ApplyContext, course: Course, waiting_ms: int) ->
     course.decided_ms = max(course.decided_ms, context.stamp_ms)
 
 
-def starts_at_its_instant(self: Timetable, definition: Definition, before_ms: int) -> int:
+def starts_at_its_instant(self: OccurrenceCalculator, definition: Definition, before_ms: int) -> int:
     return self.timing(definition).last_before(before_ms - definition.offset_ms)
 
 
@@ -349,7 +349,7 @@ BUGS: Final = (
     Bug("redriven run counts before it begins", ((schedules_module, "redriven", counts_at_once),), (("schedules", 60),)),
     Bug("pause loses what waits for its start", ((definitions_module, "_pass_until_now", passes_what_waits),), (("schedules", 30),)),
     Bug("change keeps a run decided ahead", ((definitions_module, "undo_ahead", keeps_run_decided_ahead),), (("schedules", 30),)),
-    Bug("missed by its instant, not its start", ((Timetable, "last_started", starts_at_its_instant),), (("schedules", 60),)),
+    Bug("missed by its instant, not its start", ((OccurrenceCalculator, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((OccurrenceLoop, "_retry_later", ends_its_node),), (("schedules", 30),)),
     Bug("change sent again without its number", ((Forwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),

@@ -33,7 +33,7 @@ from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.virtual_regions import VirtualRegions, open_regions
 from tests.harness.world import ensure
-from wheelsched.cluster.promotion.participant import APPEND, INSPECT, AppendOrder, PromotionParticipant
+from wheelsched.cluster.promotion.participant import APPEND, INSPECT, PromoteReplicasRequest, PromotionParticipant
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable, WheelschedError
@@ -163,7 +163,9 @@ class LogWatcher:
                 return await answer(participant, method, body)
             request = "seal"
             if method == APPEND:
-                request = "meta" if msgspec.msgpack.decode(body, type=AppendOrder).groups[0][0].group == keys.META_GROUP else "data"
+                request = (
+                    "meta" if msgspec.msgpack.decode(body, type=PromoteReplicasRequest).groups[0][0].group == keys.META_GROUP else "data"
+                )
             self._request[regions.name_of_running()] = request
             await self._pass(f"{request} asked")
             response = await answer(participant, method, body)

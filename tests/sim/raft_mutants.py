@@ -30,13 +30,13 @@ from wheelsched.raft import (
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
-    PeerState,
     PreVoteRequest,
     Raft,
     RaftConfig,
     Ready,
+    ReplicationMode,
+    RequestVerdict,
     RestoredState,
-    Verdict,
     VoteRequest,
 )
 from wheelsched.raft.configuration import Change, ConfChangeMode
@@ -177,7 +177,7 @@ def no_hard_state(self: Image, ready: Ready, state: Image | None) -> None:
     _write(self, msgspec.structs.replace(ready, hard_state=None), state)
 
 
-def change_upon_change(self: Leadership, changes: list[Change], mode: ConfChangeMode) -> Verdict:
+def change_upon_change(self: Leadership, changes: list[Change], mode: ConfChangeMode) -> RequestVerdict:
     self.pending_conf_index = 0
     return _propose_conf(self, changes, mode)
 
@@ -240,7 +240,7 @@ def acknowledges_all(self: Raft, to: int, index: int) -> None:
     self._after.append(AppendResponse(0, self.node_id, to, self.term, self.log.last_index))
 
 
-def proposes_during_transfer(self: Leadership, payloads: list[bytes]) -> Verdict:
+def proposes_during_transfer(self: Leadership, payloads: list[bytes]) -> RequestVerdict:
     target, self.transferee = self.transferee, 0
     try:
         return _propose(self, payloads)
@@ -264,7 +264,7 @@ def snapshot_cuts_matching_log(self: Raft, message: InstallSnapshot) -> None:
 
 
 def stale_refusals_count(self: Progress, index: int, hint: int) -> bool:
-    if self.state is PeerState.SNAPSHOT:
+    if self.state is ReplicationMode.SNAPSHOT:
         return False
     self.next = max(min(index, hint + 1), 1)
     self.is_waiting = False

@@ -25,7 +25,7 @@ from wheelsched.raft import (
 from wheelsched.raft.configuration import ChangeRefused, Configuration, enter_joint, leave_joint, simple
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log
-from wheelsched.raft.progress import InflightWindow, PeerState, Progress
+from wheelsched.raft.progress import InflightWindow, Progress, ReplicationMode
 from wheelsched.raft.quorum import committed_index, vote_result
 
 Row = dict[str, Any]
@@ -163,7 +163,7 @@ def log_append(row: Row) -> None:
 
 def a_progress(row: Row) -> Progress:
     progress = Progress(match=row["match"], next=row["next"], window=InflightWindow(256, 0))
-    progress.state = PeerState(row.get("state", "probe"))
+    progress.state = ReplicationMode(row.get("state", "probe"))
     progress.snapshot_index = row.get("pending_snapshot", 0)
     return progress
 
@@ -183,7 +183,7 @@ def progress_on_ack(row: Row) -> None:
 def progress_to_probe(row: Row) -> None:
     progress = a_progress(row)
     progress.probe()
-    expect((progress.state, progress.next), (PeerState.PROBE, row["next_after"]), "state, next")
+    expect((progress.state, progress.next), (ReplicationMode.PROBE, row["next_after"]), "state, next")
 
 
 def inflight_window(row: Row) -> None:

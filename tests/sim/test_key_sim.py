@@ -10,7 +10,7 @@ from tests.sim.cluster_sim import SeedFailed
 from tests.sim.key_sim import run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.engine import job_keys
-from wheelsched.engine.job_key_index import JobKeyIndex
+from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.states import Status
 
@@ -29,13 +29,13 @@ def test_a_key_has_one_waiting_job_while_leaders_are_killed(on_conflict: OnConfl
 
 
 def keep_overlooks_running_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_change = JobKeyIndex.on_change
+    on_change = JobKeyIndexUpdater.on_change
 
     def frees_the_key_at_the_claim(self, before, after):
         before, after = (None if state is None or state.status == Status.RUNNING else state for state in (before, after))
         on_change(self, before, after)
 
-    monkeypatch.setattr(JobKeyIndex, "on_change", frees_the_key_at_the_claim)
+    monkeypatch.setattr(JobKeyIndexUpdater, "on_change", frees_the_key_at_the_claim)
 
 
 def replace_overlooks_queued_jobs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,7 +63,7 @@ _SERVED_BY_STANDBY: Final = ("/livez", "/readyz", "/status", "/metrics", "/v1/cl
 _STANDBY: Final = "standby: this node serves no requests until it is promoted; use an active node"
 
 
-class Body(Protocol):
+class RequestBodySource(Protocol):
     """The source of a request's body: a network connection, or an in-process caller."""
 
     async def read(self, bytes_max: int, tenant: str = "") -> bytes:
@@ -97,7 +97,7 @@ class Api:
         if node.settings.http.console:
             console.files()  # load the files now, so that no request waits for the disk
 
-    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
+    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: RequestBodySource) -> tuple[Response, str]:
         """Handle one request, and return the response and the request id. Errors become responses, so only cancellation is raised."""
         began_s = time.perf_counter()
         request_id = self._request_id(headers)

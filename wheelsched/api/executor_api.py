@@ -16,7 +16,7 @@ import msgspec
 import structlog
 from multidict import MultiMapping
 
-from wheelsched.api.app import Body
+from wheelsched.api.app import RequestBodySource
 from wheelsched.api.codec import responses
 from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Response, ok
@@ -43,7 +43,7 @@ from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 from wheelsched.runtime.error_boundary import ErrorBoundary
-from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.scheduler.circuit_breaker import CallHealthSignal
 from wheelsched.services.callbacks.service import CallbackResult, CallbackService
 
 log = structlog.get_logger(__name__)
@@ -58,10 +58,10 @@ _CLAIMS: Final = next(route for route in ROUTES if route.path == "/v1/claims")
 T = TypeVar("T", bound=msgspec.Struct)
 
 _ENDPOINTS: Final = {
-    "success": TargetHealth.SUCCESS,
-    "alive": TargetHealth.ALIVE,
-    "failure": TargetHealth.FAILURE,
-    None: TargetHealth.UNKNOWN,
+    "success": CallHealthSignal.SUCCESS,
+    "alive": CallHealthSignal.ALIVE,
+    "failure": CallHealthSignal.FAILURE,
+    None: CallHealthSignal.UNKNOWN,
 }
 
 
@@ -89,7 +89,7 @@ class ExecutorApi:
             "/v1/batches:report": self._report_batch,
         }
 
-    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Body) -> tuple[Response, str]:
+    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: RequestBodySource) -> tuple[Response, str]:
         """Handle one request from the executor, and return the response and the request id."""
         request_id = next(self._request_ids)
         self._service.request_count += 1

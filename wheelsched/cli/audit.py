@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from wheelsched.cli.options import TIME, Session, remote_options
+from wheelsched.cli.options import TIME, CommandContext, remote_options
 
 
 @click.command()
@@ -16,7 +16,7 @@ from wheelsched.cli.options import TIME, Session, remote_options
 @click.option("--action", help="Only this action, such as `queues_pause`.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @remote_options
-def audit(session: Session, limit: int, **wanted: str | None) -> None:
+def audit(session: CommandContext, limit: int, **wanted: str | None) -> None:
     """Show the audit log, newest first.
 
     With --json, each entry includes the details of the change.

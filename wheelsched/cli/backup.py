@@ -13,8 +13,8 @@ import click
 
 from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
-from wheelsched.cli.node_client import Remote
-from wheelsched.cli.options import Session, json_option, remote_options
+from wheelsched.cli.node_client import NodeConnection
+from wheelsched.cli.options import CommandContext, json_option, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.core.errors import Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
@@ -34,7 +34,7 @@ _TAKE_S: Final = 7 * 86_400.0
 @click.command()
 @click.argument("path")
 @remote_options
-def backup(session: Session, path: str) -> int:
+def backup(session: CommandContext, path: str) -> int:
     """Back up a running node or cluster.
 
     PATH is a directory on the node that receives the request, or a bucket URL.
@@ -66,7 +66,7 @@ def backup(session: Session, path: str) -> int:
 class _BackupThread(threading.Thread):
     """A thread that sends the backup request on its own connection, so that the command can poll for progress."""
 
-    def __init__(self, remote: Remote, path: str) -> None:
+    def __init__(self, remote: NodeConnection, path: str) -> None:
         super().__init__(daemon=True, name="backup")
         self._remote = remote
         self._path = path
@@ -89,7 +89,7 @@ class _BackupThread(threading.Thread):
         return self._done
 
 
-def _running(remote: Remote, path: str) -> dict[str, Any] | None:
+def _running(remote: NodeConnection, path: str) -> dict[str, Any] | None:
     """Return the node's status of the backup to `path`, or None if it is unavailable. A failed poll does not end the command."""
     try:
         found: list[dict[str, Any]] = remote.get("/v1/backups")["backups"]

@@ -16,8 +16,8 @@ from itertools import count
 from typing import IO, Any, Final, Generic, TypeVar, cast
 
 from wheelsched.cli.errors import INTERRUPTED, OK, USAGE, CommandFailed, exit_code_of, failure_of
-from wheelsched.cli.node_client import TEMPORARY_ERRORS, BatchItemResult, Remote
-from wheelsched.cli.options import Session
+from wheelsched.cli.node_client import TEMPORARY_ERRORS, BatchItemResult, NodeConnection
+from wheelsched.cli.options import CommandContext
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
 from wheelsched.core.json_documents import load_json, load_one_json
@@ -34,7 +34,7 @@ _COMMENT: Final = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 _NOT_JSON_LINES: Final = re.compile(rb"(?:\xef\xbb\xbf|\s|#[^\r\n]*+)*+(?:\[|(?=\{)[^\n]*[{\[,:][ \t\r]*+\n|[^\r\n]*+\r[^\r\n])")
 
 
-def once(session: Session, call: Callable[..., object], *args: Any, key: str | None, **options: Any) -> Any:
+def once(session: CommandContext, call: Callable[..., object], *args: Any, key: str | None, **options: Any) -> Any:
     """Call the SDK method `call` with an idempotency key, and return the JSON response. If `key` is None, a random key is used.
 
     If the outcome is unknown, the error tells the user the key for a safe retry.
@@ -51,7 +51,7 @@ def once(session: Session, call: Callable[..., object], *args: Any, key: str | N
 
 
 def each(
-    session: Session,
+    session: CommandContext,
     names: Sequence[str],
     act: Callable[[str], object],
     *,
@@ -104,7 +104,7 @@ def _stop(error: BaseException, done: str, resume_hint: str) -> CommandFailed:
 
 
 @dataclass
-class SendReport(Generic[P]):
+class BatchSendResult(Generic[P]):
     """The result of sending items in batches.
 
     `refused` has (item, problem) pairs. `stopped` is the error that kept the rest from being sent, which the caller should raise.
@@ -116,7 +116,7 @@ class SendReport(Generic[P]):
 
 
 def send(
-    session: Session,
+    session: CommandContext,
     path: str,
     member: str,
     items: Iterable[tuple[P, bytes]],
@@ -125,7 +125,7 @@ def send(
     done: str,
     resume_hint: str,
     on_done: Callable[[P, BatchItemResult], None] = lambda _place, _result: None,
-) -> SendReport[P]:
+) -> BatchSendResult[P]:
     """Send JSON items in batches to the endpoint `path`, which must be safe to retry. Return how many succeeded and which were rejected.
 
     `member` is the request field that lists the items.
@@ -133,7 +133,7 @@ def send(
     `doing` is the text of the progress bar, and `on_done` is called for each item that succeeds.
     If sending stops midway, the error message uses `done` to describe the finished items, and `resume_hint` to say how to continue.
     """
-    sent: SendReport[P] = SendReport()
+    sent: BatchSendResult[P] = BatchSendResult()
     with session.output.progress() as bar:
         task = bar.add_task(doing, total=None) if bar else None
         try:
@@ -166,7 +166,7 @@ def _batches(items: Iterable[tuple[P, bytes]]) -> Iterator[list[tuple[P, bytes]]
         yield batch
 
 
-def _settled(remote: Remote, path: str, member: str, batch: Sequence[tuple[P, bytes]]) -> Iterator[tuple[P, BatchItemResult]]:
+def _settled(remote: NodeConnection, path: str, member: str, batch: Sequence[tuple[P, bytes]]) -> Iterator[tuple[P, BatchItemResult]]:
     """Send a batch of (label, JSON) items, and yield (label, result) for each, in order.
 
     If an item still has a temporary error after the retries, raise that error after yielding the other results.
@@ -257,7 +257,7 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
         yield last, exact_json.encode(item), item
 
 
-def report_lines(session: Session, sent: SendReport[int], done: str, **more: str) -> None:
+def report_lines(session: CommandContext, sent: BatchSendResult[int], done: str, **more: str) -> None:
     """Print how many lines of an input file succeeded and which were rejected. Then raise the error that stopped the sending, if any.
 
     `done` is the text that follows the count of successes. `more` has extra fields for the `--json` output.

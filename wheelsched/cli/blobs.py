@@ -6,7 +6,7 @@ from typing import IO
 
 import click
 
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import printable_lines
 from wheelsched.core.limits import BLOB_BYTES_MAX
 
@@ -24,7 +24,7 @@ def blobs() -> None:
 @blobs.command()
 @click.argument("file", type=click.File("rb"))
 @remote_options
-def put(session: Session, file: IO[bytes]) -> None:
+def put(session: CommandContext, file: IO[bytes]) -> None:
     """Upload a file and print its reference.
 
     Use - for stdin. Attach the blob to a job with --payload-ref within 24 hours.
@@ -46,7 +46,7 @@ def put(session: Session, file: IO[bytes]) -> None:
 @click.argument("payload_ref")
 @click.argument("file", type=click.File("wb"), default="-")
 @remote_options
-def get(session: Session, payload_ref: str, file: IO[bytes]) -> None:
+def get(session: CommandContext, payload_ref: str, file: IO[bytes]) -> None:
     """Download a blob to FILE, or to stdout.
 
     On a terminal, unprintable characters are escaped. A file or a pipe gets the exact bytes.

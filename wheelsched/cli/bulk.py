@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from wheelsched.cli.errors import FAILURE, OK
-from wheelsched.cli.options import TIME, Session, labels_of, require_confirmation
+from wheelsched.cli.options import TIME, CommandContext, labels_of, require_confirmation
 from wheelsched.client.insight import BulkResult
 from wheelsched.core.schemas.enums import BulkVerb, StatusName
 
@@ -45,7 +45,7 @@ def choice_options(command: Any) -> Any:
     return command
 
 
-def change_many(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
+def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], *, dry_run: bool, yes: bool, **options: Any) -> int:
     rate_per_s, finished = options.pop("rate_per_s", None), options.pop("finished", False)
     # An empty string counts as a given value, so that an unset variable in a script cannot widen the filter.
     chosen = {name: value for name, value in options.items() if value not in (None, (), {})}

@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, Session, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, remote_options
 from wheelsched.cli.output import short
 from wheelsched.core.schemas.enums import TargetStateName
 
@@ -28,7 +28,7 @@ def targets() -> None:
 @click.option("--state", type=click.Choice(get_args(TargetStateName)), help="Only targets in this state.")
 @click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
-def list_(session: Session, state: TargetStateName | None, limit: int) -> None:
+def list_(session: CommandContext, state: TargetStateName | None, limit: int) -> None:
     """List recently called and failing targets.
 
     \b
@@ -51,7 +51,7 @@ def _cells(target: dict[str, Any]) -> tuple[object, ...]:
 @targets.command()
 @click.argument("target")
 @remote_options
-def reset(session: Session, target: str) -> None:
+def reset(session: CommandContext, target: str) -> None:
     """Close a target's circuit breaker and resume callbacks.
 
     \b
@@ -77,7 +77,7 @@ def signing_secrets() -> None:
 @signing_secrets.command()
 @click.argument("host")
 @remote_options
-def show(session: Session, host: str) -> None:
+def show(session: CommandContext, host: str) -> None:
     """Show a host's valid signing secrets, newest first.
 
     \b
@@ -95,7 +95,7 @@ def show(session: Session, host: str) -> None:
 @signing_secrets.command()
 @click.option("--overlap", "overlap_s", type=DURATION, help="How long to also sign with the old secrets.  [default: 24h]")
 @remote_options
-def rotate(session: Session, overlap_s: float | None) -> None:
+def rotate(session: CommandContext, overlap_s: float | None) -> None:
     """Rotate the signing secrets of all hosts.
 
     \b

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import seconds
 from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
@@ -40,7 +40,7 @@ def cluster() -> None:
 @cluster.command()
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @remote_options
-def status(session: Session, watch: bool) -> int:
+def status(session: CommandContext, watch: bool) -> int:
     """Show nodes, group leaders, lag and clock offsets.
 
     \b
@@ -54,7 +54,7 @@ def status(session: Session, watch: bool) -> int:
         time.sleep(_POLL_S)
 
 
-def _show(session: Session, found: Cluster) -> None:
+def _show(session: CommandContext, found: Cluster) -> None:
     if session.output.as_json:
         session.output.document(found)
         return
@@ -76,7 +76,7 @@ def _show(session: Session, found: Cluster) -> None:
             session.output.say(f"{node['id']} is lost: each group that still lists it lacks a copy")
 
 
-def _show_standby(session: Session, found: Cluster) -> None:
+def _show_standby(session: CommandContext, found: Cluster) -> None:
     lags = [group["standby_lag_s"] for group in found["groups"] if group.get("standby_lag_s") is not None]
     if found.get("promoting"):
         session.output.say("A planned promotion is moving the voters to the other side.")
@@ -84,12 +84,12 @@ def _show_standby(session: Session, found: Cluster) -> None:
         session.output.say(f"The standby copies are at most {max(lags):,.1f} s behind.")
 
 
-def _show_warnings(session: Session, found: Cluster) -> None:
+def _show_warnings(session: CommandContext, found: Cluster) -> None:
     for warning in found.get("warnings", ()):
         session.output.say(f"warning: {warning}")
 
 
-def _show_upgrade(session: Session, found: Cluster) -> None:
+def _show_upgrade(session: CommandContext, found: Cluster) -> None:
     """Name the nodes that keep the cluster on an older format. Nodes of release 0.1.0 do not report formats."""
     current, offers = found.get("format", 1), {node["id"]: node.get("format_max") or 0 for node in found["nodes"] if not node["lost"]}
     if (newest := max(offers.values(), default=0)) > current:
@@ -149,7 +149,7 @@ def _under_way(group: dict[str, Any]) -> str | None:
 @click.option("--standby", is_flag=True, help="Add a standby node, which keeps copies in another region until it is promoted.")
 @_watch
 @remote_options
-def add(session: Session, node: str, http: str, peer: str, standby: bool, watch: bool) -> int:
+def add(session: CommandContext, node: str, http: str, peer: str, standby: bool, watch: bool) -> int:
     """Add a node, or undrain one.
 
     Start a new node after you have added it.
@@ -169,7 +169,7 @@ def add(session: Session, node: str, http: str, peer: str, standby: bool, watch:
 @click.option("--peer", metavar="HOST:PORT", help="The new node's address for other nodes, if it has changed.")
 @_watch
 @remote_options
-def replace(session: Session, node: str, http: str | None, peer: str | None, watch: bool) -> int:
+def replace(session: CommandContext, node: str, http: str | None, peer: str | None, watch: bool) -> int:
     """Replace a node that has lost its data.
 
     The new node keeps the name, and starts with an empty data directory.
@@ -188,7 +188,7 @@ def replace(session: Session, node: str, http: str | None, peer: str | None, wat
 @click.argument("node")
 @_watch
 @remote_options
-def drain(session: Session, node: str, watch: bool) -> int:
+def drain(session: CommandContext, node: str, watch: bool) -> int:
     """Move leaderships and replicas off a node.
 
     A replica moves only if another node can hold it.
@@ -207,7 +207,7 @@ def drain(session: Session, node: str, watch: bool) -> int:
 @click.option("--force", is_flag=True, help="Remove a node that is gone for good, even if its groups lose a replica.")
 @_watch
 @remote_options
-def remove(session: Session, node: str, force: bool, watch: bool) -> int:
+def remove(session: CommandContext, node: str, force: bool, watch: bool) -> int:
     """Remove a node permanently.
 
     The node leaves once its replicas have moved to other nodes.
@@ -225,7 +225,7 @@ def remove(session: Session, node: str, force: bool, watch: bool) -> int:
 @click.argument("group")
 @click.argument("node")
 @remote_options
-def transfer(session: Session, group: str, node: str) -> int:
+def transfer(session: CommandContext, group: str, node: str) -> int:
     """Transfer a group's leadership to another voter.
 
     GROUP is a number, or meta.
@@ -240,7 +240,7 @@ def transfer(session: Session, group: str, node: str) -> int:
 
 @cluster.command()
 @remote_options
-def release(session: Session) -> int:
+def release(session: CommandContext) -> int:
     """Start running jobs after a restore with --hold.
 
     \b
@@ -260,7 +260,7 @@ def release(session: Session) -> int:
 @click.option("--hold", is_flag=True, help="With --force: start no jobs until `wheelsched cluster release`.")
 @click.option("--watch", is_flag=True, help="Wait until the promoted nodes lead every group.")
 @remote_options
-def promote(session: Session, force: bool, without: tuple[str, ...], hold: bool, watch: bool) -> int:
+def promote(session: CommandContext, force: bool, without: tuple[str, ...], hold: bool, watch: bool) -> int:
     """Make the standby nodes the active side.
 
     Point --url at a standby node. Without --force, both sides must be up, they swap roles, and nothing is lost. If the command is
@@ -293,7 +293,7 @@ def promote(session: Session, force: bool, without: tuple[str, ...], hold: bool,
     return OK
 
 
-def _request_promotion(session: Session, *, force: bool, without: Sequence[str], hold: bool) -> Any:
+def _request_promotion(session: CommandContext, *, force: bool, without: Sequence[str], hold: bool) -> Any:
     """Ask the standby nodes to take over, and return the JSON response.
 
     The request gets 503 until the formerly active nodes have stopped, which may take an hour. It is retried after each `Retry-After`.
@@ -326,7 +326,7 @@ def _is_promoted(found: Cluster) -> bool:
 # Following a membership change
 
 
-def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster, str], bool]) -> int:
+def _follow(session: CommandContext, node: str, watch: bool, is_done: Callable[[Cluster, str], bool]) -> int:
     """Report on a membership change of `node`. With `watch`, poll the cluster and print its progress until `is_done` returns True.
 
     With `--json`, print only the cluster's last state. Return the exit code.
@@ -346,7 +346,7 @@ def _follow(session: Session, node: str, watch: bool, is_done: Callable[[Cluster
     return OK
 
 
-def _watch_until(session: Session, progress: Callable[[Cluster], str], is_done: Callable[[Cluster], bool]) -> Cluster:
+def _watch_until(session: CommandContext, progress: Callable[[Cluster], str], is_done: Callable[[Cluster], bool]) -> Cluster:
     """Poll the cluster and print each new line of `progress`, until `is_done` returns True. Return the cluster's last state."""
     message, missed = "", 0
     while True:

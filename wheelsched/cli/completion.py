@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
-from wheelsched.cli.node_client import Remote
+from wheelsched.cli.node_client import NodeConnection
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.client.access import AccessOptions
@@ -74,6 +74,8 @@ class _Name(click.types.StringParamType):
     def _ask(self, options: dict[str, Any], prefix: str) -> list[str]:
         with suppress(Exception):  # an error message would appear in the middle of the user's command line
             access: Any = {name: options[name] for name in AccessOptions.__annotations__ if options.get(name)}
-            page = Remote(options.get("url") or DEFAULT_URL, access, retries=0).get(f"/v1/{self._listing}", {"prefix": prefix or None})
+            page = NodeConnection(options.get("url") or DEFAULT_URL, access, retries=0).get(
+                f"/v1/{self._listing}", {"prefix": prefix or None}
+            )
             return [item["name"] for item in page[self._listing]]
         return []

@@ -10,7 +10,7 @@ import click
 
 from wheelsched.cli.errors import NOT_FOUND, OK, CommandFailed, exit_code_of
 from wheelsched.cli.jobs import COLUMNS, job_cells
-from wheelsched.cli.options import DURATION, KEY, Session, remote_options, require_confirmation
+from wheelsched.cli.options import DURATION, KEY, CommandContext, remote_options, require_confirmation
 from wheelsched.client.sync import BlockingDeadLetters
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 
@@ -33,7 +33,7 @@ def dead_letters() -> None:
 @click.argument("queue")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @remote_options
-def list_(session: Session, queue: str, limit: int) -> None:
+def list_(session: CommandContext, queue: str, limit: int) -> None:
     """List DEAD jobs with their last error.
 
     \b
@@ -51,7 +51,7 @@ def list_(session: Session, queue: str, limit: int) -> None:
 @dead_letters.command()
 @click.argument("queue", required=False)
 @remote_options
-def errors(session: Session, queue: str | None) -> None:
+def errors(session: CommandContext, queue: str | None) -> None:
     """Group DEAD jobs by error, largest group first.
 
     \b
@@ -87,7 +87,7 @@ def _choice_options(command: Any) -> Any:
 @_choice_options
 @click.option("--spread", "spread_s", type=DURATION, help="Spread the retries over this duration.")
 @remote_options
-def redrive(session: Session, queue: str, job_ids: tuple[str, ...], everything: bool, **choice: Any) -> int:
+def redrive(session: CommandContext, queue: str, job_ids: tuple[str, ...], everything: bool, **choice: Any) -> int:
     """Retry DEAD jobs.
 
     \b
@@ -102,7 +102,7 @@ def redrive(session: Session, queue: str, job_ids: tuple[str, ...], everything: 
 @_choice_options
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
-def discard(session: Session, queue: str, job_ids: tuple[str, ...], everything: bool, yes: bool, **choice: Any) -> int:
+def discard(session: CommandContext, queue: str, job_ids: tuple[str, ...], everything: bool, yes: bool, **choice: Any) -> int:
     """Delete DEAD jobs permanently.
 
     \b
@@ -114,12 +114,18 @@ def discard(session: Session, queue: str, job_ids: tuple[str, ...], everything: 
     return _change(session, _patient(session).discard, queue, "discarded", job_ids, everything, choice)
 
 
-def _patient(session: Session) -> BlockingDeadLetters:
+def _patient(session: CommandContext) -> BlockingDeadLetters:
     return session.remote.with_timeout(timeout_s=_CHANGE_S).client.dead_letters
 
 
 def _change(
-    session: Session, change: Callable[..., int], queue: str, done: str, job_ids: tuple[str, ...], everything: bool, choice: dict[str, Any]
+    session: CommandContext,
+    change: Callable[..., int],
+    queue: str,
+    done: str,
+    job_ids: tuple[str, ...],
+    everything: bool,
+    choice: dict[str, Any],
 ) -> int:
     """Redrive or discard dead letters by calling the SDK method `change`, print how many were changed, and return the exit code.
 

@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import Session, Timestamp, remote_options
+from wheelsched.cli.options import CommandContext, Timestamp, remote_options
 from wheelsched.cli.output import short
 from wheelsched.client.events import FOLLOW_WAIT_S
 from wheelsched.core.limits import PAGE_MAX
@@ -25,7 +25,7 @@ _queues: Final = click.option("--queue", "queues", multiple=True, help="Only eve
 @_types
 @_queues
 @remote_options
-def events(session: Session, follow: bool, from_: str | None, **wanted: Any) -> None:
+def events(session: CommandContext, follow: bool, from_: str | None, **wanted: Any) -> None:
     """Show job events, oldest first.
 
     With --json, each line is one CloudEvent.
@@ -79,7 +79,7 @@ def sinks() -> None:
 )
 @click.option("--batch-max", type=int, help="The most events per request, 1 to 1,000.  [default: 100]")
 @remote_options
-def put(session: Session, name: str, to: str, headers: tuple[str, ...], secrets: tuple[str, ...], **fields: Any) -> None:
+def put(session: CommandContext, name: str, to: str, headers: tuple[str, ...], secrets: tuple[str, ...], **fields: Any) -> None:
     """Create or replace a sink.
 
     A new sink receives events from now on. A replaced sink keeps its position in the feed.
@@ -105,7 +105,7 @@ def _pair(text: str) -> tuple[str, str]:
 @sinks.command()
 @click.argument("name")
 @remote_options
-def get(session: Session, name: str) -> None:
+def get(session: CommandContext, name: str) -> None:
     """Show a sink, and how far behind it is.
 
     \b
@@ -117,7 +117,7 @@ def get(session: Session, name: str) -> None:
 
 @sinks.command("list")
 @remote_options
-def list_(session: Session) -> None:
+def list_(session: CommandContext) -> None:
     """List sinks.
 
     \b
@@ -137,7 +137,7 @@ def _cells(sink: dict[str, Any]) -> tuple[object, ...]:
 @sinks.command()
 @click.argument("name")
 @remote_options
-def delete(session: Session, name: str) -> None:
+def delete(session: CommandContext, name: str) -> None:
     """Delete a sink and drop its undelivered events.
 
     \b

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import JsonValue, Session, remote_options, require_confirmation
+from wheelsched.cli.options import CommandContext, JsonValue, remote_options, require_confirmation
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.schemas.enums import FINAL
@@ -95,7 +95,7 @@ def task_rows(tasks: Tasks) -> Iterator[tuple[object, ...]]:
 @click.option("--only", is_flag=True, help="Rerun only the given tasks, not their dependents.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
-def clear(session: Session, job_id: str, names: tuple[str, ...], only: bool, yes: bool) -> None:
+def clear(session: CommandContext, job_id: str, names: tuple[str, ...], only: bool, yes: bool) -> None:
     """Rerun tasks of a flow.
 
     Reruns the given tasks and their dependents, or by default all tasks that did not succeed.

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import TIME, Session, remote_options
+from wheelsched.cli.options import TIME, CommandContext, remote_options
 
 _BAR_WIDTH: Final = 40
 
@@ -16,7 +16,7 @@ _BAR_WIDTH: Final = 40
 @click.option("--to", type=TIME, help="The end of the range, at most seven days later.  [default: a day later]")
 @click.option("--top", type=click.IntRange(min=1), default=20, show_default=True, help="How many of the busiest minutes to show.")
 @remote_options
-def forecast(session: Session, from_: str | None, to: str | None, top: int) -> None:
+def forecast(session: CommandContext, from_: str | None, to: str | None, top: int) -> None:
     """Show the upcoming minutes with the most jobs due.
 
     The forecast counts waiting jobs and the runs of schedules, but not retries. It is refreshed

@@ -15,7 +15,7 @@ from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
-from wheelsched.cli.options import DURATION, KEY, TIME, Session, given_options, remote_options, work_options
+from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, remote_options, work_options
 from wheelsched.cli.output import short
 from wheelsched.client import JobFailed
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
@@ -65,7 +65,7 @@ def _job_options(command: Any) -> Any:
     help="Create many jobs from JSON Lines, in the API's format. Use - for stdin.",
 )
 @remote_options
-def create(session: Session, queue: str | None, key: str | None, source: IO[bytes] | None, **options: Any) -> int:
+def create(session: CommandContext, queue: str | None, key: str | None, source: IO[bytes] | None, **options: Any) -> int:
     """Enqueue a job, or many jobs from a file.
 
     \b
@@ -98,7 +98,7 @@ def _conflict_words(job: dict[str, Any]) -> str:
     return f", replacing {', '.join(job['replaced'])}" if job.get("replaced") else ""
 
 
-def _create_many(session: Session, source: IO[bytes], key: str | None) -> int:
+def _create_many(session: CommandContext, source: IO[bytes], key: str | None) -> int:
     run = key or uuid.uuid4().hex
     items = ((line, _with_key(text, job, f"{run}-{line}")) for line, text, job in lines_of(source, "a queue"))
     resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
@@ -120,7 +120,7 @@ def _with_key(text: bytes, job: dict[str, Any], key: str) -> bytes:
 @jobs.command()
 @click.argument("job_id")
 @remote_options
-def get(session: Session, job_id: str) -> None:
+def get(session: CommandContext, job_id: str) -> None:
     """Show a job's details, and the tasks of a flow.
 
     \b
@@ -138,7 +138,7 @@ def get(session: Session, job_id: str) -> None:
 @click.argument("job_id")
 @click.option("--timeout", "timeout_s", type=DURATION, help="Give up after this long, with exit code 124. The default is no limit.")
 @remote_options
-def wait(session: Session, job_id: str, timeout_s: float | None) -> None:
+def wait(session: CommandContext, job_id: str, timeout_s: float | None) -> None:
     """Wait for a job to finish, and show it.
 
     The exit code is 0 if the job succeeded, and 1 if it finished in another way.
@@ -158,7 +158,7 @@ def wait(session: Session, job_id: str, timeout_s: float | None) -> None:
 @jobs.command()
 @click.argument("job_id")
 @remote_options
-def why(session: Session, job_id: str) -> None:
+def why(session: CommandContext, job_id: str) -> None:
     """Explain why a job is not running.
 
     \b
@@ -181,7 +181,7 @@ def why(session: Session, job_id: str) -> None:
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @remote_options
-def list_(session: Session, newest_first: bool, recent: bool, limit: int, everything: bool, **chosen: Any) -> None:
+def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int, everything: bool, **chosen: Any) -> None:
     """List jobs by due time, oldest first.
 
     \b
@@ -205,7 +205,7 @@ def list_(session: Session, newest_first: bool, recent: bool, limit: int, everyt
 @click.argument("text")
 @click.option("--queue", help="Only jobs in this queue.")
 @remote_options
-def search(session: Session, text: str, queue: str | None) -> None:
+def search(session: CommandContext, text: str, queue: str | None) -> None:
     """Find jobs by the end of their id or by job key.
 
     TEXT is the last 8 or more digits of a job id, or a whole job key.
@@ -228,7 +228,7 @@ def search(session: Session, text: str, queue: str | None) -> None:
         session.output.say("older jobs may have this key too" + ("" if queue else "; use --queue to search further back"))
 
 
-def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
+def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
         return change_many(session, verb, job_ids, **options)
@@ -239,7 +239,7 @@ def _change(session: Session, verb: BulkVerb, job_ids: tuple[str, ...], options:
 @jobs.command()
 @choice_options
 @remote_options
-def cancel(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
+def cancel(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
     """Cancel jobs, asking running ones to stop.
 
     \b
@@ -254,7 +254,7 @@ def cancel(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 @jobs.command()
 @choice_options
 @remote_options
-def run(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
+def run(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
     """Run SCHEDULED or RETRYING jobs now.
 
     \b
@@ -271,7 +271,7 @@ def run(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
     "--rate", "rate_per_s", type=click.FloatRange(min=0.001), help="Redrive this many jobs per second. Ctrl-C leaves the rest DEAD."
 )
 @remote_options
-def redrive(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
+def redrive(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
     """Retry DEAD jobs, keeping their idempotency keys.
 
     \b
@@ -286,7 +286,7 @@ def redrive(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 @choice_options
 @click.option("--finished", is_flag=True, help="Also delete SUCCEEDED, CANCELLED and SKIPPED jobs.")
 @remote_options
-def discard(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
+def discard(session: CommandContext, job_ids: tuple[str, ...], **options: Any) -> int:
     """Delete DEAD or other finished jobs permanently.
 
     \b
@@ -303,7 +303,7 @@ def discard(session: Session, job_ids: tuple[str, ...], **options: Any) -> int:
 @_job_options
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the job still has this version.")
 @remote_options
-def set_(session: Session, job_id: str, if_version: int | None, **options: Any) -> None:
+def set_(session: CommandContext, job_id: str, if_version: int | None, **options: Any) -> None:
     """Change the given fields of a SCHEDULED job.
 
     \b
@@ -323,7 +323,7 @@ def set_(session: Session, job_id: str, if_version: int | None, **options: Any) 
 @jobs.command()
 @click.argument("job_id")
 @remote_options
-def events(session: Session, job_id: str) -> None:
+def events(session: CommandContext, job_id: str) -> None:
     """Show a job's status history.
 
     \b
@@ -343,7 +343,7 @@ def events(session: Session, job_id: str) -> None:
 @jobs.command()
 @click.argument("job_id")
 @remote_options
-def attempts(session: Session, job_id: str) -> None:
+def attempts(session: CommandContext, job_id: str) -> None:
     """Show every attempt of a job.
 
     \b

@@ -83,7 +83,7 @@ class BatchItemResult(msgspec.Struct):
         return error if isinstance(error, TEMPORARY_ERRORS) else self
 
 
-class Remote:
+class NodeConnection:
     """A connection to the node or nodes in `--url`.
 
     Requests raise `WheelschedError` if rejected, and `CommandFailed` if no node is reachable.
@@ -113,9 +113,9 @@ class Remote:
     def was_reachable(self) -> bool:
         return self._transport.was_reachable
 
-    def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> Remote:
+    def with_timeout(self, *, timeout_s: float, retries: int | None = None) -> NodeConnection:
         """Return a new connection to the same nodes with a different timeout, for a slow request."""
-        return Remote(*self._given, timeout_s=timeout_s, retries=retries)
+        return NodeConnection(*self._given, timeout_s=timeout_s, retries=retries)
 
     def call_json(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a method of `client` and return the raw JSON of its response, or None if the response has no body."""

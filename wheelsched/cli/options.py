@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from wheelsched.cli.node_client import Remote
+from wheelsched.cli.node_client import NodeConnection
 from wheelsched.cli.output import Output, printable
 from wheelsched.client import Client, RetryPolicy
 from wheelsched.client.access import AccessOptions
@@ -114,10 +114,10 @@ KEY: Final = IdempotencyKey()
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class CommandContext:
     """The connection and the output of a command that talks to a node."""
 
-    remote: Remote
+    remote: NodeConnection
     output: Output
 
     @property
@@ -156,14 +156,14 @@ def access_options(command: F) -> F:
 
 
 def remote_options(command: F) -> F:
-    """Add `--url`, `--json` and the options of `access_options`. The command receives a `Session` as `session`."""
+    """Add `--url`, `--json` and the options of `access_options`. The command receives a `CommandContext` as `session`."""
 
     @click.option("--url", envvar="WHEELSCHED_URL", default=DEFAULT_URL, show_default=True, show_envvar=True, help="The node's URL.")
     @access_options
     @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
     @functools.wraps(command)
     def wrapped(*args: Any, url: str, access: AccessOptions, as_json: bool, **options: Any) -> Any:
-        return command(*args, session=Session(Remote(url, access), Output(as_json)), **options)
+        return command(*args, session=CommandContext(NodeConnection(url, access), Output(as_json)), **options)
 
     return wrapped  # type: ignore[return-value]
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from wheelsched.cli.errors import OK
-from wheelsched.cli.options import DURATION, ParamType, Session, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, ParamType, remote_options
 from wheelsched.core.instants import format_instant, parse_instant
 
 _SHOWN: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "DEAD")
@@ -30,7 +30,7 @@ def queues() -> None:
 @click.option("--prefix", help="Only queues whose names start with this.")
 @click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
-def list_(session: Session, prefix: str | None, limit: int) -> None:
+def list_(session: CommandContext, prefix: str | None, limit: int) -> None:
     """List queues with their depth and lateness.
 
     \b
@@ -75,7 +75,7 @@ def seconds(value: float | None) -> str | None:
 @queues.command()
 @click.argument("queue")
 @remote_options
-def get(session: Session, queue: str) -> None:
+def get(session: CommandContext, queue: str) -> None:
     """Show a queue's details.
 
     \b
@@ -88,7 +88,7 @@ def get(session: Session, queue: str) -> None:
 @queues.command()
 @click.argument("queue")
 @remote_options
-def history(session: Session, queue: str) -> None:
+def history(session: CommandContext, queue: str) -> None:
     """Show a queue's last hour, minute by minute.
 
     QUEUED and RUNNING are each minute's peaks, and the other columns are its totals.
@@ -179,7 +179,7 @@ def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dic
 @click.option("--retry", callback=_retry, metavar="N[,FIRST[,MAX]]|none", help="Default attempts and backoffs, such as 10,1s,5m.")
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
-def set_(session: Session, queue: str, reset: bool, **given: Any) -> int:
+def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
     """Change the given settings of a queue.
 
     \b
@@ -209,7 +209,7 @@ def _told(value: Any) -> str:
 @click.argument("queue")
 @click.option("--note", help="The reason for the pause, shown with the queue.")
 @remote_options
-def pause(session: Session, queue: str, note: str | None) -> None:
+def pause(session: CommandContext, queue: str, note: str | None) -> None:
     """Pause a queue, so that workers get none of its jobs.
 
     \b
@@ -222,7 +222,7 @@ def pause(session: Session, queue: str, note: str | None) -> None:
 @queues.command()
 @click.argument("queue")
 @remote_options
-def resume(session: Session, queue: str) -> None:
+def resume(session: CommandContext, queue: str) -> None:
     """Resume a paused queue.
 
     \b
@@ -235,7 +235,7 @@ def resume(session: Session, queue: str) -> None:
 @queues.command()
 @click.argument("queue")
 @remote_options
-def delete(session: Session, queue: str) -> None:
+def delete(session: CommandContext, queue: str) -> None:
     """Delete an empty queue and its settings.
 
     \b
@@ -248,7 +248,7 @@ def delete(session: Session, queue: str) -> None:
     session.output.say(f"deleted queue {queue}")
 
 
-def _switch(session: Session, queue: str, call: Callable[[str], object], message: str) -> None:
+def _switch(session: CommandContext, queue: str, call: Callable[[str], object], message: str) -> None:
     answer = session.remote.call_json(call, queue)
     if session.output.as_json:
         session.output.document(answer)

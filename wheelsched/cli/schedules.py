@@ -16,7 +16,7 @@ from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.flows import tasks_option
 from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
-from wheelsched.cli.options import DURATION, JSON, KEY, TIME, Session, given_options, remote_options, work_options
+from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, given_options, remote_options, work_options
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
 
 POLICIES: Final = ("run_latest", "run_all", "skip")
@@ -151,7 +151,7 @@ def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
 @_spec_options
 @click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
 @remote_options
-def create(session: Session, name: str, key: str | None, **options: Any) -> None:
+def create(session: CommandContext, name: str, key: str | None, **options: Any) -> None:
     """Create a schedule, failing if the name exists.
 
     \b
@@ -167,7 +167,7 @@ def create(session: Session, name: str, key: str | None, **options: Any) -> None
 @_spec_options
 @click.option("--from", "source", type=click.File("rb"), metavar="FILE", help="Store many schedules from JSON Lines. Use - for stdin.")
 @remote_options
-def put(session: Session, name: str | None, source: IO[bytes] | None, **options: Any) -> int:
+def put(session: CommandContext, name: str | None, source: IO[bytes] | None, **options: Any) -> int:
     """Create or replace a schedule.
 
     Repeating the same command changes nothing.
@@ -187,7 +187,7 @@ def put(session: Session, name: str | None, source: IO[bytes] | None, **options:
     return OK
 
 
-def _put_many(session: Session, source: IO[bytes]) -> int:
+def _put_many(session: CommandContext, source: IO[bytes]) -> int:
     items = ((line, text) for line, text, _ in lines_of(source, "a name and a job_template"))
     resume_hint = "repeat the command; schedules that were already stored will not change"
     sent = send(
@@ -203,7 +203,7 @@ def _put_many(session: Session, source: IO[bytes]) -> int:
 @click.option("--unset", multiple=True, type=click.Choice(UNSETTABLE), help="Reset this option to its default; may be repeated.")
 @click.option("--if-version", type=click.IntRange(min=1), help="Only if the schedule still has this version.")
 @remote_options
-def set_(session: Session, name: str, unset: tuple[str, ...], if_version: int | None, **options: Any) -> None:
+def set_(session: CommandContext, name: str, unset: tuple[str, ...], if_version: int | None, **options: Any) -> None:
     """Change the given fields of a schedule.
 
     \b
@@ -217,7 +217,7 @@ def set_(session: Session, name: str, unset: tuple[str, ...], if_version: int | 
     _report(session, session.remote.call_json(session.client.schedules.set, name, if_version=if_version, **changes))
 
 
-def _report(session: Session, schedule: dict[str, Any]) -> None:
+def _report(session: CommandContext, schedule: dict[str, Any]) -> None:
     """Print a schedule that was just stored, with its next runs and warnings."""
     output = session.output
     if output.as_json:
@@ -249,7 +249,7 @@ def _both(found: Mapping[str, Any], index: int) -> str:
 @click.option("--all", "everything", is_flag=True, help="Show all, ignoring --limit.")
 @click.option("--recent", type=click.IntRange(0, RECENT_RUNS_MAX), default=0, help="Also show this many recent runs of each schedule.")
 @remote_options
-def list_(session: Session, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool) -> None:
+def list_(session: CommandContext, queue: str | None, prefix: str | None, recent: int, limit: int, everything: bool) -> None:
     """List schedules by name.
 
     \b
@@ -274,7 +274,7 @@ def list_(session: Session, queue: str | None, prefix: str | None, recent: int, 
 @schedules.command()
 @click.argument("name")
 @remote_options
-def get(session: Session, name: str) -> None:
+def get(session: CommandContext, name: str) -> None:
     """Show a schedule's details.
 
     \b
@@ -292,7 +292,9 @@ def get(session: Session, name: str) -> None:
 @click.option("--count", type=click.IntRange(1, PREVIEW_MAX), default=NEXT_RUNS, show_default=True, help="How many runs to show.")
 @click.option("--local", is_flag=True, help="Compute the runs locally, without a node.")
 @remote_options
-def preview(session: Session, expression: str | None, local: bool, count: int, name: str | None, after: str | None, **options: Any) -> None:
+def preview(
+    session: CommandContext, expression: str | None, local: bool, count: int, name: str | None, after: str | None, **options: Any
+) -> None:
     """Preview run times and warnings without saving.
 
     \b
@@ -369,7 +371,7 @@ def _instant(text: str, field: str) -> int:
 @click.argument("name")
 @click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="The maximum number of runs to show.")
 @remote_options
-def runs(session: Session, name: str, limit: int) -> None:
+def runs(session: CommandContext, name: str, limit: int) -> None:
     """List a schedule's runs and skips, newest first.
 
     \b
@@ -398,7 +400,7 @@ def runs(session: Session, name: str, limit: int) -> None:
 @schedules.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @remote_options
-def delete(session: Session, names: tuple[str, ...]) -> int:
+def delete(session: CommandContext, names: tuple[str, ...]) -> int:
     """Delete schedules.
 
     Upcoming runs are removed. Running jobs continue, and the history is kept.
@@ -414,7 +416,7 @@ def delete(session: Session, names: tuple[str, ...]) -> int:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @click.option("--note", help="The reason for the pause, shown with the schedule.")
 @remote_options
-def pause(session: Session, names: tuple[str, ...], note: str | None) -> int:
+def pause(session: CommandContext, names: tuple[str, ...], note: str | None) -> int:
     """Pause schedules.
 
     \b
@@ -427,7 +429,7 @@ def pause(session: Session, names: tuple[str, ...], note: str | None) -> int:
 @schedules.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @remote_options
-def resume(session: Session, names: tuple[str, ...]) -> int:
+def resume(session: CommandContext, names: tuple[str, ...]) -> int:
     """Resume schedules, without catching up on skipped runs.
 
     \b
@@ -437,7 +439,7 @@ def resume(session: Session, names: tuple[str, ...]) -> int:
     return _each(session, names, session.client.schedules.resume)
 
 
-def _each(session: Session, names: tuple[str, ...], act: Callable[[str], object]) -> int:
+def _each(session: CommandContext, names: tuple[str, ...], act: Callable[[str], object]) -> int:
     return each(session, names, act, describe=_state, key="schedules", member="name")
 
 
@@ -457,7 +459,7 @@ def _state(schedule: dict[str, Any] | None) -> str:
 @click.option("--covers", "data_interval", nargs=2, metavar="FROM TO", help="The run's data interval, as two timestamps.")
 @click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
 @remote_options
-def run(session: Session, name: str, key: str | None, **options: Any) -> None:
+def run(session: CommandContext, name: str, key: str | None, **options: Any) -> None:
     """Start a manual run without shifting the schedule.
 
     \b
@@ -478,7 +480,7 @@ def run(session: Session, name: str, key: str | None, **options: Any) -> None:
 @click.option("--to", type=TIME, default=None, help="The end of the range, exclusive.  [default: now]")
 @click.option("--dry-run", is_flag=True, help="Count the runs without creating them.")
 @remote_options
-def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: bool) -> None:
+def backfill(session: CommandContext, name: str, from_: str, to: str | None, dry_run: bool) -> None:
     """Create the missing runs for a time range.
 
     \b
@@ -496,7 +498,7 @@ def backfill(session: Session, name: str, from_: str, to: str | None, dry_run: b
 
 @schedules.command("reload-zones")
 @remote_options
-def reload_zones(session: Session) -> None:
+def reload_zones(session: CommandContext) -> None:
     """Reload time zone data after a tzdata update.
 
     \b

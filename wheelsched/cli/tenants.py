@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from wheelsched.cli.options import Session, remote_options, require_confirmation
+from wheelsched.cli.options import CommandContext, remote_options, require_confirmation
 
 
 @click.group()
@@ -28,7 +28,7 @@ def tenants() -> None:
 @click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="How many jobs may be due in one minute.  [default: no limit]")
 @click.option("--reject-credentials", is_flag=True, help="Reject payloads, labels and headers with an obvious credential.")
 @remote_options
-def put(session: Session, name: str, reject_credentials: bool, **limits: int | None) -> None:
+def put(session: CommandContext, name: str, reject_credentials: bool, **limits: int | None) -> None:
     """Create a tenant, or replace its settings.
 
     Settings that you omit are reset to their defaults.
@@ -47,7 +47,7 @@ def put(session: Session, name: str, reject_credentials: bool, **limits: int | N
 @tenants.command()
 @click.argument("name")
 @remote_options
-def get(session: Session, name: str) -> None:
+def get(session: CommandContext, name: str) -> None:
     """Show a tenant's settings and usage.
 
     \b
@@ -60,7 +60,7 @@ def get(session: Session, name: str) -> None:
 @tenants.command("list")
 @click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
-def list_(session: Session, limit: int) -> None:
+def list_(session: CommandContext, limit: int) -> None:
     """List tenants by name.
 
     \b
@@ -81,7 +81,7 @@ def list_(session: Session, limit: int) -> None:
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @remote_options
-def delete(session: Session, name: str, yes: bool) -> None:
+def delete(session: CommandContext, name: str, yes: bool) -> None:
     """Delete a tenant and all its data.
 
     This deletes its jobs, schedules, queues and tokens.

@@ -6,7 +6,7 @@ from typing import Any, Final, get_args
 
 import click
 
-from wheelsched.cli.options import DURATION, TIME, Session, json_option, remote_options
+from wheelsched.cli.options import DURATION, TIME, CommandContext, json_option, remote_options
 from wheelsched.cli.output import Output, printable
 from wheelsched.core.schemas.enums import ScopeName
 from wheelsched.core.tokens import new_token
@@ -52,7 +52,7 @@ def new(output: Output) -> None:
 @click.option("--cluster", is_flag=True, help="Create a cluster token, which is valid for all tenants and the cluster itself.")
 @remote_options
 def create(
-    session: Session, name: str, scopes: tuple[ScopeName, ...], queues: tuple[str, ...], expires_at: str | None, cluster: bool
+    session: CommandContext, name: str, scopes: tuple[ScopeName, ...], queues: tuple[str, ...], expires_at: str | None, cluster: bool
 ) -> None:
     """Create a token and print it.
 
@@ -75,7 +75,7 @@ def create(
 @click.option("--overlap", "overlap_s", type=DURATION, help="How long the old token stays valid.  [default: 1d]")
 @click.option("--expires-at", type=TIME, help="When the new token expires. By default it gets the old token's lifetime.")
 @remote_options
-def rotate(session: Session, token_id: str, overlap_s: float | None, expires_at: str | None) -> None:
+def rotate(session: CommandContext, token_id: str, overlap_s: float | None, expires_at: str | None) -> None:
     """Replace a token, keeping the old one valid for a while.
 
     \b
@@ -85,7 +85,7 @@ def rotate(session: Session, token_id: str, overlap_s: float | None, expires_at:
     _show(session, session.remote.call_json(session.client.tokens.rotate, token_id, overlap_s=overlap_s, expires_at=expires_at))
 
 
-def _show(session: Session, made: dict[str, Any]) -> None:
+def _show(session: CommandContext, made: dict[str, Any]) -> None:
     """Print a new token. Only the token itself goes to stdout, so that it can be redirected to a file."""
     if session.output.as_json:
         session.output.document(made)
@@ -99,7 +99,7 @@ def _show(session: Session, made: dict[str, Any]) -> None:
 @tokens.command("list")
 @click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
-def list_(session: Session, limit: int) -> None:
+def list_(session: CommandContext, limit: int) -> None:
     """List tokens, without their secret values.
 
     \b
@@ -123,7 +123,7 @@ def _cells(token: dict[str, Any]) -> tuple[object, ...]:
 @tokens.command()
 @click.argument("token_id")
 @remote_options
-def revoke(session: Session, token_id: str) -> None:
+def revoke(session: CommandContext, token_id: str) -> None:
     """Revoke a token immediately.
 
     \b

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import seconds
 
 # A node does not refresh its overview more often than this.
@@ -22,7 +22,7 @@ _COLUMNS: Final = ("QUEUE", ">QUEUED", ">OLDEST", ">RUNNING", ">STARTS/S", ">EMP
 @click.option("--once", is_flag=True, help="Print once and exit. This is the default if the output is not a terminal.")
 @click.option("--prefix", help="Only queues whose names start with this.")
 @remote_options
-def top(session: Session, once: bool, prefix: str | None) -> None:
+def top(session: CommandContext, once: bool, prefix: str | None) -> None:
     """Show queues and their problems, refreshing until Ctrl-C.
 
     \b
@@ -46,7 +46,7 @@ def top(session: Session, once: bool, prefix: str | None) -> None:
         time.sleep(_REFRESH_S)
 
 
-def _show(session: Session, overview: dict[str, Any], queues: list[dict[str, Any]]) -> None:
+def _show(session: CommandContext, overview: dict[str, Any], queues: list[dict[str, Any]]) -> None:
     output, trouble = session.output, overview["trouble"]
     if output.as_json:
         output.document(overview | {"queues": queues})

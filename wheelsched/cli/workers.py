@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import CommandContext, remote_options
 
 
 @click.command()
 @click.option("--limit", type=click.IntRange(min=1), default=1_000, show_default=True, help="The maximum number to show.")
 @remote_options
-def workers(session: Session, limit: int) -> None:
+def workers(session: CommandContext, limit: int) -> None:
     """List the named workers seen in the last 10 minutes.
 
     \b

@@ -33,7 +33,7 @@ def new_job_id(now_ms: int, rng: Rng) -> bytes:
     return ((now_ms & 0xFFFF_FFFF_FFFF) << 80 | rng.getrandbits(80)).to_bytes(ID_BYTES, "big")
 
 
-class PartitionPicker:
+class StickyJobIdGenerator:
     """A generator of job ids that puts jobs created together in the same partition, like Kafka's sticky partitioner (KIP-480).
 
     Such jobs share one log entry when they are created, and usually when they are claimed and completed. This matters because an entry's
@@ -182,7 +182,7 @@ def order_at(now_ms: int) -> int:
     return min(now_ms, _ORDER_MS_MAX) << 10
 
 
-class CreationOrder:
+class CreationSequenceCounter:
     """A node's counter that numbers new jobs in the order of their creation. It follows the wall clock and always increases."""
 
     __slots__ = ("_clock", "_next")

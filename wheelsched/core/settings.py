@@ -31,7 +31,7 @@ Network = Annotated[str, Meta(pattern=r"^[0-9A-Fa-f.:]+/[0-9]{1,3}$")]
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class SettingProblem:
     """One thing wrong. `where` is `FILE:LINE`, `environment` or `command line`."""
 
     where: str
@@ -44,7 +44,7 @@ class Fault:
 class SettingsError(ValueError):
     """The settings cannot be used; `faults` lists everything that is wrong with them."""
 
-    def __init__(self, faults: list[Fault]) -> None:
+    def __init__(self, faults: list[SettingProblem]) -> None:
         super().__init__("\n".join(map(str, faults)))
         self.faults = faults
 

@@ -24,7 +24,7 @@ dialects, `zones.py` and `tzif.py` the zone data, and `intervals.py` intervals. 
 """
 
 from wheelsched.cron.counting import count_between
-from wheelsched.cron.expression import CronExpression, DstKind, parse
+from wheelsched.cron.expression import CronExpression, DstPolicy, parse
 from wheelsched.cron.instants import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
 from wheelsched.cron.intervals import count_every, last_every, next_every
 from wheelsched.cron.schedule_warnings import warnings
@@ -35,7 +35,7 @@ from wheelsched.cron.zones import Transition, Zone, ZoneData, changed_zones
 __all__ = [
     "LIST_MAX",
     "CronExpression",
-    "DstKind",
+    "DstPolicy",
     "Timing",
     "Transition",
     "Translation",

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-from wheelsched.cron.expression import CronExpression, DstKind
+from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.instants import reading_beyond
 from wheelsched.cron.matching import count_readings
 from wheelsched.cron.zones import CYCLE_S, Zone
@@ -24,7 +24,7 @@ def count_between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: i
     from_s, to_s = max(-(-from_ms // 1000), 0), -(-to_ms // 1000)
     if to_s <= from_s:
         return 0
-    count = _fixed_count if expression.kind is DstKind.FIXED_TIME else _interval_count
+    count = _fixed_count if expression.kind is DstPolicy.FIXED_TIME else _interval_count
     folded_s = zone.fold(from_s)
     from_s, to_s = from_s - folded_s, to_s - folded_s
     turn_from_s, turn_to_s = zone.cycle_from_s, zone.cycle_from_s + CYCLE_S

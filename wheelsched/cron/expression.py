@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron.calendar import LENGTHS, mask_index
-from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldSet, day_masks, fault, parse_field, quoted
+from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldValues, day_masks, fault, parse_field, quoted
 from wheelsched.cron.translation import extended_readings, looks_like_field, translate
 
 EXPRESSION_LENGTH_MAX: Final = 1_000
@@ -28,7 +28,7 @@ _TOKEN: Final = re.compile(r"[^ \t]+")
 _LENGTHS_OF: Final = {month: (28, 29) if month == 2 else (30,) if month in (4, 6, 9, 11) else (31,) for month in range(1, 13)}
 
 
-class DstKind(Enum):
+class DstPolicy(Enum):
     """How a cron expression behaves when DST skips or repeats a local time.
 
     `INTERVAL` follows elapsed time: a skipped time does not run, and a repeated time runs twice. It applies if the minute or hour field
@@ -51,7 +51,7 @@ class CronExpression:
 
     text: str
     resolved: str
-    kind: DstKind
+    kind: DstPolicy
     minutes: int = field(repr=False)
     hours: int = field(repr=False)
     months: tuple[int, ...] = field(repr=False)
@@ -104,7 +104,7 @@ def _parse(text: str, name: str | None) -> CronExpression:
     return _build(text, sets)
 
 
-def _build(text: str, sets: list[FieldSet]) -> CronExpression:
+def _build(text: str, sets: list[FieldValues]) -> CronExpression:
     minutes, hours, days, months, weekdays = sets
     allowed = _months(months.mask)
     masks = day_masks(days, weekdays)
@@ -114,7 +114,7 @@ def _build(text: str, sets: list[FieldSet]) -> CronExpression:
     return CronExpression(
         text=text,
         resolved=" ".join(part.resolved for part in sets),
-        kind=DstKind.INTERVAL if interval else DstKind.FIXED_TIME,
+        kind=DstPolicy.INTERVAL if interval else DstPolicy.FIXED_TIME,
         minutes=minutes.mask,
         hours=hours.mask,
         months=allowed,
@@ -195,7 +195,7 @@ def _too_many(words: list[str]) -> str:
     return f"the expression has {len(words)} fields; expected five: minute hour day-of-month month day-of-week"
 
 
-def _impossible(days: FieldSet, months: FieldSet, weekdays: FieldSet) -> NoReturn:
+def _impossible(days: FieldValues, months: FieldValues, weekdays: FieldValues) -> NoReturn:
     when = f"{DAY.name} {quoted(days.written)} in {MONTH.name} {quoted(months.written)}"
     if weekdays.written != "*":
         when += f" on day of week {quoted(weekdays.written)}"

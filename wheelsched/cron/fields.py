@@ -54,7 +54,7 @@ WEEKDAY: Final = Field("day of week", b"ws-cron-weekday", 0, 7, 6, 6, {name: num
 FIELDS: Final = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 
-class Rule(Enum):
+class DayRuleKind(Enum):
     """The kinds of `DayRule`. Each value is the rule's cron syntax."""
 
     BEFORE_LAST = "L-n"
@@ -71,7 +71,7 @@ class DayRule:
     `number` is the n in `L-n` and `nW`, or the weekday w in `wL` and `w#k`. `nth` is the k in `w#k`, the month's k-th such weekday.
     """
 
-    rule: Rule
+    rule: DayRuleKind
     number: int = 0
     nth: int = 0
 
@@ -82,26 +82,26 @@ class DayRule:
             return (first_weekday + day - 1) % 7
 
         match self.rule:
-            case Rule.BEFORE_LAST:
+            case DayRuleKind.BEFORE_LAST:
                 return max(0, length - self.number)
-            case Rule.NEAREST_WEEKDAY:
+            case DayRuleKind.NEAREST_WEEKDAY:
                 day = self.number
                 if day > length or weekday(day) not in (0, 6):
                     return day if day <= length else 0
                 if weekday(day) == 6:
                     return day - 1 if day > 1 else 3
                 return day + 1 if day < length else day - 2
-            case Rule.LAST_WEEKDAY:
+            case DayRuleKind.LAST_WEEKDAY:
                 return length - {6: 1, 0: 2}.get(weekday(length), 0)
-            case Rule.LAST:
+            case DayRuleKind.LAST:
                 return length - (weekday(length) - self.number) % 7
-            case Rule.NTH:
+            case DayRuleKind.NTH:
                 day = 1 + (self.number - first_weekday) % 7 + (self.nth - 1) * 7
                 return day if day <= length else 0
 
 
 @dataclass(frozen=True, slots=True)
-class FieldSet:
+class FieldValues:
     """The values that one parsed cron field matches.
 
     Bit n of `mask` is set for the value n, with weekday 7 stored as 0. `rules` add days that depend on the month, such as its last Friday.
@@ -119,7 +119,7 @@ class FieldSet:
         return self.written.startswith("*")
 
 
-def day_masks(days: FieldSet, weekdays: FieldSet) -> tuple[int, ...]:
+def day_masks(days: FieldValues, weekdays: FieldValues) -> tuple[int, ...]:
     """Combine the day-of-month and day-of-week fields into bit masks of the matching days of a month.
 
     There are 28 masks, one for each month length and first weekday, in the order of `calendar.mask_index`. A mask may be empty.
@@ -145,14 +145,14 @@ def _day_masks(days: int, day_rules: tuple[DayRule, ...], weekdays: int, weekday
     return tuple(masks)
 
 
-def parse_field(field: Field, text: str, column: int, name: str | None) -> FieldSet:
+def parse_field(field: Field, text: str, column: int, name: str | None) -> FieldValues:
     """Parse one cron field, whose `text` starts at `column` of the expression.
 
     The value of an `H` is hashed from `name`, the schedule's name. Raise `InvalidSchedule` with the field, value, allowed range and column.
     """
     if text.startswith("H") and (hashed := _HASHED.fullmatch(text)):
         resolved, mask = _hashed(field, hashed, column, name)
-        return FieldSet(text, resolved, column, mask)
+        return FieldValues(text, resolved, column, mask)
     mask, rules = 0, []
     for item, at in _items(text, column):
         rule = _day_rule(field, item, at)
@@ -160,7 +160,7 @@ def parse_field(field: Field, text: str, column: int, name: str | None) -> Field
             rules.append(rule)
         else:
             mask |= _mask(field, _item_values(field, item, at))
-    return FieldSet(text, text, column, mask, tuple(rules))
+    return FieldValues(text, text, column, mask, tuple(rules))
 
 
 def _items(text: str, column: int) -> Iterator[tuple[str, int]]:
@@ -285,17 +285,17 @@ def _day_rule(field: Field, item: str, column: int) -> DayRule | None:
     """Parse an item such as `L`, `15W` or `MON#2`, whose day depends on the month. Return None for any other item."""
     if field is DAY and (found := _DAY_RULES.fullmatch(item)):
         if found["last_weekday"]:
-            return DayRule(Rule.LAST_WEEKDAY)
+            return DayRule(DayRuleKind.LAST_WEEKDAY)
         if found["nearest"]:
-            return DayRule(Rule.NEAREST_WEEKDAY, _within(field, item, int(found["nearest"]), 1, 31, column))
+            return DayRule(DayRuleKind.NEAREST_WEEKDAY, _within(field, item, int(found["nearest"]), 1, 31, column))
         if found["before_last"]:
-            return DayRule(Rule.BEFORE_LAST, _within(field, item, int(found["before_last"]), 1, 30, column))
-        return DayRule(Rule.BEFORE_LAST)
+            return DayRule(DayRuleKind.BEFORE_LAST, _within(field, item, int(found["before_last"]), 1, 30, column))
+        return DayRule(DayRuleKind.BEFORE_LAST)
     if field is WEEKDAY and (found := _WEEKDAY_RULES.fullmatch(item)):
         weekday = _value(field, found["weekday"], column, item) % 7
         if found["nth"] is None:
-            return DayRule(Rule.LAST, weekday)
-        return DayRule(Rule.NTH, weekday, _within(field, item, int(found["nth"]), 1, 5, column))
+            return DayRule(DayRuleKind.LAST, weekday)
+        return DayRule(DayRuleKind.NTH, weekday, _within(field, item, int(found["nth"]), 1, 5, column))
     return None
 
 

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from wheelsched.cron.calendar import YEARS_MAX, text_of
-from wheelsched.cron.expression import CronExpression, DstKind
+from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.matching import next_reading, previous_reading
 from wheelsched.cron.zones import CYCLE_S, Zone
 
@@ -37,7 +37,7 @@ def next_after(expression: CronExpression, zone: Zone, after_ms: int) -> int | N
     """
     after_s = after_ms // 1000
     folded_s = zone.fold(after_s)
-    if expression.kind is DstKind.FIXED_TIME:
+    if expression.kind is DstPolicy.FIXED_TIME:
         found_s: int | None = instant_of(zone, next_reading(expression, reading_beyond(zone, after_s - folded_s)))
     else:
         found_s = _next_interval(expression, zone, after_s - folded_s)
@@ -53,7 +53,7 @@ def last_before(expression: CronExpression, zone: Zone, before_ms: int) -> int |
     until_s = -(-before_ms // 1000) - 1
     if until_s < 0:
         return None
-    if expression.kind is DstKind.FIXED_TIME:
+    if expression.kind is DstPolicy.FIXED_TIME:
         folded_s = zone.fold(until_s - _LOOK_BACK_S)
         found_s: int | None = instant_of(zone, previous_reading(expression, reading_beyond(zone, until_s - folded_s) - 1)) + folded_s
     else:
@@ -116,7 +116,7 @@ def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | 
     """
     at_s = at_ms // 1000
     reading = (at_s + zone.offset_s(at_s)) // 60
-    if expression.kind is DstKind.INTERVAL or next_reading(expression, reading) == reading:
+    if expression.kind is DstPolicy.INTERVAL or next_reading(expression, reading) == reading:
         return None
     folded_s = zone.fold(at_s)
     nominal = next_reading(expression, reading_beyond(zone, at_s - folded_s - 1))
@@ -147,7 +147,7 @@ def instant_of(zone: Zone, reading: int) -> int:
 
 
 def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int | None:
-    """Return the first run after `after_s` of an expression that follows elapsed time (`DstKind.INTERVAL`), or None.
+    """Return the first run after `after_s` of an expression that follows elapsed time (`DstPolicy.INTERVAL`), or None.
 
     The calendar and the zone repeat every 400 years, so a whole cycle without a run means that there is none.
     """
@@ -177,7 +177,7 @@ def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int)
 
 
 def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int | None:
-    """Return the last run at or before `until_s` of an expression that follows elapsed time (`DstKind.INTERVAL`), or None.
+    """Return the last run at or before `until_s` of an expression that follows elapsed time (`DstPolicy.INTERVAL`), or None.
 
     The search goes back one 400-year calendar cycle at a time, and almost always ends in the first.
     """

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from wheelsched.cron.calendar import text_of
-from wheelsched.cron.expression import CronExpression, DstKind
+from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.instants import next_after
 from wheelsched.cron.matching import next_reading
@@ -63,11 +63,11 @@ def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> It
     others = " (and other times in that transition)" if next_reading(expression, first + 1) < high else ""
     at = f"{text_of(first)}{others}"
     clock = f"as clocks in {zone.name} go from {_time(change.reading_before)} to {_time(change.reading_after)}"
-    if change.is_gap and expression.kind is DstKind.FIXED_TIME:
+    if change.is_gap and expression.kind is DstPolicy.FIXED_TIME:
         yield f"{at} does not exist, {clock}; it runs at {text_of(change.reading_after)} instead"
     elif change.is_gap:
         yield f"{at} does not exist, {clock}; that run is skipped (without * in the minute and hour, it would run right after)"
-    elif expression.kind is DstKind.FIXED_TIME:
+    elif expression.kind is DstPolicy.FIXED_TIME:
         yield f"{at} occurs twice, {clock}; it runs the first time only"
     else:
         yield f"{at} occurs twice, {clock}; it runs both times (without * in the minute and hour, it would run once)"
@@ -76,9 +76,9 @@ def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> It
 def _goes_on_evenly(expression: CronExpression, shift_minutes: int) -> bool:
     """Return whether the runs stay evenly spaced when DST shifts the clock by `shift_minutes`, so that no warning is needed.
 
-    This is true if the shift is whole hours, and the expression follows elapsed time (`DstKind.INTERVAL`) and matches every hour.
+    This is true if the shift is whole hours, and the expression follows elapsed time (`DstPolicy.INTERVAL`) and matches every hour.
     """
-    return expression.kind is DstKind.INTERVAL and expression.hours == _HOURS_ALL and shift_minutes % 60 == 0
+    return expression.kind is DstPolicy.INTERVAL and expression.hours == _HOURS_ALL and shift_minutes % 60 == 0
 
 
 def _time(reading: int) -> str:

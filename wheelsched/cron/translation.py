@@ -128,7 +128,7 @@ def _unwrap(field: Field, item: str) -> str | None:
 
 
 @dataclass(frozen=True, slots=True)
-class FieldInterpretation:
+class DialectInterpretation:
     """One interpretation of a cron expression that has six or seven fields, according to one dialect.
 
     `cron` is the result in our five fields, and `dropped` names the fields that were removed. `lost` describes what five fields cannot
@@ -144,19 +144,19 @@ class FieldInterpretation:
         return f"if it is from {self.dialect}, drop {self.dropped} and write '{self.cron}'" + (f" ({self.lost})" if self.lost else "")
 
 
-def extended_readings(parts: Sequence[str]) -> list[FieldInterpretation]:
+def extended_readings(parts: Sequence[str]) -> list[DialectInterpretation]:
     """Return each distinct interpretation that the well-known cron dialects give to an expression of six or seven fields.
 
     More than one result means that the expression is ambiguous.
     """
-    readings: dict[tuple[str, str], FieldInterpretation] = {}
+    readings: dict[tuple[str, str], DialectInterpretation] = {}
     for dialect, dropped, fields, second, year in _layouts(list(parts)):
         translated = [translate_field(field, text)[0] for field, text in zip(FIELDS, fields, strict=True)]
         if not _YEAR.fullmatch(year) or not _are_valid([second, *translated], (FIELDS[0], *FIELDS)):
             continue
         lost = [] if _ZERO.fullmatch(second) else [f"this loses the seconds {quoted(second)}: use every_s for less than a minute"]
         lost += [] if year in ("*", "?") else [f"use start_at and end_at for the year {quoted(year)}"]
-        reading = FieldInterpretation(dialect, dropped, " ".join(translated), ", and ".join(lost))
+        reading = DialectInterpretation(dialect, dropped, " ".join(translated), ", and ".join(lost))
         readings.setdefault((reading.cron, reading.lost), reading)
     return list(readings.values())
 

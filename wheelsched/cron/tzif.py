@@ -30,7 +30,7 @@ class ZoneFile:
 
 
 @dataclass(frozen=True, slots=True)
-class RuleDate:
+class DstTransitionDate:
     """The yearly date and local time of a DST transition.
 
     `form` is M (a weekday in a week of a month), J (day 1-365, not counting February 29) or N (day 0-365).
@@ -64,8 +64,8 @@ class FooterRule:
 
     standard_s: int
     daylight_s: int
-    starts: RuleDate
-    ends: RuleDate
+    starts: DstTransitionDate
+    ends: DstTransitionDate
 
     def changes(self, year: int) -> tuple[Change, Change]:
         """Return the year's two transitions in time order. In the southern hemisphere, the end of DST comes first."""
@@ -120,14 +120,14 @@ def parse_footer(footer: str) -> FooterRule | None:
     return FooterRule(standard_s, daylight_s, _rule_date(starts, starts_at), _rule_date(ends, ends_at))
 
 
-def _rule_date(text: str, time: str | None) -> RuleDate:
+def _rule_date(text: str, time: str | None) -> DstTransitionDate:
     time_s = _seconds(time) if time else 2 * 3_600
     if text.startswith("M"):
         month, week, day = map(int, text[1:].split("."))
-        return RuleDate("M", month, week, day, time_s)
+        return DstTransitionDate("M", month, week, day, time_s)
     if text.startswith("J"):
-        return RuleDate("J", 0, 0, int(text[1:]), time_s)
-    return RuleDate("N", 0, 0, int(text), time_s)
+        return DstTransitionDate("J", 0, 0, int(text[1:]), time_s)
+    return DstTransitionDate("N", 0, 0, int(text), time_s)
 
 
 def _seconds(text: str) -> int:

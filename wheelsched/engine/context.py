@@ -12,7 +12,7 @@ from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
 from wheelsched.engine.blobs import free_blobs, keep_blobs
 from wheelsched.engine.entry_writes import Transaction
-from wheelsched.engine.job_key_index import JobKeyIndex
+from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditRow, Author
 from wheelsched.model.commands import Create, Reply
@@ -99,12 +99,12 @@ class ApplyContext:
         # The states that the fast path has encoded, by tenant, so that the feed need not encode them again.
         self.encoded: dict[str, list[bytes]] = {}
         self.wants_fire = False  # set when a job becomes due in a way that the leader could not foresee when it proposed the entry
-        self.touched_keys: JobKeyIndex | None = None
+        self.touched_keys: JobKeyIndexUpdater | None = None
 
-    def key_index(self) -> JobKeyIndex:
-        """Return this log entry's `JobKeyIndex`, which tracks the unfinished jobs of each job key. It is created on first use."""
+    def key_index(self) -> JobKeyIndexUpdater:
+        """Return this log entry's `JobKeyIndexUpdater`, which tracks the unfinished jobs of each job key. It is created on first use."""
         if self.touched_keys is None:
-            self.touched_keys = JobKeyIndex(self.txn)
+            self.touched_keys = JobKeyIndexUpdater(self.txn)
         return self.touched_keys
 
     def new_serial(self, job_id: bytes, order: int = 0) -> int:

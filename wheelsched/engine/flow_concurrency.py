@@ -4,7 +4,7 @@ A flow has no lease for the dispatcher to count, so the state machine keeps the 
 slot when it starts and gives it back when it ends. Slots are counted even without a limit, because one that is set later must see them.
 A flow that finds no free slot is parked at the stage `FLOW_PARKED`, without a timer, in the order of its `fire_at` and creation.
 
-schedules   group g schedule_id                 `SlotCounts`, while the schedule has running or parked flows
+schedules   group g schedule_id                 `FlowRunCounts`, while the schedule has running or parked flows
 schedules   group g schedule_id r job_id        empty: this flow holds a slot
 schedules   group g schedule_id w place         empty: this flow is parked
 """
@@ -27,7 +27,7 @@ _WAKE_MAX: Final = 2
 _NO_LIMIT: Final = 1 << 62
 
 
-class SlotCounts(msgspec.Struct, array_like=True, gc=False):
+class FlowRunCounts(msgspec.Struct, array_like=True, gc=False):
     """How many flows of one schedule are running, and how many are parked (due, but waiting because of `max_concurrency`).
 
     `first_place` is a lower bound on the sort keys of the parked flows, which lets a scan skip the deleted rows before it.
@@ -38,21 +38,21 @@ class SlotCounts(msgspec.Struct, array_like=True, gc=False):
     first_place: bytes = b""
 
 
-_decode_counts: Final = msgspec.msgpack.Decoder(SlotCounts).decode
+_decode_counts: Final = msgspec.msgpack.Decoder(FlowRunCounts).decode
 
 
-def slots_of(context: ApplyContext, flow: JobState) -> FlowSlots | None:
-    """Return the `FlowSlots` that enforce `max_concurrency` for this flow's schedule, or None if the job is not a schedule's flow.
+def slots_of(context: ApplyContext, flow: JobState) -> FlowRunSemaphore | None:
+    """Return the `FlowRunSemaphore` that enforce `max_concurrency` for this flow's schedule, or None if the job is not a schedule's flow.
 
     The result is also None before format 2, which introduced slots.
     """
     run = flow.run
     if run is None or not run.flow or not run.schedule_id or context.group_state.format < 2:
         return None
-    return FlowSlots(context, flow.tenant, run.schedule, run.schedule_id)
+    return FlowRunSemaphore(context, flow.tenant, run.schedule, run.schedule_id)
 
 
-class FlowSlots:
+class FlowRunSemaphore:
     """A stored semaphore for one schedule's `max_concurrency`: each running flow holds a slot, and "parked" flows wait for one.
 
     Every method reads and writes the transaction, so nothing here can become stale.
@@ -129,9 +129,9 @@ class FlowSlots:
     def _parked_key(self, place: bytes) -> bytes:
         return self._key + b"w" + place
 
-    def _counts(self) -> SlotCounts:
+    def _counts(self) -> FlowRunCounts:
         row = self._context.txn.get(keys.SCHEDULES, self._key)
-        return SlotCounts() if row is None else _decode_counts(row_body(row))
+        return FlowRunCounts() if row is None else _decode_counts(row_body(row))
 
-    def _store(self, counts: SlotCounts) -> None:
+    def _store(self, counts: FlowRunCounts) -> None:
         self._context.txn.put(keys.SCHEDULES, self._key, FORMAT + encode_body(counts) if counts.running or counts.parked else None)

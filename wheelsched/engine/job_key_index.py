@@ -16,7 +16,7 @@ from wheelsched.model.states import LEASED
 _PASSED_MAX: Final = 8
 
 
-class JobKeyIndex:
+class JobKeyIndexUpdater:
     """One log entry's view of the index from job keys to their unfinished jobs. It buffers each key's summary row until `finish`."""
 
     def __init__(self, txn: Transaction) -> None:

@@ -10,7 +10,7 @@ from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.engine.purge import forget_finished
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
-from wheelsched.model.commands import DropQueue, PauseQueue, PutQueue, RecordAudit, ReleaseHold, Reply, WipeQueue
+from wheelsched.model.commands import DropQueue, PauseQueue, PurgeQueueRemnants, PutQueue, RecordAudit, ReleaseHold, Reply
 from wheelsched.model.effects import HoldReleased, QueueChanged, QueueDropped
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import QueueSettings, decode_done, decode_queue, encode_row
@@ -48,7 +48,7 @@ def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
     return Reply()
 
 
-def wipe_queue(context: ApplyContext, command: WipeQueue) -> Reply:
+def wipe_queue(context: ApplyContext, command: PurgeQueueRemnants) -> Reply:
     """Delete the rows that a queue's former jobs have left in this group. The reply's `count` is the number of tombstones deleted.
 
     Tombstones hold the idempotency keys of discarded jobs, and at most `command.limit` of them are deleted. So is the row that records, for

@@ -266,7 +266,7 @@ class DropQueue(Command, frozen=True, tag="-queue"):
     author: Author = NOBODY
 
 
-class WipeQueue(Command, frozen=True, tag="wipe-queue"):
+class PurgeQueueRemnants(Command, frozen=True, tag="wipe-queue"):
     """Delete the rows that a queue's former jobs have left in one data group. This command needs format 2.
 
     Those are up to `limit` tombstones of discarded jobs, and the row that records when the queue last started a job.
@@ -338,7 +338,7 @@ class ProcessOccurrence(Command, frozen=True, tag="O"):
     decided_ms: int = 0  # all occurrences up to this time are decided by this command
 
 
-class DecideAhead(Command, frozen=True, tag="ahead"):
+class DecideOccurrenceEarly(Command, frozen=True, tag="ahead"):
     """Decide ahead of its time that a schedule's occurrence at `at_ms` will run, and create the job for the one after it (format 2)."""
 
     tenant: str
@@ -594,12 +594,12 @@ AnyCommand = (
     | PutQueue
     | PauseQueue
     | DropQueue
-    | WipeQueue
+    | PurgeQueueRemnants
     | PutSchedule
     | DropSchedule
     | PauseSchedule
     | ProcessOccurrence
-    | DecideAhead
+    | DecideOccurrenceEarly
     | ApplyZoneUpdate
     | StartRun
     | Backfill

@@ -74,7 +74,7 @@ class MissedRunCreated(msgspec.Struct, frozen=True, gc=False):
     """A schedule created a run for an occurrence that it had missed, for example during an outage."""
 
 
-class CancelDeferred(msgspec.Struct, frozen=True, gc=False):
+class OverlapCancelDeferred(msgspec.Struct, frozen=True, gc=False):
     """A cancellation was deferred, and the leader must now propose `command`.
 
     The policy `overlap: replace` cancels a schedule's earlier runs. It defers some of them to limit the work of one command.
@@ -129,7 +129,7 @@ Effect = (
     | ScheduleChanged
     | OccurrencesSkipped
     | MissedRunCreated
-    | CancelDeferred
+    | OverlapCancelDeferred
     | HoldReleased
     | Promoted
     | FormatRaised

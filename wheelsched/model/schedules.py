@@ -140,7 +140,7 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     skip_days: tuple[int, ...] = ()  # sorted days since 1970 without runs, in its zone
 
 
-class RunAhead(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class EarlyDecidedRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A schedule's occurrence that was turned into an ordinary waiting job shortly before it was due ("decided ahead").
 
     `decided_ms` and `covered_ms` are the earlier values of those fields of `Course`, kept so that the decision can be undone.
@@ -180,7 +180,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     skip_count: int = 0
     skip_reason: int = 0
     first_from_ms: int = -1  # where the interval of the first run begins
-    ahead: RunAhead | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
+    ahead: EarlyDecidedRun | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
 
     def note_time(self, now_ms: int) -> bool:
         """If the run in `ahead`, which was decided before its time, is due by `now_ms`, record it as the last run and clear `ahead`.

@@ -23,7 +23,7 @@ from wheelsched.cluster.membership.table import MemberTable
 from wheelsched.cluster.promotion.coordinator import ForcedPromotion
 from wheelsched.cluster.promotion.participant import PromotionParticipant
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.peer_outbox import NoPeers
+from wheelsched.cluster.replication.peer_outbox import NullPeerSender
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
@@ -41,7 +41,7 @@ from wheelsched.node.node import Node
 from wheelsched.node.peer_handler import PeerHandler
 from wheelsched.node.virtual_time import CLOCK_KEY
 from wheelsched.raft import make_configuration
-from wheelsched.runtime.clock import GuardedClock, OffsetClock, RealClock, VirtualClock
+from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
@@ -100,7 +100,7 @@ async def open_alone(
                 RaftLog(opened, groups),
                 clock,
                 rng,
-                NoPeers(),
+                NullPeerSender(),
                 SINGLE_NODE_ID,
                 groups,
                 first_configuration=lambda _group: make_configuration((SINGLE_NODE_ID,)),
@@ -126,7 +126,7 @@ async def open_alone(
 
 async def open_member(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
     """Open a cluster member: connect to its peers, bootstrap the cluster if it is new, check the clock, and start the node."""
-    clock, rng = GuardedClock(open_real_clock(settings)), random.SystemRandom()
+    clock, rng = JumpGuardedClock(open_real_clock(settings)), random.SystemRandom()
     metrics = Metrics(version=__version__)
     store = open_store(settings, metrics)
     running: asyncio.Task[None] | None = None

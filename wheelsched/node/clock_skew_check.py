@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import structlog
 
 from wheelsched.cluster.transport import ClockOffsets
-from wheelsched.runtime.clock import GuardedClock
+from wheelsched.runtime.clock import JumpGuardedClock
 
 # The longest wait at start-up for a peer's clock. Pings go out as soon as a peer connects, so a longer silence means it is down.
 SETTLE_MS = 10_000
@@ -26,7 +26,7 @@ class ClockGuard:
     lead.
     """
 
-    clock: GuardedClock
+    clock: JumpGuardedClock
     offsets: ClockOffsets
     is_off: bool = False
 

@@ -22,7 +22,7 @@ from wheelsched.model.formats import offered_format
 from wheelsched.model.rows import JobState
 from wheelsched.node.clock_skew_check import ClockGuard
 from wheelsched.node.format_upgrade import FormatUpgrade
-from wheelsched.node.virtual_time import TimedWork, VirtualTimeDriver
+from wheelsched.node.virtual_time import VirtualClockTask, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
 from wheelsched.runtime.loop_lag import LoopLag
@@ -38,7 +38,7 @@ from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.callbacks.target_health import TargetHealthService
-from wheelsched.services.diagnostics.dead_letters import DeadLetterGroups
+from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
 from wheelsched.services.diagnostics.job_search import JobSearch
 from wheelsched.services.diagnostics.overview import OverviewService
 from wheelsched.services.diagnostics.recent_jobs import RecentJobs
@@ -60,7 +60,7 @@ from wheelsched.services.tenants.service import TenantService
 from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.workers import WorkerRegistry
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 # Renders a finished job as a line of the archive. The API defines that format, so the caller passes it down.
 ArchiveLine = Callable[[JobService, JobState], bytes]
@@ -117,7 +117,7 @@ class Components:
         settings, store, clock, rng, metrics, network = self.settings, self.store, self.clock, self.rng, self.metrics, self.network
         self.clock_is_virtual = isinstance(clock, VirtualClock)
         self.group_count = settings.cluster.group_count
-        self.heads = ScanBounds(store)
+        self.heads = FirstLiveKeyCache(store)
         self.files = FileWatcher()
         self.lag = LoopLag()
         self.membership: MembershipService | None = None  # set by `Node.join` before a cluster member runs
@@ -186,7 +186,7 @@ class Components:
         self.recent_jobs = RecentJobs(store, jobs, leaders)
         self.job_search = JobSearch(store, dispatcher.queues, jobs, leaders)
         self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
-        self.dead_letters = DeadLetterGroups(dispatcher, jobs, queues, leaders)
+        self.dead_letters = DeadLetterGrouper(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(
             store,
             dispatcher,
@@ -205,9 +205,9 @@ class Components:
         feed_retention = FeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
         timed = (
-            TimedWork(self.blobs.run_once),
-            TimedWork(feed_retention.run_once, feed_retention.stops),
-            TimedWork(self.quotas.forget_counts),
+            VirtualClockTask(self.blobs.run_once),
+            VirtualClockTask(feed_retention.run_once, feed_retention.stops),
+            VirtualClockTask(self.quotas.forget_counts),
         )
         self.time_travel = VirtualTimeDriver(clock, store, dispatcher, timed)
         # Each entry runs as a named task for as long as the node does. If one raises, the node stops.

@@ -22,7 +22,7 @@ from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.places import PlacePicker
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
 from wheelsched.core.errors import Unavailable
-from wheelsched.core.ids import PartitionPicker, new_job_id
+from wheelsched.core.ids import StickyJobIdGenerator, new_job_id
 from wheelsched.core.settings import LimitSettings
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, Author
@@ -55,7 +55,7 @@ class Node(Components):
             self.settings, self.replicas, (*range(self.group_count), keys.META_GROUP), self.clock, release=__version__, health=self.health
         )
         self._draining = False
-        self._partition_picker = PartitionPicker(self.rng)
+        self._partition_picker = StickyJobIdGenerator(self.rng)
         self._places = PlacePicker(
             self.replicas, self.dispatcher.led, self.group_count, self.clock, self.rng, processes=self.settings.cluster.processes
         )

@@ -19,7 +19,7 @@ CLOCK_KEY: Final = b"C"  # key in raft_meta that stores the virtual clock's last
 STANDSTILL_STEPS_MAX: Final = 100_000
 
 
-class TimedWork(NamedTuple):
+class VirtualClockTask(NamedTuple):
     """Periodic work outside the dispatcher that a virtual clock has to drive.
 
     Args:
@@ -34,7 +34,7 @@ class TimedWork(NamedTuple):
 class VirtualTimeDriver:
     """Moves a node's virtual clock forward on request, and returns only when all work that fell due is done."""
 
-    def __init__(self, clock: Clock, store: Store, dispatcher: Dispatcher, timed: Sequence[TimedWork]) -> None:
+    def __init__(self, clock: Clock, store: Store, dispatcher: Dispatcher, timed: Sequence[VirtualClockTask]) -> None:
         self._clock = clock
         self._store = store
         self._dispatcher = dispatcher
@@ -62,7 +62,7 @@ class VirtualTimeDriver:
             await self._go_to(clock, clock.wall_ms())
 
     async def _go_to(self, clock: VirtualClock, to_ms: int) -> None:
-        """Advance the clock to `to_ms`, stopping to run the dispatcher whenever it has something due. Then run each `TimedWork` once."""
+        """Advance the clock to `to_ms`, stopping to run the dispatcher whenever it has something due. Then run each `VirtualClockTask` once."""
         await self._dispatcher.run_once()
         steps = 0
         while (next_ms := self._dispatcher.next_event_ms()) is not None and next_ms <= to_ms:

@@ -23,7 +23,7 @@ It implements pre-vote, check-quorum, joint consensus, learners and ReadIndex. "
 Read `raft.py` first, then `leadership.py`. `log.py`, `quorum.py`, `configuration.py` and `progress.py` can each be read alone.
 """
 
-from wheelsched.raft.config import RaftConfig, ReadMode, TimeoutSource
+from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig, ReadMode
 from wheelsched.raft.configuration import (
     Change,
     ChangeKind,
@@ -57,10 +57,10 @@ from wheelsched.raft.messages import (
     is_sound,
     make_entry,
 )
-from wheelsched.raft.progress import PeerState
+from wheelsched.raft.progress import ReplicationMode
 from wheelsched.raft.raft import Raft
 from wheelsched.raft.reads import ReadResult
-from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, RestoredState, Role, Verdict
+from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, RequestVerdict, RestoredState, Role
 
 __all__ = [
     "AnyMessage",
@@ -71,6 +71,7 @@ __all__ = [
     "ConfChange",
     "ConfChangeMode",
     "Configuration",
+    "ElectionTimeoutRng",
     "Entry",
     "EntryKind",
     "HardState",
@@ -78,7 +79,6 @@ __all__ = [
     "HeartbeatResponse",
     "InstallSnapshot",
     "LogReader",
-    "PeerState",
     "PeerStatus",
     "PreVoteRequest",
     "PreVoteResponse",
@@ -89,11 +89,11 @@ __all__ = [
     "ReadMode",
     "ReadResult",
     "Ready",
+    "ReplicationMode",
+    "RequestVerdict",
     "RestoredState",
     "Role",
     "TimeoutNow",
-    "TimeoutSource",
-    "Verdict",
     "VoteRequest",
     "VoteResponse",
     "decode_change",

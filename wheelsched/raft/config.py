@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Protocol
 
 
-class TimeoutSource(Protocol):
+class ElectionTimeoutRng(Protocol):
     """The random source for election timeouts, such as `random.Random`.
 
     A custom source can give each voter its own range of timeouts (Raft thesis 9.5).

@@ -28,10 +28,10 @@ from wheelsched.raft.messages import (
 from wheelsched.raft.progress import PROBE, REPLICATE, SNAPSHOT, InflightWindow, Progress
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 from wheelsched.raft.reads import ReadResult, WaitingReads
-from wheelsched.raft.ready import ACCEPTED, Verdict
+from wheelsched.raft.ready import ACCEPTED, RequestVerdict
 
 
-class RaftCore(Protocol):
+class RaftCoreProtocol(Protocol):
     """The part of `Raft` that a `Leadership` uses. It is declared here so that this module need not import `raft.py`."""
 
     node_id: int
@@ -73,7 +73,7 @@ class Leadership:
         "uncommitted_bytes",
     )
 
-    def __init__(self, raft: RaftCore) -> None:
+    def __init__(self, raft: RaftCoreProtocol) -> None:
         self._raft = raft
         self._config = raft.config
         self._heartbeat_elapsed = self._quorum_elapsed = self._transfer_elapsed = 0
@@ -111,35 +111,35 @@ class Leadership:
 
     # ---- requests
 
-    def propose(self, payloads: Sequence[bytes]) -> Verdict:
+    def propose(self, payloads: Sequence[bytes]) -> RequestVerdict:
         if self.transferee or self._raft.node_id not in self.peers:
-            return Verdict.DROPPED
+            return RequestVerdict.DROPPED
         size = sum(map(len, payloads))
         limit = self._config.max_uncommitted
         # Any size is accepted if nothing is uncommitted; otherwise a large entry could never be proposed.
         if limit and self.uncommitted_bytes and self.uncommitted_bytes + size > limit:
-            return Verdict.DROPPED
+            return RequestVerdict.DROPPED
         self.uncommitted_bytes += size
         self._append(COMMANDS, payloads)
         return ACCEPTED
 
-    def propose_note(self, payload: bytes) -> Verdict:
+    def propose_note(self, payload: bytes) -> RequestVerdict:
         if self.transferee or self._raft.node_id not in self.peers:
-            return Verdict.DROPPED
+            return RequestVerdict.DROPPED
         self._append(EntryKind.EMPTY, (payload,))
-        return Verdict.ACCEPTED
+        return RequestVerdict.ACCEPTED
 
-    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode) -> Verdict:
+    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode) -> RequestVerdict:
         if self.transferee:
-            return Verdict.DROPPED
+            return RequestVerdict.DROPPED
         if self._raft.applied_index < self.pending_conf_index:
-            return Verdict.REFUSED
+            return RequestVerdict.REFUSED
         try:
             change = plan(self._raft.configuration, changes, mode)
         except ChangeRefused:
-            return Verdict.REFUSED
+            return RequestVerdict.REFUSED
         self._append_change(change)
-        return Verdict.ACCEPTED
+        return RequestVerdict.ACCEPTED
 
     def _append_change(self, change: ConfChange) -> None:
         self.pending_conf_index = self._raft.log.last_index + 1
@@ -158,13 +158,13 @@ class Leadership:
         self.beat_due = True
         self._answer_reads()
 
-    def transfer(self, to: int) -> Verdict:
+    def transfer(self, to: int) -> RequestVerdict:
         """Bring a voter up to date, then tell it to campaign (thesis 3.10). Naming the leader itself cancels a transfer."""
         if to == self._raft.node_id:
             self._end_transfer()
-            return Verdict.REFUSED
+            return RequestVerdict.REFUSED
         if to == self.transferee or not self._raft.configuration.is_voter(to):
-            return Verdict.REFUSED
+            return RequestVerdict.REFUSED
         self.transferee = to
         self._transfer_elapsed = 0
         peer = self.peers[to]
@@ -172,7 +172,7 @@ class Leadership:
             self._order_campaign(to)
         else:
             self._send_append(to, peer, allow_empty=True)
-        return Verdict.ACCEPTED
+        return RequestVerdict.ACCEPTED
 
     def _order_campaign(self, to: int) -> None:
         # The target can now be elected even though every voter has just heard from this leader. The order may be delayed for any time, so

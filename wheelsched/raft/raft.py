@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from wheelsched.raft.config import RaftConfig, TimeoutSource
+from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig
 from wheelsched.raft.configuration import Change, ChangeRefused, ConfChange, ConfChangeMode, Configuration
 from wheelsched.raft.errors import fault
 from wheelsched.raft.leadership import Leadership
@@ -30,7 +30,7 @@ from wheelsched.raft.messages import (
 )
 from wheelsched.raft.quorum import VoteResult, vote_result
 from wheelsched.raft.reads import ReadResult
-from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, RestoredState, Role, Verdict
+from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, RequestVerdict, RestoredState, Role
 
 
 class Raft:
@@ -67,7 +67,7 @@ class Raft:
     )
 
     def __init__(
-        self, node_id: int, config: RaftConfig, restored: RestoredState, rng: TimeoutSource, *, reader: LogReader | None = None
+        self, node_id: int, config: RaftConfig, restored: RestoredState, rng: ElectionTimeoutRng, *, reader: LogReader | None = None
     ) -> None:
         self.node_id = node_id
         self.config = config
@@ -121,35 +121,35 @@ class Raft:
         if self._may_campaign():
             self._campaign()
 
-    def propose(self, payloads: Sequence[bytes]) -> Verdict:
+    def propose(self, payloads: Sequence[bytes]) -> RequestVerdict:
         """Append one entry for each payload, or none at all. The verdict says whether they were appended, not whether they commit."""
         assert payloads, "nothing proposed"
-        return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
+        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
 
-    def propose_note(self, payload: bytes) -> Verdict:
+    def propose_note(self, payload: bytes) -> RequestVerdict:
         """Append a no-op entry that carries `payload`, such as a checksum of the leader's state for the replicas to compare.
 
         The entry holds no commands, so a replica that does not understand the payload ignores it.
         """
-        return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
+        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
-    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> Verdict:
+    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> RequestVerdict:
         """Propose a membership change; an empty list leaves the joint configuration. Nothing is appended unless it is accepted."""
-        return Verdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
+        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
 
-    def read_index(self, ctx: object) -> Verdict:
+    def read_index(self, ctx: object) -> RequestVerdict:
         """Request the index at which a linearizable read may be served.
 
         The index arrives in a later `Ready`, unless leadership is lost first. `ctx` identifies the read, and is returned with the index.
         """
         if self.leadership is None:
-            return Verdict.NOT_LEADER
+            return RequestVerdict.NOT_LEADER
         self.leadership.read(ctx)
-        return Verdict.ACCEPTED
+        return RequestVerdict.ACCEPTED
 
-    def transfer(self, to: int) -> Verdict:
+    def transfer(self, to: int) -> RequestVerdict:
         """Start to transfer the leadership to another voter. The attempt is abandoned after one election timeout."""
-        return Verdict.NOT_LEADER if self.leadership is None else self.leadership.transfer(to)
+        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.transfer(to)
 
     def forget_leader(self) -> None:
         """Treat the leader as gone, so that this follower may vote at once. The term and the election timer do not change."""

@@ -11,7 +11,7 @@ import msgspec
 
 from wheelsched.raft.configuration import Configuration
 from wheelsched.raft.messages import AnyMessage, Entry, InstallSnapshot
-from wheelsched.raft.progress import PeerState
+from wheelsched.raft.progress import ReplicationMode
 from wheelsched.raft.reads import ReadResult
 
 
@@ -24,7 +24,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-class Verdict(StrEnum):
+class RequestVerdict(StrEnum):
     """The Raft core's response to a request. Only an `ACCEPTED` request had any effect."""
 
     ACCEPTED = "accepted"
@@ -33,7 +33,7 @@ class Verdict(StrEnum):
     NOT_LEADER = "not_leader"
 
 
-ACCEPTED: Final = Verdict.ACCEPTED  # a module constant is faster to look up than an enum member
+ACCEPTED: Final = RequestVerdict.ACCEPTED  # a module constant is faster to look up than an enum member
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
@@ -96,7 +96,7 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 class PeerStatus:
     """An immutable copy of the leader's `Progress` for one peer."""
 
-    state: PeerState
+    state: ReplicationMode
     match: int
     next: int
     paused: bool

@@ -60,7 +60,7 @@ class OffsetClock(RealClock):
         return super().wall_ms() + self._offset_ms
 
 
-class GuardedClock:
+class JumpGuardedClock:
     """A clock that ignores a sudden forward leap of the wall time until other nodes confirm it.
 
     After a leap, its wall time continues at the pace of the monotonic clock until `believe` is called. Cluster nodes use it because a job
@@ -114,7 +114,7 @@ def machine_wall_ms(clock: Clock) -> int:
 
     If nodes reported their guarded time and NTP stepped all their clocks forward, each would wait for the others to accept the leap first.
     """
-    return clock.machine_wall_ms() if isinstance(clock, GuardedClock) else clock.wall_ms()
+    return clock.machine_wall_ms() if isinstance(clock, JumpGuardedClock) else clock.wall_ms()
 
 
 class VirtualClock:

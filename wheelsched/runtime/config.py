@@ -26,7 +26,16 @@ from msgspec import inspect
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import parse_instant, to_rfc_3339
 from wheelsched.core.processes import process_errors
-from wheelsched.core.settings import AuthSettings, Fault, Settings, SettingsError, own_address, peer_listener, raft_ids, split_address
+from wheelsched.core.settings import (
+    AuthSettings,
+    SettingProblem,
+    Settings,
+    SettingsError,
+    own_address,
+    peer_listener,
+    raft_ids,
+    split_address,
+)
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, check_encoding, read_bytes, read_text
 from wheelsched.core.tokens import tokens_of
 from wheelsched.core.urls import check_store_url
@@ -55,7 +64,7 @@ Check = Callable[[Settings], Iterator[tuple[str, str]]]  # yields (key, message)
 
 
 @dataclass(frozen=True, slots=True)
-class SettingKey:
+class SettingDefinition:
     """One setting: its dotted name, default, documentation, and the type and bounds its value must have."""
 
     name: str
@@ -129,10 +138,10 @@ def _describe_pattern(pattern: str) -> str:
     return "1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit"
 
 
-def _keys() -> dict[str, SettingKey]:
+def _keys() -> dict[str, SettingDefinition]:
     tree = inspect.type_info(Settings)
     assert isinstance(tree, inspect.StructType)
-    keys: dict[str, SettingKey] = {}
+    keys: dict[str, SettingDefinition] = {}
 
     def collect(prefix: str, fields: tuple[inspect.Field, ...]) -> None:
         for item in fields:
@@ -144,7 +153,7 @@ def _keys() -> dict[str, SettingKey]:
                 SECTIONS[name] = description
                 collect(f"{name}.", kind.fields)
             else:
-                keys[name] = SettingKey(name, item.default, description, kind)
+                keys[name] = SettingDefinition(name, item.default, description, kind)
 
     collect("", tree.fields)
     return keys
@@ -191,7 +200,7 @@ class _MergedSources:
     """
 
     def __init__(self, path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, Value]) -> None:
-        self.faults: list[Fault] = []
+        self.faults: list[SettingProblem] = []
         self._values: dict[str, Value] = {}
         self._origins: dict[str, str] = {}
         self._default_origin = str(path) if path else "settings"
@@ -199,7 +208,7 @@ class _MergedSources:
             for where, name, text in source:
                 value = _read_value(KEYS[name], text)
                 if isinstance(value, _Invalid):
-                    self.faults.append(Fault(where, value.text))
+                    self.faults.append(SettingProblem(where, value.text))
                     continue
                 self._values[name], self._origins[name] = value, where
                 if isinstance(value, tuple):
@@ -214,16 +223,16 @@ class _MergedSources:
     def names_node(self) -> bool:
         return "node.id" in self._values
 
-    def contradictions(self, settings: Settings, more: Check | None = None) -> list[Fault]:
+    def contradictions(self, settings: Settings, more: Check | None = None) -> list[SettingProblem]:
         found = [*_contradictions(settings), *(more(settings) if more else ())]
-        return [Fault(self._origins.get(name, self._default_origin), message) for name, message in found]
+        return [SettingProblem(self._origins.get(name, self._default_origin), message) for name, message in found]
 
-    def raise_if_any(self, faults: list[Fault]) -> None:
+    def raise_if_any(self, faults: list[SettingProblem]) -> None:
         if faults:
             raise SettingsError(sorted(faults, key=_line_order))
 
 
-def _line_order(fault: Fault) -> tuple[bool, int]:
+def _line_order(fault: SettingProblem) -> tuple[bool, int]:
     line = fault.where.rpartition(":")[2]
     return (not line.isdigit(), int(line) if line.isdigit() else 0)
 
@@ -269,25 +278,25 @@ def _yaml_text(value: Value) -> str:
 _Item = tuple[str, str, Value]
 
 
-def _from_file(path: Path | None, faults: list[Fault]) -> Iterator[_Item]:
+def _from_file(path: Path | None, faults: list[SettingProblem]) -> Iterator[_Item]:
     if path is None:
         return
     try:
         text = read_text(path, bytes_max=SMALL_FILE_BYTES_MAX)
     except (OSError, InputError) as error:
-        faults.append(Fault(str(path), f"cannot be read: {getattr(error, 'strerror', None) or error}"))
+        faults.append(SettingProblem(str(path), f"cannot be read: {getattr(error, 'strerror', None) or error}"))
         return
     yield from _items_of(text, str(path), faults)
 
 
-def _items_of(text: str, file: str, faults: list[Fault]) -> Iterator[_Item]:
+def _items_of(text: str, file: str, faults: list[SettingProblem]) -> Iterator[_Item]:
     def fault(node: yaml.Node, message: str) -> None:
-        faults.append(Fault(f"{file}:{node.start_mark.line + 1}", message))
+        faults.append(SettingProblem(f"{file}:{node.start_mark.line + 1}", message))
 
     try:
-        roots = _compose(text, lambda line, message: faults.append(Fault(f"{file}:{line}", message)))
+        roots = _compose(text, lambda line, message: faults.append(SettingProblem(f"{file}:{line}", message)))
     except InputError as error:
-        faults.append(Fault(f"{file}:{error.line}", re.sub(r"^not YAML \((.*)\)", r"is not valid YAML: \1", error.message)))
+        faults.append(SettingProblem(f"{file}:{error.line}", re.sub(r"^not YAML \((.*)\)", r"is not valid YAML: \1", error.message)))
         return
     for root in roots[1:]:
         fault(root, "a second YAML document starts here, but settings are one document; remove the --- above this line")
@@ -323,7 +332,7 @@ def _shape(node: yaml.Node) -> str:
     return type(node).__name__.removesuffix("Node").lower()
 
 
-def _rows(node: yaml.Node, key: SettingKey, file: str, fault: _Fault) -> Rows:
+def _rows(node: yaml.Node, key: SettingDefinition, file: str, fault: _Fault) -> Rows:
     """Return the valid elements of a list setting, and report the invalid ones to `fault`."""
     if not isinstance(node, yaml.SequenceNode):
         fault(node, f"{key.name} takes {key.bounds}, not a {_shape(node)}")
@@ -366,21 +375,21 @@ def _string_fields(element: yaml.Node, name: str, fields: Mapping[str, str], err
     return texts
 
 
-def _rows_of_text(key: SettingKey, text: str, where: str, faults: list[Fault]) -> Rows:
+def _rows_of_text(key: SettingDefinition, text: str, where: str, faults: list[SettingProblem]) -> Rows:
     """Parse a list setting from an environment variable, which holds it as one line of YAML."""
     extras: list[str] = []
     try:
         (node,) = _compose(text, lambda _, message: extras.append(message)) or (None,)
     except ValueError:
         example = "{id: n1, …}" if key.fields else "…"
-        faults.append(Fault(where, f"{key.name} is not valid YAML; write it on one line, like [{example}, …]"))
+        faults.append(SettingProblem(where, f"{key.name} is not valid YAML; write it on one line, like [{example}, …]"))
         return ()
     if extras:
-        faults += [Fault(where, message) for message in extras]
+        faults += [SettingProblem(where, message) for message in extras]
         return ()
     if node is None:
         return ()
-    rows = _rows(node, key, where, lambda _, message: faults.append(Fault(where, message)))
+    rows = _rows(node, key, where, lambda _, message: faults.append(SettingProblem(where, message)))
     return tuple(ListElement(where, row.value) for row in rows)
 
 
@@ -420,7 +429,7 @@ def _compose(text: str, complain: Callable[[int, str], None]) -> list[yaml.Node]
     return [root for root in compose(text, on_event=check) if not is_null(root)]
 
 
-def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> Iterator[_Item]:
+def _from_environment(environment: Mapping[str, str], faults: list[SettingProblem]) -> Iterator[_Item]:
     known = {key.environment: name for name, key in KEYS.items()}
     known |= {variable.replace("__", "_"): name for variable, name in known.items()}
     sections = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}_" for section in SECTIONS if "." not in section)
@@ -435,16 +444,16 @@ def _from_environment(environment: Mapping[str, str], faults: list[Fault]) -> It
                 if variable not in known:
                     check_encoding(text)
             except (OSError, InputError) as error:
-                faults.append(Fault(where, f"{given} cannot be read: {getattr(error, 'strerror', None) or error}"))
+                faults.append(SettingProblem(where, f"{given} cannot be read: {getattr(error, 'strerror', None) or error}"))
                 continue
             if f"{variable}_FILE" in environment:
-                faults.append(Fault(where, f"{variable}_FILE is set as well; remove one"))
+                faults.append(SettingProblem(where, f"{variable}_FILE is set as well; remove one"))
             value: Value = _rows_of_text(KEYS[name], text, where, faults) if KEYS[name].is_list else text
             yield where, name, value
         elif variable.startswith(sections):
             # A variable that starts with a section's name is probably a misspelt setting. Others, such as WHEELSCHED_URL and
             # WHEELSCHED_PURE, have their own uses.
-            faults.append(Fault("environment", f"{variable} is not a setting; {_nearest(variable, tuple(known))}"))
+            faults.append(SettingProblem("environment", f"{variable} is not a setting; {_nearest(variable, tuple(known))}"))
 
 
 def _from_overrides(overrides: Mapping[str, Value]) -> Iterator[_Item]:
@@ -465,7 +474,7 @@ class _Invalid:
     text: str
 
 
-def _read_value(key: SettingKey, given: Value) -> Value | _Invalid:
+def _read_value(key: SettingDefinition, given: Value) -> Value | _Invalid:
     """Convert a value to its setting's type and check its bounds. Return the value, or the reason why it is invalid."""
     if isinstance(given, tuple):
         return given
@@ -498,7 +507,7 @@ def _read_value(key: SettingKey, given: Value) -> Value | _Invalid:
     return text
 
 
-def _read_path(key: SettingKey, text: str) -> str | _Invalid:
+def _read_path(key: SettingDefinition, text: str) -> str | _Invalid:
     """Return the value of a path setting with `~` expanded, or the reason why it is invalid.
 
     Variables such as `$HOME` are rejected: they are not expanded, so they would become the literal name of a directory.
@@ -516,7 +525,7 @@ def _read_path(key: SettingKey, text: str) -> str | _Invalid:
     return path
 
 
-def _read_duration(key: SettingKey, text: str, kind: Callable[[float], int | float]) -> int | float:
+def _read_duration(key: SettingDefinition, text: str, kind: Callable[[float], int | float]) -> int | float:
     """Convert a duration such as `10m` to the setting's unit (seconds or milliseconds) and to its number type, `kind`.
 
     Raise `ValueError` if the setting is not a duration, or if `kind` cannot hold the value exactly.
@@ -530,7 +539,7 @@ def _read_duration(key: SettingKey, text: str, kind: Callable[[float], int | flo
     return kind(value)
 
 
-def _read_number(key: SettingKey, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _Invalid:
+def _read_number(key: SettingDefinition, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _Invalid:
     try:
         value = _read_duration(key, text, kind) if text[:1].isdigit() and text[-1].isalpha() else kind(text)
     except ValueError:
@@ -547,7 +556,7 @@ def _read_number(key: SettingKey, text: str, kind: Callable[[Any], int | float],
     return value
 
 
-def _annotated(key: SettingKey) -> Any:
+def _annotated(key: SettingDefinition) -> Any:
     pattern = key.type.pattern if isinstance(key.type, inspect.StrType) else None
     return Annotated[str, msgspec.Meta(pattern=pattern)] if pattern else str
 

@@ -110,7 +110,7 @@ class HistogramByLabel:
 Labels = tuple[str, str]  # tenant, queue
 
 
-class QueueLabels:
+class QueueLabelLimiter:
     """Limits the cardinality of the tenant and queue labels, since clients choose queue names.
 
     The first 1,000 queues are labelled by name, and all further ones as "other".
@@ -138,7 +138,7 @@ class CounterByQueue:
 
     __slots__ = ("_labels", "_rows", "_width")
 
-    def __init__(self, labels: QueueLabels, width: int) -> None:
+    def __init__(self, labels: QueueLabelLimiter, width: int) -> None:
         self._labels = labels
         self._rows: dict[Labels, list[int]] = {}
         self._width = width
@@ -182,7 +182,7 @@ class Metrics:
     callbacks: list[int] = field(default_factory=lambda: [0] * len(Outcome))  # finished callbacks, by outcome
     occurrences_skipped: list[int] = field(default_factory=lambda: [0] * len(SkipReason))
 
-    queue_labels: QueueLabels = field(default_factory=QueueLabels)
+    queue_labels: QueueLabelLimiter = field(default_factory=QueueLabelLimiter)
     jobs_finished: CounterByQueue = field(init=False)
     attempts: list[int] = field(default_factory=lambda: [0] * len(Outcome))
 

@@ -23,7 +23,7 @@ from wheelsched.scheduler.timers import Timers
 _AT_ONCE = 2_000
 
 
-class ActiveJobs:
+class ActiveJobLister:
     """Lists the jobs that the watermark has passed but that are not QUEUED, in the groups that this node leads.
 
     These *active* jobs are running, waiting to retry, or *held*: waiting for a `Fire` command that lists them by id.

@@ -10,7 +10,7 @@ from wheelsched.core.ids import group_of_serial
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.states import Status
-from wheelsched.scheduler.callback_targets import CallbackTargets
+from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.store import Store
 
@@ -27,7 +27,13 @@ class BacklogInspector:
     """
 
     def __init__(
-        self, store: Store, targets: CallbackTargets, watermark_ms: Callable[[int], int], on_stale: Callable[[], None], *, group_count: int
+        self,
+        store: Store,
+        targets: CallbackTargetLimiter,
+        watermark_ms: Callable[[int], int],
+        on_stale: Callable[[], None],
+        *,
+        group_count: int,
     ) -> None:
         self._on_stale = on_stale
         self._store = store

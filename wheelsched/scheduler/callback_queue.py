@@ -30,8 +30,8 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargets, Host, Target
-from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
+from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargetLimiter, Host, Target
+from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
 from wheelsched.scheduler.parked import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
 from wheelsched.scheduler.reserved_jobs import ReservedJob
@@ -81,7 +81,7 @@ class CallbackQueue:
         self._weight_of = weight_of
         self.yield_to_due_jobs = yield_to_due_jobs
         self._loop = asyncio.get_running_loop()
-        self.targets = CallbackTargets(slot_count, self.now_ms)
+        self.targets = CallbackTargetLimiter(slot_count, self.now_ms)
         # Queues that may have ready callbacks. They are grouped by tenant, so that a tenant without capacity is skipped in one step even if
         # it has thousands of queues.
         self._ready: dict[str, dict[QueueState, None]] = {}
@@ -306,7 +306,7 @@ class CallbackQueue:
     def on_unclaimed(self, job_id: bytes) -> None:
         """Free the call slot that `try_acquire_slot` took for a job, because the job's claim failed."""
         if (call := self._chosen.pop(job_id, None)) is not None:
-            self._end(call, TargetHealth.UNKNOWN)
+            self._end(call, CallHealthSignal.UNKNOWN)
 
     def on_claimed(self, state: JobState) -> None:
         """Move the call slot that `try_acquire_slot` took for a job to its new attempt, which keeps the slot until `end`."""
@@ -321,7 +321,13 @@ class CallbackQueue:
     # Ending calls.
 
     def end(
-        self, job_id: bytes, fencing: int, endpoint: TargetHealth = TargetHealth.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
+        self,
+        job_id: bytes,
+        fencing: int,
+        endpoint: CallHealthSignal = CallHealthSignal.UNKNOWN,
+        *,
+        retry_after_ms: int = -1,
+        error: str = "",
     ) -> tuple[bool, int]:
         """Free the slot of a call that has ended or will not be made, and update its target's circuit breakers.
 
@@ -333,7 +339,7 @@ class CallbackQueue:
             return True, 0
         return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
 
-    def _end(self, call: CallbackSlot, endpoint: TargetHealth, retry_after_ms: int = -1, error: str = "") -> bool:
+    def _end(self, call: CallbackSlot, endpoint: CallHealthSignal, retry_after_ms: int = -1, error: str = "") -> bool:
         epochs = [(breaker, breaker.epoch) for breaker in (call.target.breaker, call.target.host.breaker)]
         counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
         for breaker, epoch in epochs:

@@ -30,7 +30,7 @@ from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CircuitBreaker, TargetHealth
+from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CallHealthSignal, CircuitBreaker
 from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityShares
@@ -154,7 +154,7 @@ class Target:
         self.answers = answers
         self.in_flight = 0
         self.parked = ParkedJobs()
-        # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargets.sweep` resets it. Without it the
+        # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargetLimiter.sweep` resets it. Without it the
         # same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to park
         # them again.
         self.returning = 0
@@ -180,7 +180,7 @@ class CallbackSlot:
         self.began_at_ms = began_at_ms
 
 
-class CallbackTargets:
+class CallbackTargetLimiter:
     """Decides whether a callback may be made now, using circuit breakers and a fair division of the node's call slots.
 
     It tracks the targets that were called recently, have calls in flight, or have *parked* jobs, which wait outside their ready queues
@@ -360,7 +360,7 @@ class CallbackTargets:
             return left
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
-    def end(self, call: CallbackSlot, endpoint: TargetHealth, *, retry_after_ms: int = -1, error: str = "") -> bool:
+    def end(self, call: CallbackSlot, endpoint: CallHealthSignal, *, retry_after_ms: int = -1, error: str = "") -> bool:
         """Free a call's slot, and report its outcome to the circuit breakers of its URL and of its host.
 
         Return whether the attempt counts against the job's attempt limit. It does not if the call failed while only testing whether a
@@ -373,16 +373,20 @@ class CallbackTargets:
         now_ms = target.called_at_ms = self._now_ms()
         counts = target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
         counts &= host.breaker.end(call.host_epoch, endpoint, now_ms, retry_after_ms)
-        if endpoint is TargetHealth.FAILURE:
+        if endpoint is CallHealthSignal.FAILURE:
             counts &= not call.is_trial
             host.failed.add(target.key)
             target.has_responded = False
             target.failed_urls = (*target.failed_urls[1 - FAILURES_MAX :], call.url)
-        elif endpoint is not TargetHealth.UNKNOWN:
+        elif endpoint is not CallHealthSignal.UNKNOWN:
             host.failed.clear()
             target.failed_urls, target.has_responded = (), True
             for breaker, epoch in ((target.breaker, call.epoch), (host.breaker, call.host_epoch)):
-                if epoch == _BYPASSED and (call.is_trial or endpoint is TargetHealth.SUCCESS) and breaker.state is not BreakerState.CLOSED:
+                if (
+                    epoch == _BYPASSED
+                    and (call.is_trial or endpoint is CallHealthSignal.SUCCESS)
+                    and breaker.state is not BreakerState.CLOSED
+                ):
                     breaker.reset()
         if target in self._known:  # otherwise its tenant was deleted
             self._known[target] = self._known.pop(target)  # move it to the most recently called end
@@ -410,10 +414,10 @@ class CallbackTargets:
         host.failed.discard(shared.key)
         self._unsorted.append(shared)
 
-    def _judge(self, target: Target, endpoint: TargetHealth) -> None:
+    def _judge(self, target: Target, endpoint: CallHealthSignal) -> None:
         """Update whether a target counts as responsive, and move its calls in flight to the matching counters."""
         answers = target.answers
-        if endpoint in (TargetHealth.SUCCESS, TargetHealth.ALIVE):
+        if endpoint in (CallHealthSignal.SUCCESS, CallHealthSignal.ALIVE):
             answers = True
         elif target.breaker.failures >= DOUBTED_AFTER:
             answers = False

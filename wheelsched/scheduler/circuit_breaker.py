@@ -30,7 +30,7 @@ class BreakerState(IntEnum):
     FAILING = 3
 
 
-class TargetHealth(IntEnum):
+class CallHealthSignal(IntEnum):
     """What the outcome of a call shows about the health of its target."""
 
     UNKNOWN = 0  # the call was deliberately not made, or its outcome was never reported
@@ -79,26 +79,26 @@ class CircuitBreaker:
         self._is_probed = self.state is BreakerState.PROBING
         return self.epoch
 
-    def end(self, epoch: int, endpoint: TargetHealth, now_ms: int, retry_after_ms: int = -1) -> bool:
+    def end(self, epoch: int, endpoint: CallHealthSignal, now_ms: int, retry_after_ms: int = -1) -> bool:
         """Record a call's outcome. Return False if it was a failed probe, whose attempt does not count against the job."""
         if epoch != self.epoch:
             return True
         if self.state is BreakerState.PROBING:
             return self._end_probe(endpoint, now_ms, retry_after_ms)
-        if endpoint is TargetHealth.FAILURE:
+        if endpoint is CallHealthSignal.FAILURE:
             self._fail(now_ms, retry_after_ms)
-        elif endpoint is not TargetHealth.UNKNOWN:
+        elif endpoint is not CallHealthSignal.UNKNOWN:
             self.failures, self._down_since_ms = 0, -1
-            if endpoint is TargetHealth.SUCCESS:
+            if endpoint is CallHealthSignal.SUCCESS:
                 if self.state is BreakerState.FAILING:
                     self._close()
                 self.window += 1
         return True
 
-    def _end_probe(self, endpoint: TargetHealth, now_ms: int, retry_after_ms: int) -> bool:
-        if endpoint is TargetHealth.UNKNOWN:
+    def _end_probe(self, endpoint: CallHealthSignal, now_ms: int, retry_after_ms: int) -> bool:
+        if endpoint is CallHealthSignal.UNKNOWN:
             self._is_probed = False  # allow another probe
-        elif endpoint is TargetHealth.FAILURE:
+        elif endpoint is CallHealthSignal.FAILURE:
             self.failures += 1
             self._note_retry_after(now_ms, retry_after_ms)
             self._open(now_ms)

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from wheelsched.cluster.replication import MultiRaft
-from wheelsched.cluster.replication.proposals import Proposal, ProposalRun
+from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.errors import Unavailable
 from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import ClaimCreated, Complete, Create, Reply
@@ -29,7 +29,7 @@ from wheelsched.scheduler.timer_loader import TimerLoader
 # room for the claims in the entry of the creates.
 PENDING_COMMANDS_MAX: Final = 48
 
-Inboxes = Iterable[tuple[int, Sequence[Proposal | ProposalRun]]]  # the commands that wait for the log, by group
+Inboxes = Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]]  # the commands that wait for the log, by group
 
 
 class ClaimOnCreate:
@@ -123,7 +123,7 @@ def _due_creates(inboxes: Inboxes, stamp_ms: int) -> dict[tuple[str, str], dict[
     job_ids: set[bytes] = set()
     for group, inbox in inboxes:
         for item in inbox:
-            for command in item.commands if isinstance(item, ProposalRun) else (item.command,):
+            for command in item.commands if isinstance(item, BatchedProposal) else (item.command,):
                 if type(command) is Complete:
                     continue
                 if type(command) is not Create or command.job_id in job_ids:

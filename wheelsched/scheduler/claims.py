@@ -67,7 +67,7 @@ class RemoteClaimHook(Protocol):
         ...
 
 
-class CallbackHook(Protocol):
+class CallbackAdmissionHook(Protocol):
     """The interface through which `Claims` asks the `CallbackQueue` whether an HTTP call may be made, and reports the claim's outcome."""
 
     def on_capacity(self, queue: QueueState) -> None:
@@ -118,7 +118,7 @@ class Claims:
         self._fresh: dict[QueueState, None] = {}  # queues to serve at the end of this loop iteration
         self._rate_timers: dict[QueueState, asyncio.TimerHandle] = {}
         self.remote: RemoteClaimHook | None = None  # None on a single node
-        self.callback_hook: CallbackHook | None = None  # set before anything is claimed
+        self.callback_hook: CallbackAdmissionHook | None = None  # set before anything is claimed
 
     def open(self) -> None:
         """Start handing out jobs. After a call to `withhold`, this takes effect only once `admit` is called."""

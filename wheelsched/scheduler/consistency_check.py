@@ -19,16 +19,16 @@ from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import LEASED, Lane, Status
-from wheelsched.scheduler.callback_targets import CallbackTargets
+from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
-from wheelsched.scheduler.key_limits import LargeKeyFilter
+from wheelsched.scheduler.key_limits import JobKeyBacklogFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 SLICE_ROWS = 200
 # The sweep pauses between slices so that it takes a few percent of a core at most.
@@ -45,13 +45,13 @@ class ConsistencyCheck:
     def __init__(
         self,
         store: Store,
-        heads: ScanBounds,
+        heads: FirstLiveKeyCache,
         replicas: MultiRaft,
         timers: Timers,
         queues: QueueRegistry,
         caps: ConcurrencyCaps,
-        large_keys: LargeKeyFilter,
-        targets: CallbackTargets,
+        large_keys: JobKeyBacklogFilter,
+        targets: CallbackTargetLimiter,
         leases: Leases,
         loader: TimerLoader,
         occurrences: OccurrenceLoop,

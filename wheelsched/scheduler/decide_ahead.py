@@ -15,11 +15,11 @@ from typing import Final
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.engine.schedules import may_decide_ahead
-from wheelsched.model.commands import DecideAhead
+from wheelsched.model.commands import DecideOccurrenceEarly
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import SLICE
-from wheelsched.scheduler.timetable import Timetable
-from wheelsched.scheduler.upcoming_occurrences import DueSecond, UpcomingOccurrences
+from wheelsched.scheduler.timetable import OccurrenceCalculator
+from wheelsched.scheduler.upcoming_occurrences import OccurrenceBucket, UpcomingOccurrences
 
 # Fewer occurrences than this in one second are decided at their time, which then takes under 30 ms.
 CROWD_MIN = 200
@@ -29,7 +29,7 @@ _TIME_SHARE: Final = 0.6
 _PAUSE_S_MAX: Final = 0.02
 
 
-class DecideAheadLoop:
+class EarlyOccurrenceLoop:
     """The loop that decides early whether to run or skip schedule occurrences, if many of them are due in the same second.
 
     Each decision takes a command. Proposing those in small batches (*slices*) beforehand lets all the runs start on time.
@@ -44,7 +44,7 @@ class DecideAheadLoop:
         replicas: MultiRaft,
         clock: Clock,
         upcoming: UpcomingOccurrences,
-        timetable: Timetable,
+        timetable: OccurrenceCalculator,
         *,
         yield_to_due_jobs: Callable[[], Awaitable[None]],
         is_automatic: bool,
@@ -57,7 +57,7 @@ class DecideAheadLoop:
         self._is_automatic = is_automatic
         self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._crowded_s: set[int] = set()  # a second stays crowded while its occurrences are being decided
-        self._slices: deque[DueSecond] = deque()  # one item for each planned slice, earliest first
+        self._slices: deque[OccurrenceBucket] = deque()  # one item for each planned slice, earliest first
         self._planned_mono_ms = 0
         self.on_hold = False
 
@@ -129,7 +129,9 @@ class DecideAheadLoop:
                 # If the successor cannot be computed, `OccurrenceLoop` reports that and retries it when the occurrence is due.
                 with suppress(Exception):
                     following = self._timetable.next_run(definition, course.next_at_ms, check=False)
-                    commands.append(DecideAhead(definition.tenant, definition.name, definition.version, course.next_at_ms, following))
+                    commands.append(
+                        DecideOccurrenceEarly(definition.tenant, definition.name, definition.version, course.next_at_ms, following)
+                    )
         if commands:
             self._inflight.propose(second.group, commands, None)
             await self._inflight.wait(patience_s)

@@ -20,12 +20,12 @@ from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
-    CancelDeferred,
     Effect,
     HoldReleased,
     JobsChanged,
     MissedRunCreated,
     OccurrencesSkipped,
+    OverlapCancelDeferred,
     Promoted,
     QueueChanged,
     QueueDropped,
@@ -53,20 +53,20 @@ from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler import early_claim
-from wheelsched.scheduler.active_jobs import ActiveJobs
+from wheelsched.scheduler.active_jobs import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
-from wheelsched.scheduler.decide_ahead import DecideAheadLoop
+from wheelsched.scheduler.decide_ahead import EarlyOccurrenceLoop
 from wheelsched.scheduler.entry_budget import EntryBudget
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.job_tracker import Ready
-from wheelsched.scheduler.key_limits import KeyReader, LargeKeyFilter
+from wheelsched.scheduler.key_limits import JobKeyBacklogFilter, JobKeyIndexReader
 from wheelsched.scheduler.leases import Lease, Leases
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -74,12 +74,12 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.ready_queue_refill import Refiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.structures import split_by_queue
-from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.suspended_leases import LeaseDeadlineStash
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack
-from wheelsched.scheduler.timetable import Timetable
+from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 from wheelsched.store.scanning import scan_rows
 
 _QUEUED = Status.QUEUED
@@ -106,7 +106,7 @@ class Dispatcher:
     def __init__(
         self,
         store: Store,
-        heads: ScanBounds,
+        heads: FirstLiveKeyCache,
         replicas: MultiRaft,
         clock: Clock,
         rng: Rng,
@@ -139,13 +139,13 @@ class Dispatcher:
         self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = EntryBudget(store, replicas.job_cache, self.timers.flows)
-        self._suspended: SuspendedLeases[Lease] = SuspendedLeases(clock, replicas.term_of, group_count)
+        self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
         self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
-        self.key_reader = KeyReader(
+        self.key_reader = JobKeyIndexReader(
             store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
         )
         self.caps = ConcurrencyCaps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
-        self._large_keys = LargeKeyFilter(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
+        self._large_keys = JobKeyBacklogFilter(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
         self.claims = Claims(store, replicas, group_count, self.caps, recorder.on_started)
         self.callbacks = self.claims.callback_hook = CallbackQueue(
@@ -168,9 +168,9 @@ class Dispatcher:
             on_callback=self.callbacks.any_seen.set,
             parks=self._large_keys.parks,
         )
-        self.active_jobs = ActiveJobs(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
+        self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
         self.backlog = BacklogInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
-        self.timetable = Timetable(store, zones, group_count=group_count)
+        self.timetable = OccurrenceCalculator(store, zones, group_count=group_count)
         self.occurrences = OccurrenceLoop(
             store,
             replicas,
@@ -190,7 +190,7 @@ class Dispatcher:
             on_named=self._hold_again,
             occurrences=self.occurrences,
         )
-        self.ahead = DecideAheadLoop(
+        self.ahead = EarlyOccurrenceLoop(
             replicas,
             clock,
             self.timers.upcoming,
@@ -382,7 +382,7 @@ class Dispatcher:
                     self._metrics.occurrences_skipped[effect.reason] += effect.count
                 case MissedRunCreated():
                     self._metrics.catch_up_runs += 1
-                case CancelDeferred():
+                case OverlapCancelDeferred():
                     self._propose(effect.command.job_id, effect.command)
                 case HoldReleased() | Promoted():
                     self._refresh_hold()

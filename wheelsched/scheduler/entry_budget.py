@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from wheelsched.cluster.replication.proposals import Proposal, ProposalRun
+from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.ids import key_digest
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_JOBS_MAX
 from wheelsched.engine import JobCache
@@ -40,7 +40,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
     c.Purge: lambda command: command.limit / 2,
     c.WipeTenant: lambda command: command.limit,
-    c.WipeQueue: lambda command: command.limit / 2,
+    c.PurgeQueueRemnants: lambda command: command.limit / 2,
     c.TrimFeed: lambda command: len(command.tenants),
     c.NoteTokensUsed: lambda command: len(command.tokens) * _ROW,
     c.ChangeMembers: lambda command: (len(command.members) + len(command.groups)) * _ROW,
@@ -66,7 +66,7 @@ class EntryBudget:
         self._job_cache = job_cache
         self._flows = flows
 
-    def commands_max(self, group: int, inbox: Sequence[Proposal | ProposalRun]) -> int:
+    def commands_max(self, group: int, inbox: Sequence[Proposal | BatchedProposal]) -> int:
         """Return how many commands from `inbox` the group's next log entry may take without exceeding `WORK_MAX`. This is at least one."""
         has_flows = self._flows.any_in(group)
         if len(inbox) == 1 and not has_flows:
@@ -77,10 +77,10 @@ class EntryBudget:
         for item in inbox:
             if count >= ENTRY_COMMANDS_MAX:
                 break
-            if isinstance(item, ProposalRun) and not has_flows:
+            if isinstance(item, BatchedProposal) and not has_flows:
                 count += len(item.commands)  # plain creates and ends
                 continue
-            for command in item.commands[:ENTRY_COMMANDS_MAX] if isinstance(item, ProposalRun) else (item.command,):
+            for command in item.commands[:ENTRY_COMMANDS_MAX] if isinstance(item, BatchedProposal) else (item.command,):
                 count += 1
                 if type(command) in weighed:
                     work += self._work(group, command, counted)

@@ -17,7 +17,7 @@ from wheelsched.model.states import LANES, Outcome
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.scheduler import reserved_jobs
 from wheelsched.scheduler.job_metrics import counted
-from wheelsched.scheduler.job_tracker import JobTracker, Ready
+from wheelsched.scheduler.job_tracker import JobChangeHandler, Ready
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.reserved_jobs import Records, ReservedJob
 from wheelsched.store import Store
@@ -46,13 +46,13 @@ def find(
     return found_in(reservation, job_cache.by_serial, group_count, ReservedJob)
 
 
-class BatchedJobTracker(JobTracker):
-    """A `JobTracker` that handles batches of creates, claims and successful completions in bulk, using compiled code."""
+class BatchedJobChangeHandler(JobChangeHandler):
+    """A `JobChangeHandler` that handles batches of creates, claims and successful completions in bulk, using compiled code."""
 
     def on_change(
         self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]
     ) -> None:
-        """Update memory for the jobs that one command changed, as `JobTracker.on_change` does, but in bulk if possible."""
+        """Update memory for the jobs that one command changed, as `JobChangeHandler.on_change` does, but in bulk if possible."""
         if not self._loader.is_reading:
             if not change.befores and (change.afters[0].run is None or not change.afters[0].job_key):
                 self._created(group, change.afters, ready, packed)
@@ -60,7 +60,7 @@ class BatchedJobTracker(JobTracker):
             if change.tallies:
                 self._moved(group, change, touched)
                 return
-        JobTracker.on_change(self, group, change, ready, packed, touched)
+        JobChangeHandler.on_change(self, group, change, ready, packed, touched)
 
     def _created(self, group: int, states: list[JobState], ready: Ready, packed: tuple[list[bytes], list[bytes]]) -> None:
         """Track a batch of new jobs. The result equals `_job_changed` for each, but shared work is done once."""
@@ -120,4 +120,4 @@ class BatchedJobTracker(JobTracker):
         return self._queues.ensure(tenant, name).number
 
 
-Tracker: type[JobTracker] = JobTracker if _ROWS is None else BatchedJobTracker
+Tracker: type[JobChangeHandler] = JobChangeHandler if _ROWS is None else BatchedJobChangeHandler

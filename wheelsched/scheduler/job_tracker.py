@@ -17,13 +17,13 @@ from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.key_limits import LargeKeyFilter
+from wheelsched.scheduler.key_limits import JobKeyBacklogFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 Ready = tuple[list[tuple[JobState, QueueState]], list[tuple[JobState, QueueState]]]  # jobs that became QUEUED, by lane
 
@@ -33,17 +33,17 @@ _LEASED = (int(Status.RUNNING), int(Status.CANCEL_REQUESTED))
 _QUEUED = Status.QUEUED
 
 
-class JobTracker:
+class JobChangeHandler:
     """Moves each changed job between the timers, ready queues and leases, and keeps its queue's counts current."""
 
     def __init__(
         self,
-        heads: ScanBounds,
+        heads: FirstLiveKeyCache,
         queues: QueueRegistry,
         timers: Timers,
         leases: Leases,
         caps: ConcurrencyCaps,
-        large_keys: LargeKeyFilter,
+        large_keys: JobKeyBacklogFilter,
         loader: TimerLoader,
         firing: FireLoop,
         callbacks: CallbackQueue,
@@ -173,7 +173,7 @@ class JobTracker:
     def _note_new_rows(self, group: int, after: JobState, queue: QueueState) -> None:
         """Make sure that range scans will find a job's new row and index row.
 
-        Scans skip deleted rows by starting at a cached lower bound (`ScanBounds`), which must move back if a new row lies before it.
+        Scans skip deleted rows by starting at a cached lower bound (`FirstLiveKeyCache`), which must move back if a new row lies before it.
         """
         prefix = self._lane_prefixes[after.lane][group]
         if self._heads.lower_bound(keys.JOBS, prefix) is not prefix:

@@ -33,7 +33,7 @@ RETRIES_COMPARED: Final = 256
 _SAMPLES_MAX, _SORTED_AT_ONCE = 4, 128
 
 
-class KeyReader:
+class JobKeyIndexReader:
     """Reads from the store how many jobs of a job key are leased, and which of its waiting jobs come next.
 
     Args:
@@ -85,7 +85,7 @@ class KeyCap(Cap):
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
 
-    def __init__(self, reader: KeyReader, queue: QueueState, state: JobState, group: int) -> None:
+    def __init__(self, reader: JobKeyIndexReader, queue: QueueState, state: JobState, group: int) -> None:
         super().__init__(cap_name(state), group)
         self._reader = reader
         self._queue = queue
@@ -182,7 +182,7 @@ class _UncheckedRecords(NamedTuple):
     records: memoryview
 
 
-class LargeKeyFilter:
+class JobKeyBacklogFilter:
     """Keeps the backlog of a job key with many jobs out of the ready queues, where other keys' jobs would have to wait behind it.
 
     A key is *large* if it has more than `LARGE_KEY_JOBS` unfinished jobs. Its due jobs are *parked*: they stay on disk until the key's
@@ -192,7 +192,7 @@ class LargeKeyFilter:
     if a sample of a batch shows a large key, the records of that partition are set aside and looked up in the background.
     """
 
-    def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyCaps, reader: KeyReader, *, group_count: int) -> None:
+    def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyCaps, reader: JobKeyIndexReader, *, group_count: int) -> None:
         self._store = store
         self._job_cache = job_cache
         self._caps = caps

@@ -18,7 +18,7 @@ from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
 from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
-from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.suspended_leases import LeaseDeadlineStash
 from wheelsched.scheduler.wakeup import Wakeup
 
 # Waking up this late means that the process stalled. Heartbeats sent meanwhile are still in the sockets, and must be read before any lease
@@ -70,7 +70,7 @@ class Leases:
         clock: Clock,
         rng: Rng,
         propose: Callable[[bytes, AnyCommand], object],
-        suspended: SuspendedLeases[Lease],
+        suspended: LeaseDeadlineStash[Lease],
         *,
         is_virtual: bool = False,
     ) -> None:

@@ -28,7 +28,7 @@ from wheelsched.model.rows import TIMER, JobState
 from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.timers import TimerDetails, Timers
-from wheelsched.scheduler.timetable import Timetable
+from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
@@ -67,7 +67,7 @@ class OccurrenceLoop:
         replicas: MultiRaft,
         clock: Clock,
         timers: Timers,
-        timetable: Timetable,
+        timetable: OccurrenceCalculator,
         *,
         group_of_schedule: Callable[[str, str], int],
         is_automatic: bool,

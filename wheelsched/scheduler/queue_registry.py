@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from wheelsched.core.clock import Clock
 from wheelsched.model.rows import QueueSettings
-from wheelsched.scheduler.queue_stats import HourlySeries
+from wheelsched.scheduler.queue_stats import TenantActivityHistory
 from wheelsched.scheduler.queues import LimitSharingHook, QueueState, TenantCap
 
 
@@ -26,7 +26,7 @@ class QueueRegistry:
         self._by_name: dict[tuple[str, str], QueueState] = {}
         self._by_tenant: dict[str, dict[str, QueueState]] = {}
         self._by_number: list[QueueState | None] = []
-        self.hours: defaultdict[str, HourlySeries] = defaultdict(HourlySeries)  # by tenant
+        self.hours: defaultdict[str, TenantActivityHistory] = defaultdict(TenantActivityHistory)  # by tenant
         self._tenant_caps: dict[str, TenantCap] = {}
         # Queues that have spilled, and perhaps some that have been refilled since. The refill loop scans only these, because there may be
         # 100,000 queues in all.
@@ -84,7 +84,7 @@ class QueueRegistry:
             self._by_name[(tenant, name)] = self._by_tenant.setdefault(tenant, {})[name] = queue
             self._by_number.append(queue)
             if tenant not in self.hours:
-                self.hours[tenant] = HourlySeries()
+                self.hours[tenant] = TenantActivityHistory()
             if self._sharing is not None:
                 self._begin_sharing(queue, self._sharing)
         return queue

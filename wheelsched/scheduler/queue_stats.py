@@ -143,7 +143,7 @@ class QueueStats:
         self.last_error = ""
 
 
-class HourlySeries:
+class TenantActivityHistory:
     """One tenant's activity: each metric in `SERIES` over the last hour in ten-second steps (7 KB), and how late its jobs started."""
 
     def __init__(self) -> None:

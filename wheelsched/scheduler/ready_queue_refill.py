@@ -10,11 +10,11 @@ import asyncio
 from wheelsched.model.rows import CALLBACK_INDEX_BASE
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.key_limits import LargeKeyFilter
+from wheelsched.scheduler.key_limits import JobKeyBacklogFilter
 from wheelsched.scheduler.leases import Lease
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.suspended_leases import SuspendedLeases
+from wheelsched.scheduler.suspended_leases import LeaseDeadlineStash
 from wheelsched.scheduler.timer_loader import TimerLoader
 
 # One refill reads this many index rows and their states, which takes about 4 ms.
@@ -27,17 +27,17 @@ IDLE_INTERVAL_S = 0.06
 class Refiller:
     """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
 
-    It also looks up the jobs that `LargeKeyFilter` has set aside because their job key may have a large backlog.
+    It also looks up the jobs that `JobKeyBacklogFilter` has set aside because their job key may have a large backlog.
     """
 
     def __init__(
         self,
         queues: QueueRegistry,
         loader: TimerLoader,
-        large_keys: LargeKeyFilter,
+        large_keys: JobKeyBacklogFilter,
         claims: Claims,
         firing: FireLoop,
-        suspended: SuspendedLeases[Lease],
+        suspended: LeaseDeadlineStash[Lease],
     ) -> None:
         self._queues = queues
         self._loader = loader
@@ -83,7 +83,7 @@ class Refiller:
         self._claims.serve(queue)
 
 
-def unpark_keys(large_keys: LargeKeyFilter, claims: Claims) -> None:
+def unpark_keys(large_keys: JobKeyBacklogFilter, claims: Claims) -> None:
     """Requeue the next jobs of the job keys that have changed, and give them to waiting workers at the end of this loop iteration."""
     for queue in large_keys.unpark_changed():
         claims.serve_soon(queue)

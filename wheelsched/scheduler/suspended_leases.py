@@ -35,7 +35,7 @@ class _SavedLeases(Generic[LeaseT]):
     leases: dict[bytes, LeaseT]
 
 
-class SuspendedLeases(Generic[LeaseT]):
+class LeaseDeadlineStash(Generic[LeaseT]):
     """Keeps a group's job leases when this node's Raft leader lease lapses, so that they keep their deadlines if it resumes leading.
 
     `term_of(group)` returns the group's current Raft term.

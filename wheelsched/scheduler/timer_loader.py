@@ -35,7 +35,7 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import Timers, pack
 from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Rows, Store
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 SLICE_ROWS = 500
 # Rows include payloads, so a slice has fewer rows if they are large. One slice reads about this many bytes at most.
@@ -65,7 +65,7 @@ class TimerLoader:
     def __init__(
         self,
         store: Store,
-        heads: ScanBounds,
+        heads: FirstLiveKeyCache,
         job_cache: JobCache,
         clock: Clock,
         timers: Timers,

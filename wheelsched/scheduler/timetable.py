@@ -40,7 +40,7 @@ _NEXT: Final = int(RunPhase.NEXT)
 _Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 
 
-class Timetable:
+class OccurrenceCalculator:
     """Computes the occurrences of schedules with one version of the time-zone data, and decides what to do about due ones."""
 
     def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
@@ -213,7 +213,7 @@ class _MissedRunPlanner:
     The rules are in tests/vectors/README.md, "At one instant", item 4.
     """
 
-    def __init__(self, timetable: Timetable, definition: Definition, course: Course, now_ms: int, began_ms: int) -> None:
+    def __init__(self, timetable: OccurrenceCalculator, definition: Definition, course: Course, now_ms: int, began_ms: int) -> None:
         self._timetable = timetable
         self._timing = timetable.timing(definition)
         self._definition = definition

@@ -10,7 +10,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Lane
 
 
-class DueSecond(NamedTuple):
+class OccurrenceBucket(NamedTuple):
     """The occurrences of one group that are due in the second `due_s`, and may be decided from `from_s` on. Both are Unix seconds."""
 
     due_s: int
@@ -19,7 +19,7 @@ class DueSecond(NamedTuple):
 
 
 class UpcomingOccurrences:
-    """An index of upcoming schedule occurrences by due second, from which `DecideAheadLoop` picks those to run or skip ahead of time.
+    """An index of upcoming schedule occurrences by due second, from which `EarlyOccurrenceLoop` picks those to run or skip ahead of time.
 
     That decision may be made up to `lead_s` before an occurrence is due, but at most half of its schedule's period before. So a frequent
     schedule's next occurrence is not decided while its previous run is starting.
@@ -27,8 +27,8 @@ class UpcomingOccurrences:
 
     def __init__(self, lead_s: int) -> None:
         self._lead_s = lead_s
-        self._job_ids: dict[int, dict[DueSecond, dict[int, bytes]]] = {}  # by `due_s`; the innermost keys are serial numbers
-        self._seconds: dict[int, DueSecond] = {}  # by serial number
+        self._job_ids: dict[int, dict[OccurrenceBucket, dict[int, bytes]]] = {}  # by `due_s`; the innermost keys are serial numbers
+        self._seconds: dict[int, OccurrenceBucket] = {}  # by serial number
 
     def add(self, group: int, state: JobState) -> None:
         """Index the job of a schedule's next occurrence."""
@@ -37,7 +37,7 @@ class UpcomingOccurrences:
         lead_s = min(self._lead_s, (run.scheduled_for_ms - run.from_ms) // 2_000)
         if lead_s > 0 and state.lane == Lane.PRECISE:
             due_s = state.fire_at_ms // 1_000
-            second = self._seconds[state.serial] = DueSecond(due_s, due_s - lead_s, group)
+            second = self._seconds[state.serial] = OccurrenceBucket(due_s, due_s - lead_s, group)
             self._job_ids.setdefault(due_s, {}).setdefault(second, {})[state.serial] = state.job_id
 
     def remove(self, serial: int) -> None:
@@ -58,13 +58,13 @@ class UpcomingOccurrences:
             if not parts:
                 del self._job_ids[due_s]
 
-    def within_lead(self, now_ms: int) -> Counter[DueSecond]:
+    def within_lead(self, now_ms: int) -> Counter[OccurrenceBucket]:
         """Count the occurrences that may be decided now and are not due yet."""
         now_s = now_ms // 1_000
         near = [self._job_ids[due_s] for due_s in range(now_s + 1, now_s + self._lead_s + 1) if due_s in self._job_ids]
         return Counter({second: len(job_ids) for parts in near for second, job_ids in parts.items() if second.from_s <= now_s})
 
-    def take(self, second: DueSecond, count: int) -> list[bytes]:
+    def take(self, second: OccurrenceBucket, count: int) -> list[bytes]:
         """Remove up to `count` occurrences of the group and due time that `second` identifies, and return their job ids."""
         taken = list(islice(self._job_ids.get(second.due_s, {}).get(second, {}).items(), count))
         for serial, _ in taken:

@@ -24,7 +24,7 @@ from wheelsched.cron import Timing
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.timetable import Timetable
+from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.services.views import MinuteForecast
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows, scan_slices
@@ -50,7 +50,7 @@ _unpack: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
 class ForecastService:
     """Merges the forecasts of all groups' leaders."""
 
-    def __init__(self, store: Store, timetable: Timetable, leaders: LeaderRouter) -> None:
+    def __init__(self, store: Store, timetable: OccurrenceCalculator, leaders: LeaderRouter) -> None:
         self._store = store
         self._timetable = timetable
         self._leaders = leaders
@@ -81,7 +81,7 @@ class ForecastService:
         return [(at_ms, encode(counts.pop(at_ms))) async for at_ms in iterate_yielding(sorted(counts), counts.__getitem__)]
 
 
-async def forecast(store: Store, timetable: Timetable, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
+async def forecast(store: Store, timetable: OccurrenceCalculator, groups: Sequence[int], tenant: str, *, from_ms: int, to_ms: int) -> Due:
     """Count a tenant's due jobs by minute and queue, for the minutes that begin in [from_ms, to_ms).
 
     The cost is linear in its queues, due jobs and schedule occurrences. The function yields to the event loop about every millisecond.
@@ -112,7 +112,9 @@ async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms
                 await asyncio.sleep(0)
 
 
-async def _count_occurrences(store: Store, timetable: Timetable, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
+async def _count_occurrences(
+    store: Store, timetable: OccurrenceCalculator, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due
+) -> None:
     """Add the future occurrences of a tenant's schedules in one group to `counts`.
 
     Each schedule's next occurrence is left out, because it already exists as a job, which `_count_rows` counts.

@@ -26,7 +26,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.views import JobFilter
 from wheelsched.store import Rows, Store
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 _BATCH_ROWS_MIN, _BATCH_ROWS_MAX = 8, 256
 # Batches are also limited by size, because rows contain payloads and results.
@@ -62,7 +62,7 @@ class JobScanner:
     """Scans for jobs that may match a filter, yielding to the event loop regularly. The caller must check each candidate."""
 
     def __init__(
-        self, store: Store, heads: ScanBounds, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
+        self, store: Store, heads: FirstLiveKeyCache, dispatcher: Dispatcher, watermark_ms: Callable[[int], int], group_count: int
     ) -> None:
         self._group_count = group_count
         self._store = store

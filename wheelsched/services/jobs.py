@@ -43,7 +43,7 @@ from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import JobScanner, SortKeyRange
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 # The most jobs scanned for one page. Labels have no index and are filtered during the scan, so a page may come back short.
 SCANNED_MAX: Final = 5_000
@@ -61,7 +61,7 @@ class JobService:
     """Builds `JobRecord`s from stored rows, and cancels, updates or runs single jobs."""
 
     def __init__(
-        self, store: Store, heads: ScanBounds, replicas: MultiRaft, dispatcher: Dispatcher, leaders: LeaderRouter, clock: Clock
+        self, store: Store, heads: FirstLiveKeyCache, replicas: MultiRaft, dispatcher: Dispatcher, leaders: LeaderRouter, clock: Clock
     ) -> None:
         self._store = store
         self._replicas = replicas

@@ -16,7 +16,7 @@ from wheelsched.core.errors import NotFound, QueueInUse, Unavailable
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.model import keys
 from wheelsched.model.audit import Author
-from wheelsched.model.commands import DropQueue, WipeQueue
+from wheelsched.model.commands import DropQueue, PurgeQueueRemnants
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import decode_definition
@@ -25,7 +25,7 @@ from wheelsched.services.queues import QueueService
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
-# The most `WipeQueue` commands that one request proposes to each group.
+# The most `PurgeQueueRemnants` commands that one request proposes to each group.
 _WIPES_MAX: Final = 20
 _SCAN: Final = 100
 
@@ -85,7 +85,7 @@ class QueueDeleter:
         """Delete the queue's remaining rows in the data groups. Retention only visits queues that exist, so it would never find them."""
         for _ in range(_WIPES_MAX):
             parts = await self._leaders.ask_all(QUEUE_LEFTOVERS, lambda groups: (tenant, queue, groups))
-            commands = [(group, WipeQueue(tenant, queue)) for groups in parts for group in groups]
+            commands = [(group, PurgeQueueRemnants(tenant, queue)) for groups in parts for group in groups]
             if not commands:
                 return
             await self._leaders.propose(commands)

@@ -35,8 +35,8 @@ from wheelsched.store.disk_space import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
 from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import Syncer
-from wheelsched.store.synced_mark import SyncedMark
-from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, EmptySpans, attempt_keys_in
+from wheelsched.store.synced_mark import WalSyncMarker
+from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
 from wheelsched.store.write_buffer import WriteBuffer
 
 MIB = 1024 * 1024
@@ -81,12 +81,12 @@ class RocksStore(WriteBuffer):
         self._handles: dict[str, Any] = _Closed()
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
-        self._empty_spans = {family: EmptySpans() for family in HISTORY_FAMILIES}
+        self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
         try:
             self._directory.create_database(lambda path: self._create(path, settings, identity))
-            self._mark = SyncedMark(self._directory.db_path)
+            self._mark = WalSyncMarker(self._directory.db_path)
             self._check_wal()
             self._db = self._open(self._directory.db_path, settings, create=False)
             self._check_mark()
@@ -147,7 +147,7 @@ class RocksStore(WriteBuffer):
     def _scan(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """Return at most `limit` rows with start <= key < end, in ascending order.
 
-        Each deleted row between `start` and the first live row costs 0.2 µs, so callers should start at `ScanBounds.lower_bound`. In
+        Each deleted row between `start` and the first live row costs 0.2 µs, so callers should start at `FirstLiveKeyCache.lower_bound`. In
         `HISTORY_FAMILIES`, whose oldest rows are purged continually, this method skips known runs of deleted rows itself.
         """
         spans = self._empty_spans.get(family)

@@ -1,7 +1,7 @@
 """Remembers where the live rows of a queue-like key range begin, so that scans skip the rows deleted from its front.
 
 A RocksDB seek steps over every deleted row before the first live one. That takes 2 ms after 10,000 deletions and 215 ms after a million,
-compared with 3 µs from the right key. So after about 10,000 deletions under a prefix, `ScanBounds` looks up the first live row, starting
+compared with 3 µs from the right key. So after about 10,000 deletions under a prefix, `FirstLiveKeyCache` looks up the first live row, starting
 from the previous bound, and does two things:
 
 - It keeps that key as the new lower bound. This helps the current process, because a range deletion in a memtable does not spare a seek the
@@ -30,7 +30,7 @@ class _Bound:
     deleted: int = 0  # deletions since the last trim
 
 
-class ScanBounds:
+class FirstLiveKeyCache:
     """Remembers the first live key under each key prefix, so that scans can start there instead of stepping over deleted rows.
 
     It is used for the `jobs` family per group and lane (precise or flexible timing), and for `index` per group, tenant and queue. `trim`

@@ -21,7 +21,7 @@ MARK_NAME = "SYNCED"  # RocksDB leaves files alone whose names it does not know
 _MARK = struct.Struct(">QI")  # sequence number, crc of it
 
 
-class SyncedMark:
+class WalSyncMarker:
     """The file with the last synced sequence number of a database. Updating it costs one 12-byte write (1 to 2 µs) per fsync."""
 
     def __init__(self, db_path: Path) -> None:

@@ -9,7 +9,7 @@ recovery (6 GiB for 6,700 of them). And a seek steps over every tombstone before
 So `RocksStore` applies three measures:
 
 1. A range deletion in a history family starts at its first live row, and a short one becomes point deletions.
-2. A span of keys that was slow to skip is remembered (`EmptySpans`), and later scans jump over it.
+2. A span of keys that was slow to skip is remembered (`DeletedKeyRanges`), and later scans jump over it.
 3. A memtable is flushed after `RANGES_PER_MEMTABLE` range deletions, whoever wrote them.
 
 None of this changes what a reader sees. It lies below `Store` because the replicas' checksum covers the ranges that a command names.
@@ -40,7 +40,7 @@ _ATTEMPT_VERSIONS_MAX: Final = 64
 _ATTEMPT_KEY_BYTES: Final = len(keys.attempt_key(0, b"", 0))
 
 
-class EmptySpans:
+class DeletedKeyRanges:
     """Remembers key ranges (*spans*) of one column family that hold no live row, so that scans can skip their deleted rows.
 
     Spans are disjoint and exclude their end. Every put must be reported to `note_puts`.

@@ -16,7 +16,7 @@ from typing import Any, TypedDict, TypeVar
 import msgspec
 
 from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
-from wheelsched.core.ids import CreationOrder, keyed_job_id
+from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import Author
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
@@ -90,7 +90,7 @@ class EarlierTestNode(ABC):
         self.tenant = TENANT
         self.read_zones = options.get("read_zones")
         self._clock = clock
-        self._orders = CreationOrder(clock)
+        self._orders = CreationSequenceCounter(clock)
 
     @property
     @abstractmethod

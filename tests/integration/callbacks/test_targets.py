@@ -23,7 +23,7 @@ from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import callback_targets, circuit_breaker
-from wheelsched.scheduler.circuit_breaker import BreakerState, TargetHealth
+from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
 from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.callbacks.service import CallbackResult
@@ -228,7 +228,7 @@ def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     """Once a target has grown its window, one alone gets a third of the places, and its tenant half, however many hang."""
 
     async def story() -> None:
-        slow = Answer(1_000, TargetHealth.SUCCESS, Outcome.SUCCEEDED)
+        slow = Answer(1_000, CallHealthSignal.SUCCESS, Outcome.SUCCEEDED)
         async with open_calling(lambda host, job, now: OK if now < 60 or host == "fast.example" else slow) as calling:
             for number in range(4):
                 await calling.create(f"{number}.example", count=1_400, timeout_ms=10_000_000)
@@ -335,7 +335,7 @@ def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start()
 
 def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenant() -> None:
     async def story() -> None:
-        slow = Answer(1_000, TargetHealth.SUCCESS, Outcome.SUCCEEDED)
+        slow = Answer(1_000, CallHealthSignal.SUCCESS, Outcome.SUCCEEDED)
         async with open_calling(lambda host, job, now: OK if now < 60 or host == "fast.example" else slow) as calling:
             for _ in ("answered", "held"):
                 for number in range(60):  # so many that they hold the last place there is for their tenant
@@ -473,17 +473,17 @@ def test_tenants_share_places_by_weight() -> None:
 def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callback_targets, "KNOWN_MAX", 5)
     now_ms = 0
-    known = callback_targets.CallbackTargets(4_000, lambda: now_ms)
+    known = callback_targets.CallbackTargetLimiter(4_000, lambda: now_ms)
 
-    def call(number: int, endpoint: TargetHealth) -> None:
+    def call(number: int, endpoint: CallHealthSignal) -> None:
         held = known.begin("a", Origin(f"http://{number}.example:80", f"{number}.example"))
         assert held is not None
         known.end(held, endpoint)
 
     for number in range(10):
-        call(number, TargetHealth.SUCCESS)
+        call(number, CallHealthSignal.SUCCESS)
     for _ in range(circuit_breaker.FAILURES_MAX):
-        call(10, TargetHealth.FAILURE)
+        call(10, CallHealthSignal.FAILURE)
     known.sweep()
     assert [target.name for target in known] == [f"http://{number}.example:80" for number in range(6, 11)]
     now_ms = callback_targets.KNOWN_MS
@@ -505,7 +505,7 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
         looks += 1
         return first(parked, place)
 
-    known = callback_targets.CallbackTargets(0, lambda: 0)
+    known = callback_targets.CallbackTargetLimiter(0, lambda: 0)
     queue = QueueState("a", "q", 0, VirtualClock(0), 100, {})
     for number in range(3 * callback_targets.SWEPT):
         origin = Origin(f"http://{number}.example:80", f"{number}.example")

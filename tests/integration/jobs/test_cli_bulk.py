@@ -19,7 +19,7 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.node import DirectNode, open_test_node
 from tests.support.fake_server import FakeServer, Fault
-from wheelsched.cli.node_client import Remote
+from wheelsched.cli.node_client import NodeConnection
 from wheelsched.cli.output import table_lines
 from wheelsched.client.blocking import BlockingTransport
 from wheelsched.core.errors import OutcomeUnknown
@@ -58,7 +58,7 @@ async def unread(node: DirectNode, *arguments: str) -> int:
 
 
 async def create_raw(node: DirectNode, body: bytes) -> None:
-    await asyncio.to_thread(Remote(node.url).post, "/v1/jobs", body)
+    await asyncio.to_thread(NodeConnection(node.url).post, "/v1/jobs", body)
 
 
 # --- one call for each ----------------------------------------------------------------------------------------------------------
@@ -72,7 +72,7 @@ async def test_a_command_goes_on_when_nobody_reads_it_any_more(tmp_path: Path) -
         assert await unread(node, "jobs", "cancel", *(f"job_{job.job_id.hex()}" for job in jobs)) == 0
         assert {await node.status(job) for job in jobs} == {"CANCELLED"}
         assert await unread(node, "import", "crontab", str(tmp_path / "crontab"), "--apply") == 0
-        assert len((await asyncio.to_thread(Remote(node.url).get, "/v1/schedules"))["schedules"]) == 9
+        assert len((await asyncio.to_thread(NodeConnection(node.url).get, "/v1/schedules"))["schedules"]) == 9
 
 
 @pytest.mark.linux
@@ -136,7 +136,7 @@ async def test_what_a_lost_answer_has_done_is_done(call: Call, monkeypatch: pyte
 async def test_a_connection_that_the_node_closed_is_opened_again() -> None:
     """A source that pauses for longer than the node keeps an idle connection; here the node starts again meanwhile."""
     async with open_test_node(serve=True) as node:
-        caller = Remote(node.url)
+        caller = NodeConnection(node.url)
         await asyncio.to_thread(caller.get, "/v1/queues")
         await node.graceful_restart()
         assert await asyncio.to_thread(caller.post, "/v1/jobs", {"queue": "mail"})

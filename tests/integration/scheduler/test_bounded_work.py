@@ -21,7 +21,7 @@ from wheelsched.scheduler.queue_stats import LATENESS_WINDOW_MS
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
 from wheelsched.store.memory import MemoryStore
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 
 async def test_a_waiter_is_served_at_the_new_rate_once_a_slow_one_is_raised() -> None:
@@ -213,7 +213,7 @@ async def test_a_fire_goes_before_what_waits_in_the_inbox_of_its_group() -> None
 
 def test_the_head_of_a_busy_range_outlives_those_of_many_idle_ones() -> None:
     """Each end notes one of few `jobs` ranges and one of more `index` ranges than there is room for."""
-    heads = ScanBounds(MemoryStore(), trim_deletions=1_000, prefixes_max=100)
+    heads = FirstLiveKeyCache(MemoryStore(), trim_deletions=1_000, prefixes_max=100)
     for number in range(1_000):
         heads.note_deleted(keys.JOBS, b"\0\0\0")
         heads.note_deleted(keys.INDEX, b"%04d" % number)

@@ -12,7 +12,7 @@ import pytest
 from tests.harness.commands import Call
 from tests.harness.node import DirectNode, open_test_node
 from tests.support.imports_reference import NOW_MS
-from wheelsched.cli.node_client import Remote
+from wheelsched.cli.node_client import NodeConnection
 
 EIGHT, SIX = "0 8 * * * /bin/report\n", "0 18 * * * /bin/report\n"
 
@@ -40,7 +40,7 @@ def apply(call_import: Call, node: DirectNode, tmp_path: Path) -> Apply:
 
 async def times(node: DirectNode, *, shadow: bool = False) -> list[str]:
     """When what is there runs."""
-    found = (await asyncio.to_thread(Remote(node.url).get, "/v1/schedules"))["schedules"]
+    found = (await asyncio.to_thread(NodeConnection(node.url).get, "/v1/schedules"))["schedules"]
     return sorted(schedule["cron"] for schedule in found if schedule["shadow"] == shadow)
 
 

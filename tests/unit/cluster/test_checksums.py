@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.apply import AppliedGroup, Applier, PendingEntry
-from wheelsched.cluster.replication.checksums import ChecksumNote, ReplicasDiffer, compare, end_window, fold, note_of, read_note
+from wheelsched.cluster.replication.apply import Applier, GroupApplyState, PendingEntry
+from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicasDiffer, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.settings import StoreSettings
@@ -62,7 +62,7 @@ def entries() -> list[list[AnyCommand]]:
 def state_after(store: Store, *, keeps_cache: bool = True) -> GroupState:
     raft_log = RaftLog(store, (GROUP,))
     applier = Applier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
-    member = AppliedGroup(GROUP, raft_log.group_state(GROUP))
+    member = GroupApplyState(GROUP, raft_log.group_state(GROUP))
     for number, commands in enumerate(entries()):
         entry = EntryPayload(NEWEST_FORMAT, 1_700_000_000_000 + number, commands)
         index = raft_log.last_index(GROUP) + 1
@@ -125,15 +125,15 @@ def test_a_window_that_was_not_seen_from_its_beginning_is_not_compared() -> None
     state = GroupState(applied_index=20, digest=7, digest_from=-1)
     end_window(state, 10)
     assert (state.checked_index, state.digest, state.digest_from) == (0, 0, 20)
-    compare(GROUP, state, ChecksumNote(20, 10, 99), 10)
+    compare(GROUP, state, ChecksumLogEntry(20, 10, 99), 10)
     state.applied_index, state.digest = 30, 7
     end_window(state, 10)
     assert state.checked_index == 30
-    compare(GROUP, state, ChecksumNote(30, 10, state.checked_digest), 10)
-    compare(GROUP, state, ChecksumNote(20, 10, 99), 10)  # of a window that is over
-    compare(GROUP, state, ChecksumNote(30, 15, 99), 10)  # of another release
+    compare(GROUP, state, ChecksumLogEntry(30, 10, state.checked_digest), 10)
+    compare(GROUP, state, ChecksumLogEntry(20, 10, 99), 10)  # of a window that is over
+    compare(GROUP, state, ChecksumLogEntry(30, 15, 99), 10)  # of another release
     with pytest.raises(ReplicasDiffer, match=r"entries 21 to 30.*cluster replace"):
-        compare(GROUP, state, ChecksumNote(30, 10, state.checked_digest ^ 1), 10)
+        compare(GROUP, state, ChecksumLogEntry(30, 10, state.checked_digest ^ 1), 10)
 
 
 @pytest.mark.parametrize("field", ["applied_term", "time_ms", "watermark_ms", "fencing"])
@@ -146,7 +146,7 @@ def test_what_else_the_row_holds_is_compared(field: str) -> None:
 
 def test_a_note_is_read_by_who_knows_it_and_passed_over_by_who_does_not() -> None:
     state = GroupState(checked_index=20, checked_digest=5)
-    assert read_note(note_of(state, 10)) == ChecksumNote(20, 10, 5)
+    assert read_note(note_of(state, 10)) == ChecksumLogEntry(20, 10, 5)
     for payload in (b"", b"noise", b"\x93\xa1z\x01\x02"):
         assert read_note(payload) is None
 

@@ -39,8 +39,8 @@ from wheelsched.raft import (
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
-    PeerState,
     RaftConfig,
+    ReplicationMode,
     make_configuration,
     make_entry,
 )
@@ -671,7 +671,7 @@ async def test_a_node_that_was_away_gets_a_snapshot_and_goes_on_by_the_log(setti
         await cluster.create(60)
         await cluster.advance(500)
         assert away.digest(GROUP) == cluster.leader.digest(GROUP)
-        assert cluster.replicas.status(GROUP).peers[away.node_id].state is PeerState.REPLICATE
+        assert cluster.replicas.status(GROUP).peers[away.node_id].state is ReplicationMode.REPLICATE
         assert staged_rows(away.store) == [], "nothing is left behind"
         await away.crash(0.0)
         cluster._restart(away)

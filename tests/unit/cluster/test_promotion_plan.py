@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wheelsched.cluster.promotion.plan import CopyReport, plan_group, promotion_entries
+from wheelsched.cluster.promotion.plan import StandbyReplicaReport, plan_group, promotion_entries
 from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionFence, make_hello
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.commands import Promote, RaiseFormat, decode_entry
@@ -13,11 +13,11 @@ from wheelsched.raft import Configuration, decode_change, make_configuration
 
 OLD_SIDE = {1: "n1", 2: "n2", 3: "n3"}
 USUAL = make_configuration((1, 2, 3), learners=(4, 5, 6))
-EMPTY = CopyReport(0, 0, Configuration(), 0)
+EMPTY = StandbyReplicaReport(0, 0, Configuration(), 0)
 
 
-def copy(index: int, configuration: Configuration = USUAL, *, term: int = 2, **fields: bool) -> CopyReport:
-    return CopyReport(index, term, configuration, 1_000 + index, **fields)
+def copy(index: int, configuration: Configuration = USUAL, *, term: int = 2, **fields: bool) -> StandbyReplicaReport:
+    return StandbyReplicaReport(index, term, configuration, 1_000 + index, **fields)
 
 
 def seal_of(*nodes: int) -> Seal:
@@ -53,12 +53,12 @@ def test_a_promoted_copy_is_left_alone() -> None:
     ("copies", "reason"),
     [
         ({4: copy(20)}, "only 1 of its 3 standby copies"),
-        ({4: copy(20), 5: CopyReport(0, 2, Configuration(), 0, has_left=True)}, "only 1 of its 3 standby copies"),
+        ({4: copy(20), 5: StandbyReplicaReport(0, 2, Configuration(), 0, has_left=True)}, "only 1 of its 3 standby copies"),
         ({4: copy(23, make_configuration((4, 5)), is_promoted=True), 6: EMPTY}, "only 1 of its 2 standby copies"),
         ({4: EMPTY, 5: EMPTY}, "no standby node at hand has a copy of group 0"),
     ],
 )
-def test_a_group_without_a_majority_of_its_copies_is_refused(copies: dict[int, CopyReport], reason: str) -> None:
+def test_a_group_without_a_majority_of_its_copies_is_refused(copies: dict[int, StandbyReplicaReport], reason: str) -> None:
     with pytest.raises(InvalidRequest, match=reason):
         plan_group(0, copies, seal_of(*copies))
 

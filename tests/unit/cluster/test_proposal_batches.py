@@ -11,7 +11,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched._native import compiled
 from wheelsched.cluster.replication import multi_raft as replicas_module
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, ProposalRun, ReplyBatch
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, ReplyBatch
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply
@@ -56,7 +56,7 @@ async def test_a_batch_is_cut_into_entries_and_answered_in_its_order() -> None:
         replicas = await lead_both(cluster)
         count = 5 * ENTRY_COMMANDS_MAX + 3
         batch = replicas.propose_many(creates(range(count)))
-        assert all(type(item) is ProposalRun for member in replicas._replicas.values() for item in member.inbox) or not compiled("rows")
+        assert all(type(item) is BatchedProposal for member in replicas._replicas.values() for item in member.inbox) or not compiled("rows")
         assert waiting(replicas)[0] == count and waiting(replicas)[2] == [(count + 1) // 2, count // 2]
         before = replicas.entry_count
         await cluster.until(batch.future.done)
@@ -124,7 +124,7 @@ async def test_what_a_transfer_keeps_from_the_log_waits_in_its_order(monkeypatch
         assert not batch.future.done() and waiting(replicas)[0] == count + 1 == waiting(replicas)[2][GROUP]
         queued: list[AnyCommand] = []
         for item in leader.member(GROUP).inbox:
-            queued += item.commands if isinstance(item, ProposalRun) else [item.command]
+            queued += item.commands if isinstance(item, BatchedProposal) else [item.command]
         assert queued == [*(a_create(number) for number in range(count)), a_create(6_000)]
         assert replicas._inboxes.bytes == sum(replicas_module.command_bytes(command) for command in queued)
         cluster.network.heal()

@@ -11,7 +11,7 @@ import pytest
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.settings import ReplicaSettings
-from wheelsched.raft import PeerState
+from wheelsched.raft import ReplicationMode
 from wheelsched.store.raftlog import RaftLog
 
 pytestmark = pytest.mark.virtual_time
@@ -57,7 +57,7 @@ async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it()
             await cluster.create(number)
         await cluster.advance(2_000)
         status = cluster.replicas.status(0)
-        assert status.peers[away.node_id].state is PeerState.REPLICATE
+        assert status.peers[away.node_id].state is ReplicationMode.REPLICATE
         assert status.last_index - status.first_index <= SMALL.keep_entries, "nobody needs it any more"
 
 

@@ -17,7 +17,7 @@ import pytest
 import structlog
 
 from tests.harness.certificates import Authority
-from wheelsched.cluster.replication.peer_outbox import Peers
+from wheelsched.cluster.replication.peer_outbox import PeerSender
 from wheelsched.cluster.transport import (
     Busy,
     HandshakeIdentity,
@@ -33,9 +33,9 @@ from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     AbandonSnapshot,
     CancelFrame,
-    Confirm,
     FrameKind,
     FrameReader,
+    HandshakeConfirm,
     Hello,
     Ping,
     Refusal,
@@ -233,7 +233,7 @@ def an_append(sender: int, to: int, *, group: int = 0, index: int = 1, payload: 
 async def test_messages_of_all_groups_of_one_turn_arrive_together_and_in_order() -> None:
     one, two = Node(1), Node(2)
     async with running(one, two):
-        peers: Peers = one.transport  # it is what replica/ asks for
+        peers: PeerSender = one.transport  # it is what replica/ asks for
         peers.send(2, beats(1, 2, 0, 1, 2))
         peers.send(2, [an_append(1, 2, group=5)])
         peers.send(2, beats(1, 2, 3))
@@ -599,7 +599,7 @@ async def test_a_caller_that_asks_for_no_proof_must_give_one_all_the_same() -> N
         assert kind == FrameKind.WELCOME
         # What the listener itself gave as proof does not serve the caller.
         theirs = decode_body(FrameKind.WELCOME, welcome, Hello)
-        writer.write(encode_frame(FrameKind.CONFIRM, encode_body(Confirm(theirs.proof)), 1))
+        writer.write(encode_frame(FrameKind.CONFIRM, encode_body(HandshakeConfirm(theirs.proof)), 1))
         kind, refusal = await read_frame(reader, frames)
         assert (kind, decode_body(FrameKind.REFUSAL, refusal, Refusal).code) == (FrameKind.REFUSAL, "secret")
         assert not two.hellos
@@ -702,7 +702,7 @@ async def test_who_answers_at_the_address_of_a_node_that_is_down_cannot_change_w
         encode_frame(FrameKind.RAFT, encode_raft_batch(beats(1, 2, 0)), 1),
         encode_frame(FrameKind.HELLO, b"\x90", 1),
         encode_frame(FrameKind.HELLO, bytes(300_000), 1),
-        encode_frame(FrameKind.CONFIRM, encode_body(Confirm()), 1),
+        encode_frame(FrameKind.CONFIRM, encode_body(HandshakeConfirm()), 1),
         encode_frame(FrameKind.HELLO, encode_body(hello_of(name="n" * 100_000)), 1),
         # A hello with a field more than we know, as of a later release: 100,000 arrays in each other.
         encode_frame(FrameKind.HELLO, b"\xdc\0\x12" + encode_body(hello_of())[3:] + b"\x91" * 100_000 + b"\xc0", 1),
@@ -757,7 +757,7 @@ async def greet_by_hand(two: Node, number: int = 1, **identity: Any) -> tuple[as
     frames = FrameReader()
     writer.write(encode_frame(FrameKind.HELLO, encode_body(hello_of(number, expects=two.number, **identity)), 1))
     assert (await read_frame(reader, frames))[0] == FrameKind.WELCOME
-    writer.write(encode_frame(FrameKind.CONFIRM, encode_body(Confirm()), 1))
+    writer.write(encode_frame(FrameKind.CONFIRM, encode_body(HandshakeConfirm()), 1))
     assert (await read_frame(reader, frames))[0] == FrameKind.CONFIRM
     return reader, writer, frames
 
@@ -1131,7 +1131,7 @@ async def test_a_snapshot_arrives_piece_by_piece_and_its_end_is_confirmed() -> N
     closed = asyncio.Event()
     async with running(one, two):
         pieces = [bytes([number]) * (1024 * 1024) for number in range(10)]
-        peers: Peers = one.transport
+        peers: PeerSender = one.transport
         assert await peers.send_snapshot(2, 5, 77, pieces_of(*pieces, closed=closed))
         found = [two.pieces.get_nowait() for _ in range(11)]
         assert found == [*((1, 5, 77, number, piece, False) for number, piece in enumerate(pieces)), (1, 5, 77, 10, b"", True)]

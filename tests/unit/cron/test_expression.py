@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from tests.harness.process import share
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron import DstKind, ZoneData, parse, upcoming
+from wheelsched.cron import DstPolicy, ZoneData, parse, upcoming
 from wheelsched.cron.expression import EXPRESSION_LENGTH_MAX, MACROS
 
 ZONES = ZoneData.of_package()
@@ -146,20 +146,20 @@ def test_a_macro_means_its_expansion_in_any_case(macro: str) -> None:
 @pytest.mark.parametrize(
     ("text", "kind"),
     [
-        ("*/15 * * * *", DstKind.INTERVAL),
-        ("0 */2 * * *", DstKind.INTERVAL),
-        ("*/15 2 * * *", DstKind.INTERVAL),
-        ("*,5 2 * * *", DstKind.INTERVAL),
-        ("H * * * *", DstKind.INTERVAL),
-        ("@hourly", DstKind.INTERVAL),
-        ("5,* 2 * * *", DstKind.FIXED_TIME),
-        ("0 0-23 * * *", DstKind.FIXED_TIME),
-        ("0 0,* * * *", DstKind.FIXED_TIME),
-        ("H H * * *", DstKind.FIXED_TIME),
-        ("@daily", DstKind.FIXED_TIME),
+        ("*/15 * * * *", DstPolicy.INTERVAL),
+        ("0 */2 * * *", DstPolicy.INTERVAL),
+        ("*/15 2 * * *", DstPolicy.INTERVAL),
+        ("*,5 2 * * *", DstPolicy.INTERVAL),
+        ("H * * * *", DstPolicy.INTERVAL),
+        ("@hourly", DstPolicy.INTERVAL),
+        ("5,* 2 * * *", DstPolicy.FIXED_TIME),
+        ("0 0-23 * * *", DstPolicy.FIXED_TIME),
+        ("0 0,* * * *", DstPolicy.FIXED_TIME),
+        ("H H * * *", DstPolicy.FIXED_TIME),
+        ("@daily", DstPolicy.FIXED_TIME),
     ],
 )
-def test_the_first_character_of_minute_and_hour_decides_the_kind(text: str, kind: DstKind) -> None:
+def test_the_first_character_of_minute_and_hour_decides_the_kind(text: str, kind: DstPolicy) -> None:
     assert parse(text, name="nightly").kind is kind
 
 

@@ -21,7 +21,7 @@ from tests.support.cron_reference import DAY_MINUTES, Draw, Reference, Wall, dai
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import (
     CronExpression,
-    DstKind,
+    DstPolicy,
     Zone,
     ZoneData,
     between,
@@ -596,7 +596,7 @@ def test_a_fixed_time_is_warned_of_exactly_if_a_change_of_the_coming_year_touche
     zone = ZONES.zone(data.draw(st.sampled_from(["America/New_York", "Africa/Casablanca", "Australia/Lord_Howe", "Africa/Cairo"])))
     hour, minute = data.draw(st.integers(0, 3)), data.draw(st.integers(1, 59))
     expression = parse(f"{minute} {hour} * * *")
-    assert expression.kind is DstKind.FIXED_TIME
+    assert expression.kind is DstPolicy.FIXED_TIME
     touched = list(touched_days(expression, zone))
     assert len(warnings(expression, zone, NOW_MS)) == len(touched), touched
 

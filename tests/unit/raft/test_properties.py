@@ -32,10 +32,10 @@ from wheelsched.raft import (
     RaftConfig,
     RaftFault,
     ReadMode,
+    RequestVerdict,
     RestoredState,
     Role,
     TimeoutNow,
-    Verdict,
     VoteRequest,
     VoteResponse,
     decode_change,
@@ -359,7 +359,7 @@ def test_a_change_survives_the_log() -> None:
 def test_many_reads_of_a_turn_cost_one_round() -> None:
     core = a_leader()
     for number in range(100):
-        assert core.read_index(number) is Verdict.ACCEPTED
+        assert core.read_index(number) is RequestVerdict.ACCEPTED
     beats = [message for message in handle(core) if isinstance(message, Heartbeat)]
     assert [(beat.to, beat.read_seq) for beat in beats] == [(2, 100), (3, 100)]
     core.step(HeartbeatResponse(0, 2, 1, 1, 100))
@@ -391,7 +391,7 @@ def test_reads_die_with_the_leadership() -> None:
     core.step(HeartbeatResponse(0, 3, 1, 2, 1))
     ready = core.take_ready()
     assert ready is not None and not ready.reads
-    assert core.read_index("s") is Verdict.NOT_LEADER
+    assert core.read_index("s") is RequestVerdict.NOT_LEADER
 
 
 def test_appends_keep_to_message_and_window_limits() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.node.clock_skew_check import ClockGuard
-from wheelsched.runtime.clock import GuardedClock, OffsetClock, VirtualClock
+from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, VirtualClock
 from wheelsched.testing.clock import SteppedClock
 
 START_MS = 1_800_000_000_000
@@ -22,7 +22,7 @@ def _told(offsets: ClockOffsets, clock: SteppedClock, peer: int, *, ahead_ms: in
 
 def test_a_leap_is_not_believed_and_time_goes_on() -> None:
     machine = SteppedClock(START_MS)
-    clock = GuardedClock(machine)
+    clock = JumpGuardedClock(machine)
     machine.step_wall(ms=HOUR_MS)
     assert clock.wall_ms() == START_MS
     assert clock.doubted_ms == HOUR_MS
@@ -32,7 +32,7 @@ def test_a_leap_is_not_believed_and_time_goes_on() -> None:
 
 def test_small_corrections_and_steps_back_are_followed() -> None:
     machine = SteppedClock(START_MS)
-    clock = GuardedClock(machine)
+    clock = JumpGuardedClock(machine)
     machine.step_wall(ms=200)
     assert clock.wall_ms() == START_MS + 200
     machine.step_wall(ms=-HOUR_MS)
@@ -42,7 +42,7 @@ def test_small_corrections_and_steps_back_are_followed() -> None:
 
 def test_a_leap_counts_once_most_clocks_confirm_it() -> None:
     machine = SteppedClock(START_MS)
-    guard = ClockGuard(GuardedClock(machine), ClockOffsets(3))
+    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
     machine.step_wall(ms=HOUR_MS)
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
@@ -59,7 +59,7 @@ def test_a_leap_counts_once_most_clocks_confirm_it() -> None:
 
 def test_a_clock_that_most_others_contradict_is_off() -> None:
     machine = SteppedClock(START_MS)
-    guard = ClockGuard(GuardedClock(machine), ClockOffsets(3))
+    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
     guard.check()
@@ -86,12 +86,12 @@ def test_the_offset_of_a_file_is_added_to_the_wall_clock_alone(tmp_path: Path) -
 
 
 def test_a_virtual_clock_can_be_guarded_too() -> None:
-    assert GuardedClock(VirtualClock(START_MS)).wall_ms() == START_MS
+    assert JumpGuardedClock(VirtualClock(START_MS)).wall_ms() == START_MS
 
 
 async def test_a_node_that_starts_with_its_clock_ahead_takes_the_time_of_the_others() -> None:
     machine = SteppedClock(START_MS + HOUR_MS)
-    guard = ClockGuard(GuardedClock(machine), ClockOffsets(3))
+    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
     await guard.settle()
@@ -103,7 +103,7 @@ async def test_a_node_that_starts_with_its_clock_ahead_takes_the_time_of_the_oth
 
 async def test_a_node_that_starts_alone_does_not_wait_for_ever() -> None:
     machine = SteppedClock(START_MS)
-    guard = ClockGuard(GuardedClock(machine), ClockOffsets(3))
+    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
     waiting = asyncio.ensure_future(guard.settle())
     while not waiting.done():
         await asyncio.sleep(0)
@@ -113,7 +113,7 @@ async def test_a_node_that_starts_alone_does_not_wait_for_ever() -> None:
 
 async def test_with_one_other_the_earlier_clock_counts() -> None:
     machine = SteppedClock(START_MS + HOUR_MS)
-    guard = ClockGuard(GuardedClock(machine), ClockOffsets(3))
+    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
     _told(guard.offsets, machine, 2, ahead_ms=0)
     waiting = asyncio.ensure_future(guard.settle())
     while not waiting.done():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from wheelsched.model.states import Lane, Outcome, Status
-from wheelsched.runtime.metrics import Histogram, Metrics, QueueLabels
+from wheelsched.runtime.metrics import Histogram, Metrics, QueueLabelLimiter
 
 
 def samples_of(metrics: Metrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
@@ -49,7 +49,7 @@ def test_build_info_names_version_python_and_native() -> None:
 
 
 def test_queue_labels_stop_at_their_bound() -> None:
-    metrics = Metrics(queue_labels=QueueLabels(labels_max=3))
+    metrics = Metrics(queue_labels=QueueLabelLimiter(labels_max=3))
     for number in range(10):
         metrics.jobs_finished.add("acme", f"q{number}", Status.SUCCEEDED)
     metrics.jobs_finished.add("acme", "q1", Status.SUCCEEDED)

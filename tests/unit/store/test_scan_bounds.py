@@ -13,7 +13,7 @@ from wheelsched.model.keys import JOBS, prefix_end
 from wheelsched.store import Rows
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.scan_bounds import ScanBounds
+from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 PREFIX = b"\0\x03\0"
 
@@ -24,7 +24,7 @@ def key(number: int) -> bytes:
 
 def test_the_bound_follows_what_was_eaten_and_falls_back_for_a_new_row() -> None:
     store = MemoryStore()
-    heads = ScanBounds(store, trim_deletions=3)
+    heads = FirstLiveKeyCache(store, trim_deletions=3)
     store.write({JOBS: {key(number): b"" for number in range(10)}})
     assert heads.lower_bound(JOBS, PREFIX) == PREFIX
     store.write({JOBS: {key(0): None, key(1): None}})
@@ -44,7 +44,7 @@ def test_the_bound_follows_what_was_eaten_and_falls_back_for_a_new_row() -> None
 
 def test_an_emptied_prefix_ends_at_its_end_and_an_old_row_holds_the_bound() -> None:
     store = MemoryStore()
-    heads = ScanBounds(store, trim_deletions=1)
+    heads = FirstLiveKeyCache(store, trim_deletions=1)
     heads.note_deleted(JOBS, PREFIX)
     assert heads.trim() == [(JOBS, PREFIX, prefix_end(PREFIX))]
     store.write({JOBS: {key(5): b""}})
@@ -56,7 +56,7 @@ def test_an_emptied_prefix_ends_at_its_end_and_an_old_row_holds_the_bound() -> N
 
 def test_each_call_looks_at_so_many_prefixes_and_memory_is_bounded() -> None:
     store = MemoryStore()
-    heads = ScanBounds(store, trim_deletions=1, prefixes_max=4)
+    heads = FirstLiveKeyCache(store, trim_deletions=1, prefixes_max=4)
     prefixes = [bytes((0, number)) for number in range(6)]
     for prefix in prefixes:
         heads.note_deleted(JOBS, prefix)
@@ -79,7 +79,7 @@ class SeenScans(MemoryStore):
 def test_trimming_looks_from_the_last_bound_on() -> None:
     """From the prefix each look would run over everything ever eaten: 20 ms after 200,000 rows."""
     store = SeenScans()
-    heads = ScanBounds(store, trim_deletions=1)
+    heads = FirstLiveKeyCache(store, trim_deletions=1)
     store.write({JOBS: {key(number): b"" for number in range(3)}})
     for number in range(2):
         store.write({JOBS: {key(number): None}})
@@ -95,7 +95,7 @@ MOVES = st.lists(st.tuples(st.sampled_from(["put", "eat", "delete", "trim"]), st
 @given(moves=MOVES)
 def test_no_live_row_is_ever_below_the_bound_or_lost(moves: list[tuple[str, int]]) -> None:
     store, live = MemoryStore(), set[bytes]()
-    heads = ScanBounds(store, trim_deletions=3)
+    heads = FirstLiveKeyCache(store, trim_deletions=3)
     for move, number in moves:
         if move == "put":
             heads.note_put(JOBS, PREFIX, key(number))
@@ -116,7 +116,7 @@ def test_no_live_row_is_ever_below_the_bound_or_lost(moves: list[tuple[str, int]
 @given(moves=MOVES)
 def test_a_put_nobody_noted_is_overlooked_at_worst_and_never_deleted(moves: list[tuple[str, int]]) -> None:
     store, live = MemoryStore(), set[bytes]()
-    heads = ScanBounds(store, trim_deletions=1)
+    heads = FirstLiveKeyCache(store, trim_deletions=1)
     for move, number in moves:
         if move == "put":
             store.write({JOBS: {key(number): b""}})
@@ -147,7 +147,7 @@ def test_the_first_live_row_is_found_as_fast_after_200_000_deletions_as_in_a_fre
     small = StoreSettings(block_cache_mib=32, write_buffer_mib=64, free_bytes_min=0, free_bytes_stop=0)
     trimmed = RocksStore(tmp_path / "trimmed", small, disk=lambda _: (1 << 40, 1 << 20))
     untrimmed = RocksStore(tmp_path / "untrimmed", small, disk=lambda _: (1 << 40, 1 << 20))
-    heads = ScanBounds(trimmed)
+    heads = FirstLiveKeyCache(trimmed)
     for store in (trimmed, untrimmed):
         for start in range(0, eaten + 1_000, 1_000):
             store.write({JOBS: {key(number): b"" for number in range(start, start + 1_000)}})

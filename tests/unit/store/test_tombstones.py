@@ -15,7 +15,7 @@ from wheelsched.node import build
 from wheelsched.store import rocks, tombstones
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.tombstones import EmptySpans
+from wheelsched.store.tombstones import DeletedKeyRanges
 
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=16, free_bytes_min=0, free_bytes_stop=0)
 
@@ -121,7 +121,7 @@ def test_deleting_the_attempts_of_a_job_removes_exactly_those(store, versions):
 
 @pytest.mark.parametrize("oldest_first", [True, False], ids=["oldest first, as finished jobs", "newest first, as the audit log"])
 def test_a_scan_does_not_pass_over_the_same_deleted_rows_again(every_scan_is_slow, oldest_first):
-    spans, live, deleted, passed = EmptySpans(), set(map(key, range(300))), set(), []
+    spans, live, deleted, passed = DeletedKeyRanges(), set(map(key, range(300))), set(), []
 
     def read(start, end, limit):
         found = sorted(row for row in live if start <= row < end)[:limit]
@@ -140,7 +140,7 @@ def test_a_scan_does_not_pass_over_the_same_deleted_rows_again(every_scan_is_slo
 @pytest.mark.parametrize("spans_max", [3, 1_000])
 @pytest.mark.parametrize("family", tombstones.HISTORY_FAMILIES)
 def test_history_reads_the_same_as_in_a_plain_store(store, monkeypatch, family, spans_max):
-    store._empty_spans[family] = EmptySpans(spans_max)
+    store._empty_spans[family] = DeletedKeyRanges(spans_max)
     plain, rng = MemoryStore(), random.Random(spans_max)
     for step in range(3_000):
         monkeypatch.setattr(tombstones, "SLOW_SCAN_S", rng.choice((-1.0, 1e9)))

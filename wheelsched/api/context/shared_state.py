@@ -10,7 +10,7 @@ from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, Reque
 from wheelsched.api.context.metrics import RejectionMetrics, RequestMetrics
 from wheelsched.api.context.response_cache import ResponseCache
 from wheelsched.core.clock import Clock
-from wheelsched.core.ids import CreationOrder
+from wheelsched.core.ids import CreationSequenceCounter
 from wheelsched.services.tenants.auth import AccessControl
 
 
@@ -51,7 +51,7 @@ class SharedState:
         subrequest: Callable[..., Awaitable[Any]],
     ) -> None:
         self.subrequest = subrequest
-        self.orders = CreationOrder(clock)
+        self.orders = CreationSequenceCounter(clock)
         self.work_queue = FairQueue(access.weight_of, on_waited_s=on_waited_s)
         self.lanes = [
             self.work_queue if lane is RequestCategory.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)

@@ -8,7 +8,7 @@ from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.cluster import BackupInfo, BackupList, BackupRequest, HoldReleased
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
-from wheelsched.services.backup.service import BackupRecord
+from wheelsched.services.backup.service import BackupRunStatus
 
 
 async def take(node: Node, request: Request) -> Response:
@@ -26,7 +26,7 @@ async def release_hold(node: Node, request: Request) -> Response:
     return ok(HoldReleased(was_held=await node.release_hold(request.author)))
 
 
-def _info(record: BackupRecord) -> BackupInfo:
+def _info(record: BackupRunStatus) -> BackupInfo:
     progress = record.progress
     return BackupInfo(
         id=record.id,

@@ -16,7 +16,7 @@ from wheelsched.cli.demo.cluster import NODES, ClusterDemo, node_addresses
 from wheelsched.cli.demo.processes import START_S, DemoNode, first_line, wait_ready
 from wheelsched.cli.demo.report import DemoResults, HandlerStart, JobOutcome, Outage
 from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import TIMEOUT_S, Remote
+from wheelsched.cli.node_client import TIMEOUT_S, NodeConnection
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, parse_job_id
 
@@ -46,8 +46,8 @@ class RegionDemo(ClusterDemo):
         self.url += f",{self._standby_url}"
         self._start_workers(stack)
 
-    def _remote(self, timeout_s: float = TIMEOUT_S) -> Remote:
-        return Remote(self.url, timeout_s=timeout_s, retries=_RETRIES)
+    def _remote(self, timeout_s: float = TIMEOUT_S) -> NodeConnection:
+        return NodeConnection(self.url, timeout_s=timeout_s, retries=_RETRIES)
 
     def _wait_until(self, what: str, holds: Callable[[Any], bool]) -> None:
         give_up_s = time.monotonic() + START_S
@@ -94,7 +94,7 @@ class RegionDemo(ClusterDemo):
         assert parsed is not None
         return self._complete_until_s[str(group_of(parsed, _GROUP_COUNT))]
 
-    def _repeat_recent_creates(self, remote: Remote) -> int:
+    def _repeat_recent_creates(self, remote: NodeConnection) -> int:
         """Create again the acknowledged jobs that were lost in the failover, with their original idempotency keys. Return their number.
 
         Only recent jobs are checked: those acknowledged after the time up to which the standby nodes are known to have every write.

@@ -15,7 +15,7 @@ from rich.panel import Panel
 from rich.text import Text
 
 from wheelsched.cli import flows
-from wheelsched.cli.demo.workload import KIND_BY_NAME, DemoKind
+from wheelsched.cli.demo.workload import KIND_BY_NAME, DemoJobKind
 from wheelsched.cli.output import table_lines
 from wheelsched.cli.queues import seconds
 
@@ -76,7 +76,7 @@ class Outage:
 class JobOutcome:
     """An acknowledged job as the node reports it at the end of the demo. `job` is None if the node does not know it."""
 
-    kind: DemoKind
+    kind: DemoJobKind
     job_id: str
     job: dict[str, Any] | None
     attempts: list[dict[str, Any]]

@@ -23,7 +23,7 @@ from wheelsched.cli.demo.receiver import receiving
 from wheelsched.cli.demo.report import DemoResults, JobOutcome, Outage, read_runs
 from wheelsched.cli.demo.workload import FLOW_TASK, KIND_BY_NAME, LEASE_S, QUEUE, STEADY, PlannedJob, flow_job, planned_jobs, steady_job
 from wheelsched.cli.errors import CommandFailed
-from wheelsched.cli.node_client import TIMEOUT_S, Remote
+from wheelsched.cli.node_client import TIMEOUT_S, NodeConnection
 from wheelsched.cli.output import Output
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
@@ -86,8 +86,8 @@ class Demo:
         wait_for_workers([self.url], _WORKERS, self.data)
         self.output.say(f"{_WORKERS} workers are polling for jobs; this takes about {60 * self.pace:.0f} s")
 
-    def _remote(self, timeout_s: float = TIMEOUT_S) -> Remote:
-        return Remote(self.url, timeout_s=timeout_s)
+    def _remote(self, timeout_s: float = TIMEOUT_S) -> NodeConnection:
+        return NodeConnection(self.url, timeout_s=timeout_s)
 
     def _outage(self, stack: ExitStack) -> Outage:
         """Kill the node, and start it again."""
@@ -98,7 +98,7 @@ class Demo:
         return outage
 
     def _create_planned(self) -> None:
-        remote = Remote(self.url, retries=_CREATE_RETRIES)
+        remote = NodeConnection(self.url, retries=_CREATE_RETRIES)
         jobs = list(planned_jobs(self.start_s, self._callback_url, self.pace))
         for first in range(0, len(jobs), _BATCH_JOBS):
             batch = jobs[first : first + _BATCH_JOBS]

@@ -18,7 +18,7 @@ RECEIVER_FAILURES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class DemoKind:
+class DemoJobKind:
     """One kind of demo job, shown as a row of the report.
 
     `from_s` and `to_s` bound the due times, in seconds from the start. If both are 0, the jobs are due immediately.
@@ -38,15 +38,15 @@ class DemoKind:
 
 
 KINDS: Final = (
-    DemoKind("at once", 60, 0, 0, {}),
-    DemoKind("delayed", 160, 3, 40, {}),
-    DemoKind("flexible", 60, 3, 28, {"timing": {"class": "flexible", "window_s": 12}}),
-    DemoKind("critical", 40, 5, 38, {"priority": "critical"}),
-    DemoKind("bulk", 40, 5, 38, {"priority": "bulk"}),
+    DemoJobKind("at once", 60, 0, 0, {}),
+    DemoJobKind("delayed", 160, 3, 40, {}),
+    DemoJobKind("flexible", 60, 3, 28, {"timing": {"class": "flexible", "window_s": 12}}),
+    DemoJobKind("critical", 40, 5, 38, {"priority": "critical"}),
+    DemoJobKind("bulk", 40, 5, 38, {"priority": "bulk"}),
     # These are running when the node dies. Either their completion is accepted afterwards, or the lease expires and they run again.
-    DemoKind("at work at the kill", 20, 13.2, 14.8, {"retry": {"initial_backoff_s": 1, "max_backoff_s": 2}}, run_s=2.0),
-    DemoKind("fails twice", 24, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, fail_times=2),
-    DemoKind(
+    DemoJobKind("at work at the kill", 20, 13.2, 14.8, {"retry": {"initial_backoff_s": 1, "max_backoff_s": 2}}, run_s=2.0),
+    DemoJobKind("fails twice", 24, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, fail_times=2),
+    DemoJobKind(
         "fails for ever",
         8,
         3,
@@ -55,11 +55,11 @@ KINDS: Final = (
         fail_times=-1,
         ends="DEAD",
     ),
-    DemoKind("called by URL", 30, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, is_called=True),
+    DemoJobKind("called by URL", 30, 3, 34, {"retry": {"max_attempts": 8, "initial_backoff_s": 1, "max_backoff_s": 2}}, is_called=True),
 )
 # These are created one by one during the outage. Each request is retried with its idempotency key until it succeeds.
-STEADY: Final = DemoKind("through the kill", 60, 0, 0, {})
-FLOW_TASK: Final = DemoKind("tasks of a flow", 4, 0, 0, {}, run_s=1.0)
+STEADY: Final = DemoJobKind("through the kill", 60, 0, 0, {})
+FLOW_TASK: Final = DemoJobKind("tasks of a flow", 4, 0, 0, {}, run_s=1.0)
 
 KIND_BY_NAME: Final = {kind.name: kind for kind in (*KINDS, STEADY, FLOW_TASK)}
 
@@ -69,7 +69,7 @@ class PlannedJob:
     """A job that the demo will create, with its idempotency key and request body."""
 
     key: str
-    kind: DemoKind
+    kind: DemoJobKind
     body: dict[str, Any]
 
 
@@ -93,11 +93,11 @@ def flow_job(delay_s: float) -> dict[str, Any]:
     return {"queue": "billing", "delay_s": delay_s, "payload": _payload(FLOW_TASK), "tasks": tasks}
 
 
-def _payload(kind: DemoKind) -> dict[str, Any]:
+def _payload(kind: DemoJobKind) -> dict[str, Any]:
     return {"kind": kind.name, "fail_times": kind.fail_times, "run_s": kind.run_s}
 
 
-def _planned(kind: DemoKind, number: int, start_s: float, callback_url: str, pace: float, rng: random.Random) -> PlannedJob:
+def _planned(kind: DemoJobKind, number: int, start_s: float, callback_url: str, pace: float, rng: random.Random) -> PlannedJob:
     body: dict[str, Any] = {"queue": QUEUE, "payload": _payload(kind), **kind.fields}
     if kind.is_called:
         body["target"] = {"type": "http", "url": callback_url}

@@ -11,7 +11,7 @@ from wheelsched.cli.batch_requests import send
 from wheelsched.cli.errors import CommandFailed, failure_of
 from wheelsched.cli.importing.common import counted
 from wheelsched.cli.node_client import BatchItemResult
-from wheelsched.cli.options import Session
+from wheelsched.cli.options import CommandContext
 from wheelsched.core import exact_json
 from wheelsched.core.errors import NotFound, WheelschedError
 
@@ -44,7 +44,7 @@ class ImportOutcome:
         return {"applied": self.applied, "refused": refused, **lists}
 
 
-def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> ImportOutcome:
+def apply_plan(session: CommandContext, plan: Plan, *, shadow: bool, prune: bool) -> ImportOutcome:
     there, outcome = _existing_schedules(session, plan), ImportOutcome()
     wanted = []
     for schedule in plan.schedules:
@@ -76,7 +76,7 @@ def apply_plan(session: Session, plan: Plan, *, shadow: bool, prune: bool) -> Im
     return outcome
 
 
-def _existing_schedules(session: Session, plan: Plan) -> dict[str, dict[str, Any]]:
+def _existing_schedules(session: CommandContext, plan: Plan) -> dict[str, dict[str, Any]]:
     """Fetch the existing schedules that importing `plan` could overwrite or delete, by name.
 
     These have a name that is in the plan, were imported from the same source, or have a planned name plus a number. A command gets such a
@@ -111,7 +111,9 @@ def _is_of(plan: Plan, schedule: Mapping[str, Any]) -> bool:
     return plan.mark is not None and _mark(schedule) == plan.mark
 
 
-def _delete_obsolete(session: Session, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool) -> None:
+def _delete_obsolete(
+    session: CommandContext, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool
+) -> None:
     """Delete existing schedules that duplicate a newly imported one and, with `prune`, those that the source no longer has.
 
     `there` has the existing schedules by name. With `shadow`, only shadow schedules, which run nothing, may be deleted. The results are
@@ -151,7 +153,7 @@ def _is_replaced(plan: Plan, name: str, schedule: Mapping[str, Any]) -> bool:
     return any(first in (one.name, _first(plan, one.name)) and (one.cron, one.every_s, one.time_zone) == times for one in plan.schedules)
 
 
-def report_outcome(session: Session, plan: Plan, outcome: ImportOutcome, *, shadow: bool) -> None:
+def report_outcome(session: CommandContext, plan: Plan, outcome: ImportOutcome, *, shadow: bool) -> None:
     output = session.output
     for name, problem in outcome.refused:
         output.say(f"rejected: {name}: {problem.get('detail')}")

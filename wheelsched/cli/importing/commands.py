@@ -17,7 +17,7 @@ from wheelsched.cli.importing import common
 from wheelsched.cli.importing.apply import apply_plan, report_outcome
 from wheelsched.cli.importing.common import check_zone, counted, read_file
 from wheelsched.cli.importing.diff import diff
-from wheelsched.cli.options import Session, remote_options
+from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import Output
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def _plan_options(command: F) -> F:
     "--system/--user-format", "system", default=None, help="Whether entries have a user column, as in /etc/crontab. Detected by default."
 )
 @_plan_options
-def crontab(session: Session, file: Path, wanted: _ImportOptions, system: bool | None) -> int:
+def crontab(session: CommandContext, file: Path, wanted: _ImportOptions, system: bool | None) -> int:
     """Import a crontab from FILE, or - for stdin.
 
     Each command becomes a payload, which your worker must run. Names are derived from the commands, so you can edit the times and import
@@ -139,7 +139,7 @@ def crontab(session: Session, file: Path, wanted: _ImportOptions, system: bool |
 
 @imports.command("k8s-cronjob")
 @_plan_options
-def k8s_cronjob(session: Session, file: Path, wanted: _ImportOptions) -> int:
+def k8s_cronjob(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
     """Import Kubernetes CronJobs from YAML or JSON.
 
     \b
@@ -154,7 +154,7 @@ def k8s_cronjob(session: Session, file: Path, wanted: _ImportOptions) -> int:
 
 @imports.command("celery-beat")
 @_plan_options
-def celery_beat(session: Session, file: Path, wanted: _ImportOptions) -> int:
+def celery_beat(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
     """Import a Celery beat schedule.
 
     FILE is the Python module that sets beat_schedule, a django-celery-beat dump, or JSON. A module is read in order and never run. Entries
@@ -172,7 +172,7 @@ def celery_beat(session: Session, file: Path, wanted: _ImportOptions) -> int:
 
 @imports.command()
 @_plan_options
-def eventbridge(session: Session, file: Path, wanted: _ImportOptions) -> int:
+def eventbridge(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
     """Import AWS EventBridge schedules and rules.
 
     FILE is output of the AWS CLI, a CloudFormation or SAM template, or a serverless.yml, as JSON or YAML. A value that is only known at
@@ -193,7 +193,7 @@ def eventbridge(session: Session, file: Path, wanted: _ImportOptions) -> int:
 
 @imports.command()
 @_plan_options
-def airflow(session: Session, file: Path, wanted: _ImportOptions) -> int:
+def airflow(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
     """Import the schedules of Airflow DAGs.
 
     FILE is a DAG file, which is read and never run, or JSON from Airflow's REST API or command line. An export lacks the DAG's own time
@@ -210,7 +210,7 @@ def airflow(session: Session, file: Path, wanted: _ImportOptions) -> int:
     return _import(session, wanted, lambda settings: read_airflow(read_file(file), settings))
 
 
-def _import(session: Session, wanted: _ImportOptions, read: Callable[[ImportSettings], Plan]) -> int:
+def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[ImportSettings], Plan]) -> int:
     from wheelsched.cron import ZoneData
     from wheelsched.cron.importers import ImportSettings
 

@@ -11,14 +11,14 @@ import click
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.importing import common
 from wheelsched.cli.importing.common import check_zone, counted, read_file
-from wheelsched.cli.options import DURATION, Session, remote_options
+from wheelsched.cli.options import DURATION, CommandContext, remote_options
 from wheelsched.cli.output import Output
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import parse_instant, parse_timestamp
 from wheelsched.core.text_files import MIB
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import Comparison, LogFormat, PlannedSchedule, RunSeries
+    from wheelsched.cron.importers import Comparison, LogFormat, PlannedSchedule, RecordedRunRange
 
 _MINUTE_MS: Final = 60_000
 _LOG_BYTES_MAX: Final = 2_048 * MIB
@@ -48,7 +48,7 @@ _LOG_BYTES_MAX: Final = 2_048 * MIB
 @click.option("--recorded", is_flag=True, help="Compare with what shadow schedules recorded on the node.")
 @remote_options
 def diff(
-    session: Session,
+    session: CommandContext,
     plans: tuple[Path, ...],
     log: Path,
     form: LogFormat | None,
@@ -106,24 +106,24 @@ def diff(
     return OK if found.agrees else FAILURE
 
 
-def _stretches(session: Session, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[RunSeries]]:
+def _stretches(session: CommandContext, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[RecordedRunRange]]:
     """Fetch each schedule's runs back to at least `from_ms`, as ranges of consecutive runs, by schedule name.
 
     This includes both the runs that fired a job and those that shadow mode only recorded.
     """
-    from wheelsched.cron.importers import RunSeries
+    from wheelsched.cron.importers import RecordedRunRange
 
-    found: dict[str, list[RunSeries]] = {}
+    found: dict[str, list[RecordedRunRange]] = {}
     for schedule in schedules:
         stretches = found[schedule.name] = []
         for page in session.remote.pages(session.client.schedules.runs, schedule.name, key="jobs", limit=None):
             skipped = [row for row in page["skipped"] if row["reason"] == "shadow"]
-            here = [RunSeries(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
+            here = [RecordedRunRange(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
             # The list also includes the upcoming run, which has not fired yet.
             fired = [
                 parse_instant(job["scheduled_for"]) for job in page["jobs"] if job.get("scheduled_for") and job["status"] != "SCHEDULED"
             ]
-            here += [RunSeries(at_ms, at_ms, 1) for at_ms in fired]
+            here += [RecordedRunRange(at_ms, at_ms, 1) for at_ms in fired]
             stretches += here
             if any(stretch.from_ms < from_ms for stretch in here):
                 break

@@ -73,7 +73,7 @@ class ReplicaView:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeView:
+class MembershipChangeView:
     """A group's membership change in progress: the node being added, the node being removed, and the error blocking it, if any."""
 
     enter: str | None
@@ -95,7 +95,7 @@ class GroupView:
     commit: int
     log_bytes: int
     replicas: tuple[ReplicaView, ...]
-    change: ChangeView | None
+    change: MembershipChangeView | None
     transfer_to: str | None
     format: int | None
     standby_lag_ms: int | None = None
@@ -278,7 +278,9 @@ class ClusterAdmin:
             self._replicas(row, seen, state),
             None
             if change is None
-            else ChangeView(name_of(change.enter) if change.enter else None, name_of(change.leave) if change.leave else None, fault),
+            else MembershipChangeView(
+                name_of(change.enter) if change.enter else None, name_of(change.leave) if change.leave else None, fault
+            ),
             name_of(seen.transferee) if seen is not None and seen.transferee else None,
             seen.format if seen is not None else None,
             seen.standby_lag_ms if seen is not None else None,

@@ -43,7 +43,7 @@ class StartRefused(StoreRefused):
     """This node must not start with its current data directory. The message gives the remedy."""
 
 
-class BootstrapPeers(Protocol):
+class BootstrapTransport(Protocol):
     """The part of `Transport` that bootstrapping uses."""
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes: ...
@@ -103,7 +103,7 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     era: int = 0
 
 
-class JoinableMemberTable(Protocol):
+class MemberJoinOperations(Protocol):
     """The operations on the member table that are needed to let a node join."""
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
@@ -127,7 +127,7 @@ class BootstrapHandler:
 
     METHODS: Final = frozenset((ASK, JOIN))
 
-    def __init__(self, identity: LocalIdentity, settings: Settings, *, table: JoinableMemberTable | None = None) -> None:
+    def __init__(self, identity: LocalIdentity, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
         self.table = table  # set once the member table exists
@@ -171,7 +171,7 @@ class BootstrapHandler:
 async def bootstrap(
     identity: LocalIdentity,
     settings: Settings,
-    transport: BootstrapPeers,
+    transport: BootstrapTransport,
     clock: Clock,
     *,
     without: Collection[str] = (),
@@ -203,7 +203,7 @@ class _Bootstrap:
         self,
         identity: LocalIdentity,
         founding: InitialCluster,
-        transport: BootstrapPeers,
+        transport: BootstrapTransport,
         clock: Clock,
         without: frozenset[str],
         report_ms: int,

@@ -18,7 +18,15 @@ import structlog
 from wheelsched.cluster.membership.reconciler import Ask
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
-from wheelsched.cluster.promotion.participant import APPEND, INSPECT, LISTEN_MS, SEAL, AppendOrder, ParticipantReport, PromotionParticipant
+from wheelsched.cluster.promotion.participant import (
+    APPEND,
+    INSPECT,
+    LISTEN_MS,
+    SEAL,
+    ParticipantReport,
+    PromoteReplicasRequest,
+    PromotionParticipant,
+)
 from wheelsched.cluster.promotion.plan import GroupPlan, group_rows, plan_group
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionMismatch
@@ -218,15 +226,17 @@ class ForcedPromotion:
 
         The meta group is last, because all other groups stay frozen until it has been promoted.
         """
-        orders: dict[int, AppendOrder] = {}
+        orders: dict[int, PromoteReplicasRequest] = {}
         for plan in plans:
             if not plan.is_promoted and plan.group != META_GROUP:
-                orders.setdefault(plan.node, AppendOrder(seal, [])).groups.append((plan, Promote(seal.era, plan.complete_until_ms)))
+                orders.setdefault(plan.node, PromoteReplicasRequest(seal, [])).groups.append(
+                    (plan, Promote(seal.era, plan.complete_until_ms))
+                )
         await asyncio.gather(*(self._send(node, APPEND, order) for node, order in orders.items()))
         meta = next(plan for plan in plans if plan.group == META_GROUP)
         if not meta.is_promoted:
             command = Promote(seal.era, meta.complete_until_ms, seal.nodes, group_rows(plans), seal.hold, author)
-            await self._send(meta.node, APPEND, AppendOrder(seal, [(meta, command)]))
+            await self._send(meta.node, APPEND, PromoteReplicasRequest(seal, [(meta, command)]))
 
     async def _give_up_late_failures(self, era: int) -> None:
         """Wait until this node has the member table of promotion `era`, then remove by force any member that the promotion left out.

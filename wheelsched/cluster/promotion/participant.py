@@ -10,7 +10,7 @@ import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.table import MemberTable, group_name
-from wheelsched.cluster.promotion.plan import CopyReport, GroupPlan, promotion_entries
+from wheelsched.cluster.promotion.plan import GroupPlan, StandbyReplicaReport, promotion_entries
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.core.clock import Clock
@@ -48,14 +48,14 @@ class ParticipantReport(msgspec.Struct, array_like=True, frozen=True):
     table_version: int
     era: int
     members: tuple[MemberRow, ...]
-    copies: dict[int, CopyReport]
+    copies: dict[int, StandbyReplicaReport]
     hears: str
     is_starting: bool
     lag_max_ms: int
     sealed_for_ms: int
 
 
-class AppendOrder(msgspec.Struct, array_like=True, frozen=True):
+class PromoteReplicasRequest(msgspec.Struct, array_like=True, frozen=True):
     """A request that a node append the log entries that promote its replicas of `groups`.
 
     The node rejects it unless `seal` is still the promise that it has made for this promotion.
@@ -112,7 +112,7 @@ class PromotionParticipant:
 
     async def answer(self, method: str, body: bytes) -> bytes:
         if method == APPEND:
-            await self._append(_decode(body, AppendOrder))
+            await self._append(_decode(body, PromoteReplicasRequest))
             return b""
         return msgspec.msgpack.encode(await self._seal(_decode(body, Seal)) if method == SEAL else self._report(_decode(body, int)))
 
@@ -139,7 +139,7 @@ class PromotionParticipant:
         await self._make_durable()
         return report
 
-    async def _append(self, order: AppendOrder) -> None:
+    async def _append(self, order: PromoteReplicasRequest) -> None:
         """Append and commit the promotion's log entries in each group of `order` that lacks them, and return once they are durable."""
         replicas = self._replicas.replicas
         ordered = [replicas[plan.group] for plan, _ in order.groups]
@@ -202,11 +202,11 @@ class PromotionParticipant:
             now_ms - self._sealed_mono_ms,
         )
 
-    def _copy_of(self, replica: Replica, *, is_sealed: bool) -> CopyReport:
+    def _copy_of(self, replica: Replica, *, is_sealed: bool) -> StandbyReplicaReport:
         sealed, state = self._replicas.sealed, replica.state
         row = sealed.promotion_of(replica) if is_sealed and sealed is not None else None
         until_ms = state.time_ms if row is None else row.complete_until_ms
-        return CopyReport(
+        return StandbyReplicaReport(
             state.applied_index, replica.raft.term, replica.raft.configuration, until_ms, row is not None, replica.left is not None
         )
 

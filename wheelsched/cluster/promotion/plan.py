@@ -19,7 +19,7 @@ from wheelsched.raft.configuration import LEAVE_JOINT, ConfChangeType
 _FORMAT: Final = 2  # the first format that has the `Promote` command
 
 
-class CopyReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class StandbyReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The state of one node's copy of a group.
 
     `index`: the last entry that it has applied, or 0 if it has no data. Once the node is sealed, this is also its last committed entry.
@@ -54,7 +54,7 @@ class GroupPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_promoted: bool = False
 
 
-def plan_group(group: int, copies: Mapping[int, CopyReport], seal: Seal) -> GroupPlan:
+def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPlan:
     """Choose the copy from which a group continues, and its new voters. `copies` has the report of every node that takes part.
 
     Raise `InvalidRequest` unless those nodes hold a majority of the group's standby copies.

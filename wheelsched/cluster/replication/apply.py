@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from wheelsched.cluster.replication.checksums import end_window, fold
-from wheelsched.cluster.replication.proposals import AwaitedCommands
+from wheelsched.cluster.replication.proposals import PendingProposal
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import GroupMachine, JobCache, Transaction
 from wheelsched.model import keys
@@ -23,7 +23,7 @@ EffectSink = Callable[[int, Sequence[Effect]], None]
 COUNTS_KEPT_MAX = 1_000
 
 
-class AppliedGroup:
+class GroupApplyState:
     """One group's state machine on this node, and the group state that results from the entries applied so far."""
 
     __slots__ = ("counts", "group", "machine", "state")
@@ -43,11 +43,11 @@ class AppliedGroup:
 class PendingEntry(msgspec.Struct):
     """A committed entry that waits to be applied. `entry` is None if it holds no commands."""
 
-    replica: AppliedGroup
+    replica: GroupApplyState
     index: int
     term: int
     entry: EntryPayload | None
-    proposals: Sequence[AwaitedCommands] = ()  # the waiters, in command order; empty if proposed elsewhere
+    proposals: Sequence[PendingProposal] = ()  # the waiters, in command order; empty if proposed elsewhere
     configure: Callable[[Puts], None] | None = None  # for a membership change: applies it and adds its row to the batch
     check: Callable[[], None] | None = None  # for a checksum note: compares it with the local checksum
 
@@ -98,7 +98,7 @@ class Applier:
             for proposal in item.proposals:
                 start = proposal.answer(replies, start)
 
-    def _run(self, replica: AppliedGroup, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
+    def _run(self, replica: GroupApplyState, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
         if len(replica.counts) > COUNTS_KEPT_MAX:
             replica.counts.clear()
         done = replica.machine.apply(replica.state, txn, entry)

@@ -9,7 +9,7 @@ from functools import partial
 import structlog
 
 from wheelsched.cluster.replication.apply import Applier, PendingEntry
-from wheelsched.cluster.replication.checksums import ChecksumNote, compare, note_of, read_note
+from wheelsched.cluster.replication.checksums import ChecksumLogEntry, compare, note_of, read_note
 from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.removal import ReplicaRemoval
@@ -18,7 +18,7 @@ from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.commands import decode_entry
-from wheelsched.raft import Entry, EntryKind, Verdict, decode_change
+from wheelsched.raft import Entry, EntryKind, RequestVerdict, decode_change
 from wheelsched.store.raftlog import Puts, RaftLog
 
 log = structlog.get_logger()
@@ -137,7 +137,7 @@ class ApplyQueue:
             if not change.future.done():
                 change.future.set_result(configuration)
 
-    def _compare(self, replica: Replica, note: ChecksumNote) -> None:
+    def _compare(self, replica: Replica, note: ChecksumLogEntry) -> None:
         compare(replica.group, replica.state, note, self._settings.digest_window)
         replica.noted_index = max(replica.noted_index, note.index)
 
@@ -147,6 +147,9 @@ class ApplyQueue:
         Each checksum is proposed once. If Raft rejects the proposal, it is retried after the next entry is applied.
         """
         raft, index = replica.raft, replica.state.checked_index
-        if raft.leadership is not None and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is Verdict.ACCEPTED:
+        if (
+            raft.leadership is not None
+            and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is RequestVerdict.ACCEPTED
+        ):
             replica.noted_index = index
             self._touch(replica)

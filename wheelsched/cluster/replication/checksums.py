@@ -33,7 +33,7 @@ _NAMES: Final = {family: family.encode() for family in keys.STATE_FAMILIES}
 _REST = struct.Struct(">QQQQ")
 
 
-class ChecksumNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="g"):
+class ChecksumLogEntry(msgspec.Struct, array_like=True, frozen=True, gc=False, tag="g"):
     """A checksum that the leader appends to the log for followers to compare. It covers the `window` entries that end at `index`."""
 
     index: int
@@ -46,7 +46,7 @@ class ReplicasDiffer(InvariantBroken):
 
 
 _encode_note = msgspec.msgpack.Encoder().encode
-_decode_note = msgspec.msgpack.Decoder(ChecksumNote).decode
+_decode_note = msgspec.msgpack.Decoder(ChecksumLogEntry).decode
 
 
 def fold(digest: int, writes: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]]) -> int:
@@ -84,12 +84,12 @@ def end_window(state: GroupState, window: int) -> None:
 
 
 def note_of(state: GroupState, window: int) -> bytes:
-    """Return an encoded `ChecksumNote` with this replica's latest saved checksum, which covers `window` entries."""
-    return _encode_note(ChecksumNote(state.checked_index, window, state.checked_digest))
+    """Return an encoded `ChecksumLogEntry` with this replica's latest saved checksum, which covers `window` entries."""
+    return _encode_note(ChecksumLogEntry(state.checked_index, window, state.checked_digest))
 
 
-def read_note(payload: bytes) -> ChecksumNote | None:
-    """Decode the `ChecksumNote` in the payload of an entry without commands.
+def read_note(payload: bytes) -> ChecksumLogEntry | None:
+    """Decode the `ChecksumLogEntry` in the payload of an entry without commands.
 
     Return None if the payload is empty, or is something that only a later release understands.
     """
@@ -99,7 +99,7 @@ def read_note(payload: bytes) -> ChecksumNote | None:
         return None
 
 
-def compare(group: int, state: GroupState, note: ChecksumNote, window: int) -> None:
+def compare(group: int, state: GroupState, note: ChecksumLogEntry, window: int) -> None:
     """Raise `ReplicasDiffer` if the leader's checksum in `note` differs from the one that this replica saved for the same entries."""
     if (state.checked_index, window) == (note.index, note.window) and state.checked_digest != note.digest:
         raise ReplicasDiffer(

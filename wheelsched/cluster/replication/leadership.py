@@ -16,7 +16,7 @@ from wheelsched.cluster.replication.replica import ReadRound, Replica
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
-from wheelsched.raft import TimeoutNow, Verdict
+from wheelsched.raft import RequestVerdict, TimeoutNow
 
 # Rounds must be late for this long (ten in a row) to count, so that a moment of overload moves no leadership.
 LATE_FOR_MS: Final = 1_000
@@ -199,9 +199,9 @@ class LeadershipTracker:
 
     def transfer(self, replica: Replica, to: int) -> None:
         answer = replica.raft.transfer(to)
-        if answer is Verdict.NOT_LEADER:
+        if answer is RequestVerdict.NOT_LEADER:
             raise replica.not_leader()
-        if answer is Verdict.REFUSED:
+        if answer is RequestVerdict.REFUSED:
             raise InvalidRequest(f"node {to} cannot take over group {replica.group}: it is not a voter, or is already taking over")
         replica.transferring = to
         self.review(replica)  # an up-to-date target is told to campaign at once, which voids the lease

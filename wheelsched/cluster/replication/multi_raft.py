@@ -30,9 +30,9 @@ from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import LogWriter
-from wheelsched.cluster.replication.peer_outbox import PeerOutbox, Peers
+from wheelsched.cluster.replication.peer_outbox import PeerOutbox, PeerSender
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
-from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, Proposal, ProposalRun, ReplyBatch, command_bytes
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, Proposal, ReplyBatch, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
 from wheelsched.cluster.replication.removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
@@ -50,7 +50,7 @@ from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.promotion import Seal
 from wheelsched.model.rows import GroupState
-from wheelsched.raft import AnyMessage, Append, Change, ChangeKind, Configuration, InstallSnapshot, PreVoteRequest, Verdict, is_sound
+from wheelsched.raft import AnyMessage, Append, Change, ChangeKind, Configuration, InstallSnapshot, PreVoteRequest, RequestVerdict, is_sound
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 
@@ -96,7 +96,7 @@ class MultiRaft:
         raft_log: RaftLog,
         clock: Clock,
         rng: Rng,
-        peers: Peers,
+        peers: PeerSender,
         node_id: int,
         groups: Sequence[int],
         *,
@@ -106,7 +106,7 @@ class MultiRaft:
         on_follow: Callable[[int], None] = _ignore,
         on_replaced: Callable[[int], None] = _ignore,
         on_commit_ms: Callable[[float], None] = lambda _ms: None,
-        commands_max: Callable[[int, Sequence[Proposal | ProposalRun]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
+        commands_max: Callable[[int, Sequence[Proposal | BatchedProposal]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
         settings: ReplicaSettings | None = None,
     ) -> None:
         """Load every group from disk, and finish any snapshot installation that a crash interrupted."""
@@ -174,7 +174,7 @@ class MultiRaft:
         self._stop_at_ms = 0
         self.fires_along = True
         # Called with each group's waiting commands and the timestamp just before they become log entries. It may propose more commands.
-        self.before_entries: Callable[[Iterable[tuple[int, Sequence[Proposal | ProposalRun]]], int], None] = lambda _inboxes, _ms: None
+        self.before_entries: Callable[[Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]], int], None] = lambda _inboxes, _ms: None
         self.iteration_count = 0
         self.entry_count = 0
         self.dropped_count = 0  # invalid or excess messages from peers
@@ -322,7 +322,7 @@ class MultiRaft:
         else:
             inboxes.check_capacity(len(commands), sum([of_group[2] for of_group in grouped.values()]), urgent=urgent, own=own)
             for group, (of_group, positions, size, due_from_ms) in grouped.items():
-                run = ProposalRun(of_group, positions, batch, size, due_from_ms)
+                run = BatchedProposal(of_group, positions, batch, size, due_from_ms)
                 inboxes.add(self._replicas[group], run, len(of_group), size)
         if commands:
             self._idle.clear()
@@ -466,7 +466,7 @@ class MultiRaft:
         check_change(
             raft.configuration, changes, matches=known, last_index=raft.log.last_index, voters_min=self.settings.voters_min, force=force
         )
-        if replica.change is not None or raft.propose_conf(changes) is not Verdict.ACCEPTED:
+        if replica.change is not None or raft.propose_conf(changes) is not RequestVerdict.ACCEPTED:
             raise Unavailable(f"group {group} has another change or a transfer in progress; retry in a second", retry_after_s=1)
         future: asyncio.Future[Configuration] = asyncio.get_running_loop().create_future()
         replica.change = ConfigurationChange(raft.log.last_index, future)

@@ -9,7 +9,7 @@ from typing import Protocol
 from wheelsched.raft import AnyMessage
 
 
-class Peers(Protocol):
+class PeerSender(Protocol):
     """Sends Raft messages and snapshots to other nodes, which are identified by their Raft ids.
 
     The implementation passes what it receives to `MultiRaft.on_messages` and `MultiRaft.take_snapshot`.
@@ -28,8 +28,8 @@ class Peers(Protocol):
         ...
 
 
-class NoPeers:
-    """The `Peers` of a single node, which sends nothing."""
+class NullPeerSender:
+    """The `PeerSender` of a single node, which sends nothing."""
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
         """Discard the messages."""
@@ -46,7 +46,7 @@ class NoPeers:
 class PeerOutbox:
     """Collects outgoing Raft messages of all groups, so that each peer gets them in one `send`."""
 
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: PeerSender) -> None:
         self._peers = peers
         self._messages: dict[int, list[tuple[int, AnyMessage]]] = {}
 

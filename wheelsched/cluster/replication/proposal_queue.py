@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from wheelsched.cluster.replication.proposals import AwaitedCommands, Proposal, ProposalRun, command_bytes, take_entry
+from wheelsched.cluster.replication.proposals import BatchedProposal, PendingProposal, Proposal, command_bytes, take_entry
 from wheelsched.cluster.replication.replica import ProposedEntry, Replica
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.command_traits import NEEDS_LEASE
 from wheelsched.model.commands import EntryPayload, Fire, RaiseFormat, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.raft import Verdict
+from wheelsched.raft import RequestVerdict
 
 
 class ProposalQueues:
@@ -40,7 +40,7 @@ class ProposalQueues:
         if full and not own:
             raise Unavailable("too many writes are waiting for the disk; retry in a second", retry_after_s=1)
 
-    def add(self, replica: Replica, proposal: Proposal | ProposalRun, count: int, size: int) -> None:
+    def add(self, replica: Replica, proposal: Proposal | BatchedProposal, count: int, size: int) -> None:
         if type(proposal) is Proposal and type(proposal.command) is Fire:
             # A Fire jumps the queue, because all groups wait for the slowest Fire of a timer sweep. Behind 10,000 commands it would be
             # about 78 iterations late.
@@ -69,7 +69,7 @@ class ProposalQueues:
             version = max([version, *(command.format for command in commands if type(command) is RaiseFormat)])
         entry = EntryPayload(version, stamp_ms, commands, fires)
         raft = replica.raft
-        if raft.propose([encode_entry(entry)]) is not Verdict.ACCEPTED:
+        if raft.propose([encode_entry(entry)]) is not RequestVerdict.ACCEPTED:
             # A leadership transfer is in progress or too much is uncommitted. The commands stay queued until that passes.
             inbox.extendleft(reversed(proposals))
             return False
@@ -102,7 +102,7 @@ class ProposalQueues:
         if dropped:
             self.count -= replica.waiting_count
             replica.waiting_count = 0
-            self.bytes -= sum([item.size if isinstance(item, ProposalRun) else command_bytes(item.command) for item in dropped])
+            self.bytes -= sum([item.size if isinstance(item, BatchedProposal) else command_bytes(item.command) for item in dropped])
             fail_all(dropped, error)
 
     def fail_in_log(self, lost: Sequence[ProposedEntry], error: Exception) -> None:
@@ -116,6 +116,6 @@ class ProposalQueues:
         self.fail_in_log(replica.take_all_waiting(), error)
 
 
-def fail_all(proposals: Sequence[AwaitedCommands], error: Exception) -> None:
+def fail_all(proposals: Sequence[PendingProposal], error: Exception) -> None:
     for proposal in proposals:
         proposal.lose(error)

@@ -14,7 +14,7 @@ from wheelsched.core.limits import ENTRY_BYTES_MAX
 from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSchedule, Reply, StartRun, Update
 
-# With at least this many commands, it is cheaper to queue each group's share as one `ProposalRun`.
+# With at least this many commands, it is cheaper to queue each group's share as one `BatchedProposal`.
 RUN_COMMANDS_MIN = 4
 
 
@@ -108,8 +108,8 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
     return outcomes
 
 
-class AwaitedCommands(Protocol):
-    """The interface of `Proposal` and `ProposalRun`: proposed commands whose replies or errors must be delivered to their caller."""
+class PendingProposal(Protocol):
+    """The interface of `Proposal` and `BatchedProposal`: proposed commands whose replies or errors must be delivered to their caller."""
 
     def answer(self, replies: Sequence[Reply], start: int, /) -> int:
         """Deliver these commands' replies, which begin at `start` among the entry's `replies`. Return the index after the last one used."""
@@ -138,7 +138,7 @@ class Proposal(msgspec.Struct, gc=False):
             self.batch.lose((self.position,), error)
 
 
-class ProposalRun(msgspec.Struct, gc=False):
+class BatchedProposal(msgspec.Struct, gc=False):
     """Several `Create` or `Complete` commands for one group that were proposed together. They are queued as one item, which is cheaper.
 
     `positions`: the position of each command's reply in `batch`.
@@ -160,7 +160,7 @@ class ProposalRun(msgspec.Struct, gc=False):
     def lose(self, error: Exception) -> None:
         self.batch.lose(self.positions, error)
 
-    def split(self, count_max: int, bytes_max: int) -> ProposalRun | None:
+    def split(self, count_max: int, bytes_max: int) -> BatchedProposal | None:
         """Remove and return the leading commands that fit both limits, or return None if not even the first one fits."""
         count = size = 0
         for command in self.commands[:count_max]:
@@ -171,26 +171,26 @@ class ProposalRun(msgspec.Struct, gc=False):
             size += added
         if not count:
             return None
-        front = ProposalRun(self.commands[:count], self.positions[:count], self.batch, size, self.due_from_ms)
+        front = BatchedProposal(self.commands[:count], self.positions[:count], self.batch, size, self.due_from_ms)
         self.commands, self.positions, self.size = self.commands[count:], self.positions[count:], self.size - size
         return front
 
 
 def take_entry(
-    inbox: deque[Proposal | ProposalRun], stamp_ms: int, count_max: int
-) -> tuple[list[Proposal | ProposalRun], list[AnyCommand], int, bool]:
+    inbox: deque[Proposal | BatchedProposal], stamp_ms: int, count_max: int
+) -> tuple[list[Proposal | BatchedProposal], list[AnyCommand], int, bool]:
     """Remove from a group's queue (`inbox`) as many commands as fit into one log entry, but at most `count_max`.
 
     Return their proposals, the commands, their size in bytes, and whether any of them may make a job due by `stamp_ms`, the entry's
     timestamp.
     """
-    proposals: list[Proposal | ProposalRun] = []
+    proposals: list[Proposal | BatchedProposal] = []
     commands: list[AnyCommand] = []
     size = 0
     fire = False
     while inbox and len(commands) < count_max:
         first = inbox[0]
-        if type(first) is ProposalRun:
+        if type(first) is BatchedProposal:
             run = _take_run(inbox, first, count_max - len(commands), ENTRY_BYTES_MAX - size, is_first=not commands)
             if run is None:
                 break
@@ -215,8 +215,8 @@ def take_entry(
 
 
 def _take_run(
-    inbox: deque[Proposal | ProposalRun], first: ProposalRun, count_max: int, bytes_max: int, *, is_first: bool
-) -> ProposalRun | None:
+    inbox: deque[Proposal | BatchedProposal], first: BatchedProposal, count_max: int, bytes_max: int, *, is_first: bool
+) -> BatchedProposal | None:
     """Remove and return as many commands of `first`, the head of the queue, as fit both limits. Return None if none fits.
 
     If the entry is still empty (`is_first`), one command is taken whatever its size.

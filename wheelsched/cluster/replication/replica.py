@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from wheelsched.cluster.replication.apply import AppliedGroup
-from wheelsched.cluster.replication.proposals import AwaitedCommands, Proposal, ProposalRun
+from wheelsched.cluster.replication.apply import GroupApplyState
+from wheelsched.cluster.replication.proposals import BatchedProposal, PendingProposal, Proposal
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotInstaller
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, WheelschedError
@@ -52,7 +52,7 @@ class ProposedEntry(msgspec.Struct):
     """An entry that this node appended as leader, with the proposals that wait for its replies."""
 
     entry: EntryPayload
-    proposals: Sequence[AwaitedCommands]
+    proposals: Sequence[PendingProposal]
 
 
 @dataclass(slots=True, eq=False)
@@ -102,7 +102,7 @@ def decode_removal(row: bytes) -> RemovalRecord:
     return msgspec.msgpack.decode(row, type=RemovalRecord)
 
 
-class Replica(AppliedGroup):
+class Replica(GroupApplyState):
     """This node's replica of one group. It only holds state; `MultiRaft` and its components make the decisions."""
 
     __slots__ = (
@@ -137,7 +137,7 @@ class Replica(AppliedGroup):
         super().__init__(group, state)
         self.raft = raft
         self.timeouts = timeouts
-        self.inbox: deque[Proposal | ProposalRun] = deque()
+        self.inbox: deque[Proposal | BatchedProposal] = deque()
         self.waiting_count = 0  # number of commands in `inbox`
         # Keyed by (index, term): after a loss of leadership another entry may reuse the index while both are still undecided.
         self.in_log: dict[tuple[int, int], ProposedEntry] = {}
@@ -183,7 +183,7 @@ class Replica(AppliedGroup):
 
     # Cleanup after a loss of leadership.
 
-    def drop_inbox(self) -> list[Proposal | ProposalRun]:
+    def drop_inbox(self) -> list[Proposal | BatchedProposal]:
         dropped = list(self.inbox)
         self.inbox.clear()
         return dropped

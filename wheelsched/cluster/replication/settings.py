@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from wheelsched.cluster.replication.checksums import DIGEST_WINDOW
 from wheelsched.cluster.replication.snapshots import CHUNK_ROWS, SMALL_ROWS_MAX
-from wheelsched.raft import Configuration, PeerState, RaftConfig
+from wheelsched.raft import Configuration, RaftConfig, ReplicationMode
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class PeerProgress:
     `is_heard`: whether the member responded recently.
     """
 
-    state: PeerState
+    state: ReplicationMode
     match: int
     is_heard: bool
 

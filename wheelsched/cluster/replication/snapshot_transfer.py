@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication.peer_outbox import Peers
+from wheelsched.cluster.replication.peer_outbox import PeerSender
 from wheelsched.cluster.replication.replica import Replica, SnapshotInstallation, matches
 from wheelsched.cluster.replication.settings import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import (
@@ -43,7 +43,7 @@ class SnapshotTransfers:
         self,
         store: Store,
         raft_log: RaftLog,
-        peers: Peers,
+        peers: PeerSender,
         settings: ReplicaSettings,
         touch: Callable[[Replica], None],
         offer: Callable[[Replica, InstallSnapshot], None],

@@ -72,14 +72,14 @@ class ChunkPart(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False)
     is_last: bool
 
 
-class End(msgspec.Struct, array_like=True, frozen=True, tag="e", gc=False):
+class SnapshotTrailer(msgspec.Struct, array_like=True, frozen=True, tag="e", gc=False):
     """The last chunk of a snapshot, with the total number of rows and the final checksum."""
 
     row_count: int
     crc: int
 
 
-_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | ChunkPart | End).decode
+_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | ChunkPart | SnapshotTrailer).decode
 _encode_chunk = msgspec.msgpack.Encoder().encode
 
 
@@ -130,10 +130,10 @@ class SnapshotView:
                 for data in _in_parts(_encode_chunk(RowsChunk(family, rows, crc)), bytes_max):
                     yield data
             del self._cursors[0]
-        yield _encode_chunk(End(count, crc))
+        yield _encode_chunk(SnapshotTrailer(count, crc))
 
 
-class ChunkReader:
+class SnapshotChunkValidator:
     """Validates the chunks of one snapshot as they arrive, without keeping their rows."""
 
     def __init__(self, group: int) -> None:
@@ -173,7 +173,7 @@ class ChunkReader:
                 return chunk
             case ChunkPart() if self._header is not None:
                 return self._join(chunk)
-            case End() if self._header is not None:
+            case SnapshotTrailer() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
                     raise SnapshotRefused(f"the snapshot ends after {self.row_count} rows, but the sender read {chunk.row_count}")
                 self.is_complete = True
@@ -214,7 +214,7 @@ class ChunkReader:
         self.row_count += len(chunk.rows)
 
 
-class IncomingSnapshot(ChunkReader):
+class IncomingSnapshot(SnapshotChunkValidator):
     """A snapshot that is being received, kept apart from the group's state. Call `discard` unless it gets installed."""
 
     def __init__(self, store: Store, node_id: int, group: int, *, small_rows_max: int = SMALL_ROWS_MAX) -> None:

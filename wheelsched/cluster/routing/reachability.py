@@ -3,8 +3,8 @@
 **A node that cannot serve says so, and callers move on.** A node is *cut off* if, for `CUT_OFF_AFTER_S`, some group has had no leader that
 it can reach, and either
 
-- a peer reaches the leaders of more groups (`Connectivity.BEHIND`), or
-- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it (`Connectivity.ISOLATED`).
+- a peer reaches the leaders of more groups (`LeaderConnectivityStatus.BEHIND`), or
+- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it (`LeaderConnectivityStatus.ISOLATED`).
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
 
@@ -52,7 +52,7 @@ class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
     missed_count: int | None = None
 
 
-class Connectivity(Enum):
+class LeaderConnectivityStatus(Enum):
     """Whether this node reaches enough group leaders to serve requests.
 
     `BEHIND`: a peer reaches the leaders of more groups than this node does.
@@ -90,18 +90,18 @@ class Reachability:
         self._worse_since_s: float | None = None
         self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
-        self.connectivity = Connectivity.SERVING
+        self.connectivity = LeaderConnectivityStatus.SERVING
         self.unreached: tuple[int, ...] = ()  # peers with which gossip fails in either direction
 
     @property
     def is_cut_off(self) -> bool:
-        return self.connectivity is not Connectivity.SERVING
+        return self.connectivity is not LeaderConnectivityStatus.SERVING
 
     def reason(self) -> str:
         """Return why callers should use another node, or "" if this one serves as well as any."""
-        if self.connectivity is Connectivity.BEHIND:
+        if self.connectivity is LeaderConnectivityStatus.BEHIND:
             return f"this node cannot reach the leaders of {self.missed_count} groups, and another node reaches more of them"
-        if self.connectivity is Connectivity.ISOLATED:
+        if self.connectivity is LeaderConnectivityStatus.ISOLATED:
             return f"this node cannot reach {len(self.unreached)} of its peers or the leaders of {self.missed_count} groups"
         return f"{self.missed_count} groups have no leader that this node knows of" if self._is_starting else ""
 
@@ -138,7 +138,7 @@ class Reachability:
         """Recompute from the latest gossip which peers are unreachable, how many groups have no reachable leader, and `connectivity`."""
         if self._is_standby():
             # A standby node takes no part in the gossip, and misses no leader. Once promoted, it is like a node that has just started.
-            self.unreached, self.missed_count, self.connectivity = (), 0, Connectivity.SERVING
+            self.unreached, self.missed_count, self.connectivity = (), 0, LeaderConnectivityStatus.SERVING
             self._is_starting, self._first_update_s, self._worse_since_s = True, None, None
             return
         peers = self._peers()
@@ -156,21 +156,21 @@ class Reachability:
             self._is_starting = False
 
         connectivity = self._compare(missed, reached, node_count=len(peers) + 1)
-        if connectivity is Connectivity.SERVING:
+        if connectivity is LeaderConnectivityStatus.SERVING:
             self._worse_since_s = None
         elif self._worse_since_s is None:
             self._worse_since_s = now_s
         if self._worse_since_s is None or now_s - self._worse_since_s >= CUT_OFF_AFTER_S:
             self._set_connectivity(connectivity)
 
-    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> Connectivity:
+    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> LeaderConnectivityStatus:
         if not missed:
-            return Connectivity.SERVING
+            return LeaderConnectivityStatus.SERVING
         if any(self._reaches_more(node, missed, reached) for node in reached):
-            return Connectivity.BEHIND
+            return LeaderConnectivityStatus.BEHIND
         if len(missed) == len(self._groups) or 2 * (len(reached) + 1) < node_count:
-            return Connectivity.ISOLATED
-        return Connectivity.SERVING
+            return LeaderConnectivityStatus.ISOLATED
+        return LeaderConnectivityStatus.SERVING
 
     def _reaches_more(self, node: int, missed: Collection[int], reached: Sequence[int]) -> bool:
         if (missed_count := self._gossip[node].missed_count) is not None:
@@ -179,7 +179,7 @@ class Reachability:
         up = {self._replicas.node_id, *reached}
         return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
 
-    def _set_connectivity(self, connectivity: Connectivity) -> None:
+    def _set_connectivity(self, connectivity: LeaderConnectivityStatus) -> None:
         was_cut_off, self.connectivity = self.is_cut_off, connectivity
         if self.is_cut_off and not was_cut_off:
             log.warning("node_cut_off", reason=self.reason(), remedy="check the network between this node and its peers")

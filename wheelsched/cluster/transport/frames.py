@@ -99,7 +99,7 @@ class Hello(FrameBody, frozen=True, array_like=True, gc=False):
     era: int = 0
 
 
-class Confirm(FrameBody, frozen=True, array_like=True, gc=False):
+class HandshakeConfirm(FrameBody, frozen=True, array_like=True, gc=False):
     """Completes the handshake. The dialing node's frame proves that it knows the shared secret, and the listener's is empty."""
 
     proof: bytes = b""
@@ -222,7 +222,7 @@ class AbandonSnapshot(FrameBody, frozen=True, array_like=True, gc=False):
 _BODIES: Final[dict[FrameKind, type[FrameBody]]] = {
     FrameKind.HELLO: Hello,
     FrameKind.WELCOME: Hello,
-    FrameKind.CONFIRM: Confirm,
+    FrameKind.CONFIRM: HandshakeConfirm,
     FrameKind.REFUSAL: Refusal,
     FrameKind.REQUEST: RequestFrame,
     FrameKind.RESPONSE: ResponseFrame,

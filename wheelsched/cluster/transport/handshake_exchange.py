@@ -10,7 +10,7 @@ import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
 from wheelsched.cluster.transport.connection_state import Link
-from wheelsched.cluster.transport.frames import Confirm, FrameError, FrameKind, Hello, Refusal, decode_body, encode_body
+from wheelsched.cluster.transport.frames import FrameError, FrameKind, HandshakeConfirm, Hello, Refusal, decode_body, encode_body
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     HandshakeIdentity,
@@ -32,7 +32,7 @@ from wheelsched.core.clock import Rng
 log = structlog.get_logger(__name__)
 
 
-class LocalNode(Protocol):
+class HandshakeTransportState(Protocol):
     """The state of the `Transport` that a handshake reads and updates. It may change while a handshake is in progress."""
 
     identity: HandshakeIdentity
@@ -49,7 +49,7 @@ class HandshakeExchange:
     Both `run_as_*` methods raise `ConnectionEnded` or `FrameError` if the handshake fails.
     """
 
-    def __init__(self, local: LocalNode, peers: Mapping[int, Peer], handlers: TransportCallbacks, rng: Rng) -> None:
+    def __init__(self, local: HandshakeTransportState, peers: Mapping[int, Peer], handlers: TransportCallbacks, rng: Rng) -> None:
         self._local = local
         self._peers = peers
         self._admit_peer = handlers.admit
@@ -68,7 +68,7 @@ class HandshakeExchange:
         if refusal is None and not is_proof(theirs.proof, self._proof(mine, theirs, by_caller=False)):
             refusal = secret_refusal(theirs)
         await self._admit(link, theirs, refusal, node=peer.node)
-        connection.write(FrameKind.CONFIRM, encode_body(Confirm(self._proof(mine, theirs, by_caller=True))))
+        connection.write(FrameKind.CONFIRM, encode_body(HandshakeConfirm(self._proof(mine, theirs, by_caller=True))))
         await self._expect_frame(connection, FrameKind.CONFIRM, is_proven=True)
         _check_open(connection)
         self._note_settings(peer, mine, theirs)
@@ -92,12 +92,12 @@ class HandshakeExchange:
         self._reject(connection, find_refusal(mine, theirs))
         mine = msgspec.structs.replace(mine, proof=self._proof(theirs, mine, by_caller=False))
         connection.write(FrameKind.WELCOME, encode_body(mine))
-        confirm = decode_body(FrameKind.CONFIRM, await self._expect_frame(connection, FrameKind.CONFIRM), Confirm)
+        confirm = decode_body(FrameKind.CONFIRM, await self._expect_frame(connection, FrameKind.CONFIRM), HandshakeConfirm)
         proven = is_proof(confirm.proof, self._proof(theirs, mine, by_caller=True))
         await self._admit(link, theirs, None if proven else secret_refusal(theirs), node=theirs.raft_id)
         peer = self._peers[theirs.raft_id]
         _check_open(connection)
-        connection.write(FrameKind.CONFIRM, encode_body(Confirm()))
+        connection.write(FrameKind.CONFIRM, encode_body(HandshakeConfirm()))
         self._note_settings(peer, mine, theirs)
         link.peer = peer
         if not theirs.bulk:

@@ -59,7 +59,7 @@ _DEFAULT_OPTIONS: Final = TransportOptions()
 class Transport:
     """Carries Raft messages, RPCs and snapshots between this node and its peers, which are identified by raft id.
 
-    It implements the `Peers` protocol of `cluster/replication/peer_outbox.py`. Connections exist only while `run` is running. At other
+    It implements the `PeerSender` protocol of `cluster/replication/peer_outbox.py`. Connections exist only while `run` is running. At other
     times, messages are dropped and requests are rejected.
     """
 

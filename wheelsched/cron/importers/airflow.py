@@ -21,7 +21,7 @@ from wheelsched.cron.importers.cron_fields import DAY, REWRITE, WEEKDAY
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, timing_of, whole
 from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, Unknown, ZoneName, first_unknown
 from wheelsched.cron.importers.times import parse_instant
-from wheelsched.cron.importers.typed_fields import TypedObject, json_documents, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
 
 DEFAULT_QUEUE: Final = "airflow"
 _PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # Airflow's other presets are also our macros
@@ -96,7 +96,9 @@ def _read_export(collector: PlanBuilder, text: str) -> None:
         for value in dags if isinstance(dags, list) else [dags]:
             with collector.entry(f"line {line}"):
                 # Airflow's CLI writes every value as a string.
-                dag = TypedObject({key: None if one in ("None", "") else one for key, one in TypedObject.of(value, "").value.items()})
+                dag = TypedFieldReader(
+                    {key: None if one in ("None", "") else one for key, one in TypedFieldReader.of(value, "").value.items()}
+                )
                 name = dag.needed_text("dag_id")
                 collector.identify(collector.full_name(name), place=f"DAG {name}")
                 timetable = _exported_timetable(dag)
@@ -106,7 +108,7 @@ def _read_export(collector: PlanBuilder, text: str) -> None:
         collector.problem("total_entries", f"the export lists {listed} of {total} DAGs", "append the other pages, fetched with ?offset=")
 
 
-def _exported(collector: PlanBuilder, name: str, timetable: str, dag: TypedObject) -> _Dag:
+def _exported(collector: PlanBuilder, name: str, timetable: str, dag: TypedFieldReader) -> _Dag:
     next_run_ms = _instant(dag, "next_dagrun_run_after") or _instant(dag, "next_dagrun_create_after")
     # Airflow 2 writes `Timezone('Europe/Berlin')`.
     zone = collector.settings.zone or re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "")
@@ -128,14 +130,14 @@ def _exported(collector: PlanBuilder, name: str, timetable: str, dag: TypedObjec
     )
 
 
-def _exported_timetable(dag: TypedObject) -> str:
+def _exported_timetable(dag: TypedFieldReader) -> str:
     if not dag.value.keys() & {"timetable_summary", "schedule_interval"}:
         raise Rejected("it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`")
     match dag.get("timetable_summary") or dag.get("schedule_interval") or "None":
         case str(text) | {"value": str(text)}:
             return text.strip()
         case {"__type": "TimeDelta"} as parts:
-            given = TypedObject(parts, "schedule_interval")
+            given = TypedFieldReader(parts, "schedule_interval")
             try:
                 return str(timedelta(*(given.count(unit) or 0 for unit in ("days", "seconds", "microseconds"))))
             except OverflowError:
@@ -145,11 +147,11 @@ def _exported_timetable(dag: TypedObject) -> str:
     raise Rejected("its schedule is neither a cron expression nor a timedelta", REWRITE)
 
 
-def _flag(dag: TypedObject, name: str) -> bool:
+def _flag(dag: TypedFieldReader, name: str) -> bool:
     return dag.get(name) == "True" if dag.get(name) in ("True", "False") else dag.flag(name)
 
 
-def _instant(dag: TypedObject, name: str) -> int | None:
+def _instant(dag: TypedFieldReader, name: str) -> int | None:
     text = dag.text(name)
     try:
         return None if text is None else max(parse_instant(text), 0)

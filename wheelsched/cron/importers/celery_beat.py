@@ -38,7 +38,7 @@ from wheelsched.cron.importers.plan import (
 )
 from wheelsched.cron.importers.python_values import LibraryCall, contents, first_unknown
 from wheelsched.cron.importers.times import parse_instant
-from wheelsched.cron.importers.typed_fields import TypedObject, json_documents, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
 
 _LITERAL: Final = "use a literal value there, or export the schedule as JSON"
 _CRONTAB_ORDER: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
@@ -115,7 +115,7 @@ def _read_python(collector: PlanBuilder, text: str) -> None:
             if not isinstance(value, dict):
                 raise Rejected("the entry is not a dict", _LITERAL)
             members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
-            _add(collector, _entry(place, name, TypedObject(members, "")), module.settings)
+            _add(collector, _entry(place, name, TypedFieldReader(members, "")), module.settings)
     for problem in sorted(module.problems, key=lambda problem: problem.line):
         collector.problem(f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or export them as JSON")
     for note in module.notes:
@@ -123,12 +123,12 @@ def _read_python(collector: PlanBuilder, text: str) -> None:
 
 
 def _read_json(collector: PlanBuilder, text: str) -> None:
-    rows: list[tuple[str, TypedObject]] = []
+    rows: list[tuple[str, TypedFieldReader]] = []
     for line, document in json_documents(text):
         if isinstance(document, list):
             for number, row in enumerate(document, 1):
                 with collector.at(f"row {number}"):
-                    rows.append((f"row {number}", TypedObject.of(row, "")))
+                    rows.append((f"row {number}", TypedFieldReader.of(row, "")))
             continue
         if not isinstance(document, dict):
             raise InvalidRequest(f"line {line}: {quoted(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
@@ -138,7 +138,7 @@ def _read_json(collector: PlanBuilder, text: str) -> None:
             place = f"entry {name}"
             with collector.entry(place):
                 collector.identify(collector.full_name(name))
-                _add(collector, _entry(place, name, TypedObject.of(value, "")), settings)
+                _add(collector, _entry(place, name, TypedFieldReader.of(value, "")), settings)
     if rows:
         _read_rows(collector, rows)
 
@@ -153,7 +153,7 @@ def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[s
     return (settings, entries) if isinstance(entries, dict) else (CelerySettings(), document)
 
 
-def _entry(place: str, name: str, members: TypedObject) -> _Entry:
+def _entry(place: str, name: str, members: TypedFieldReader) -> _Entry:
     unknown = sorted(members.value.keys() - _ENTRY_MEMBERS)
     if unknown:
         raise Rejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
@@ -173,7 +173,7 @@ def _entry(place: str, name: str, members: TypedObject) -> _Entry:
     )
 
 
-def _is_disabled(members: TypedObject) -> bool:
+def _is_disabled(members: TypedFieldReader) -> bool:
     return members.get("enabled") is not None and not members.flag("enabled")
 
 
@@ -187,7 +187,7 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
             fields = value.bound(*_CRONTAB_ORDER)
             return CrontabCall({name: sorted(one) if isinstance(one, frozenset) else one for name, one in fields.items()})
         case LibraryCall(name="schedule"):
-            given = TypedObject(value.bound("run_every", "relative"), "schedule")
+            given = TypedFieldReader(value.bound("run_every", "relative"), "schedule")
             if given.others("run_every", "relative") or not isinstance(given.get("run_every"), int | float | timedelta):
                 raise Rejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
             inner = _timing(given.get("run_every"))
@@ -200,13 +200,13 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
         case bool() | None:
             pass
         case int() | float() | Decimal():
-            return IntervalCall(TypedObject({"schedule": value}).number("schedule") or 0)
+            return IntervalCall(TypedFieldReader({"schedule": value}).number("schedule") or 0)
         case {"crontab": dict(fields), **rest} if not rest:
             return CrontabCall(fields)
         case {"every_s": int() | float() | Decimal() as every_s, **rest} if not rest and not isinstance(every_s, bool):
             return _timing(every_s)
         case {"timedelta": dict(parts), **rest} if not rest and parts and parts.keys() <= _PERIODS_S.keys():
-            given = TypedObject(parts, "schedule.timedelta")
+            given = TypedFieldReader(parts, "schedule.timedelta")
             return IntervalCall(sum((given.number(unit) or 0) * _PERIODS_S[unit] for unit in parts))
         case {"solar": _}:
             raise _not_recurring("solar")
@@ -227,9 +227,9 @@ def _not_recurring(kind: str) -> Rejected:
 # dumpdata
 
 
-def _read_rows(collector: PlanBuilder, rows: Iterable[tuple[str, TypedObject]]) -> None:
-    tables: dict[str, dict[Any, TypedObject]] = {model: {} for model in _MODELS}
-    tasks: list[tuple[str, TypedObject]] = []
+def _read_rows(collector: PlanBuilder, rows: Iterable[tuple[str, TypedFieldReader]]) -> None:
+    tables: dict[str, dict[Any, TypedFieldReader]] = {model: {} for model in _MODELS}
+    tasks: list[tuple[str, TypedFieldReader]] = []
     for place, row in rows:
         with collector.at(place):
             app, _, model = row.needed_text("model").lower().partition(".")
@@ -251,7 +251,7 @@ def _key(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _add_row(collector: PlanBuilder, place: str, task: TypedObject, tables: Mapping[str, Mapping[Any, TypedObject]]) -> None:
+def _add_row(collector: PlanBuilder, place: str, task: TypedFieldReader, tables: Mapping[str, Mapping[Any, TypedFieldReader]]) -> None:
     name = task.needed_text("name")
     collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
@@ -296,7 +296,7 @@ def _add_row(collector: PlanBuilder, place: str, task: TypedObject, tables: Mapp
     )
 
 
-def _row_timing(kind: str, row: TypedObject) -> CrontabCall | IntervalCall:
+def _row_timing(kind: str, row: TypedFieldReader) -> CrontabCall | IntervalCall:
     if kind == "crontab":
         return CrontabCall({name: row.get(name) for name in _FIELDS if row.get(name) is not None})
     period = row.needed_text("period")
@@ -305,7 +305,7 @@ def _row_timing(kind: str, row: TypedObject) -> CrontabCall | IntervalCall:
     return IntervalCall((row.number("every") or 0) * _PERIODS_S[period])
 
 
-def _embedded(task: TypedObject, name: str, empty: str) -> Any:
+def _embedded(task: TypedFieldReader, name: str, empty: str) -> Any:
     """Parse the JSON text in the column `name` of a task from a django-celery-beat dump.
 
     `empty` is `"[]"` if the column must hold a list, or `"{}"` if it must hold an object. It is also used if the column is blank.
@@ -321,7 +321,7 @@ def _embedded(task: TypedObject, name: str, empty: str) -> Any:
     return value
 
 
-def _instant(task: TypedObject, name: str, zones: ZoneData) -> int | None:
+def _instant(task: TypedFieldReader, name: str, zones: ZoneData) -> int | None:
     text = task.text(name)
     if text is None:
         return None
@@ -381,7 +381,7 @@ def _seconds(every_s: float) -> float:
 
 
 def _template(collector: PlanBuilder, entry: _Entry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
-    options = TypedObject(entry.options, "options")
+    options = TypedFieldReader(entry.options, "options")
     queue = collector.settings.queue or _queue(options) or settings.queue(collector, entry.task)
     named = valid_name(queue)
     if not NAME.fullmatch(queue):
@@ -418,7 +418,7 @@ def _plain(value: Any) -> Any:
     return [_plain(one) for one in value] if isinstance(value, list | tuple) else value
 
 
-def _queue(options: TypedObject) -> str | None:
+def _queue(options: TypedFieldReader) -> str | None:
     """Return the name in the `queue` option, which is a string or, in old configurations, a dict with a `name`."""
     value = options.get("queue")
     if isinstance(value, dict):

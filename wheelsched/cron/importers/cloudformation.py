@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, Origin, add_rule
+from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, RuleSource, add_rule
 from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 from wheelsched.cron.importers.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
-from wheelsched.cron.importers.typed_fields import TypedObject, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
 
@@ -81,7 +81,7 @@ class _Resource:
             if kind in (_RULE, _SCHEDULE):
                 with self._collector.entry(self._place):
                     check_members(resource, *_ATTRIBUTES)
-                    origin = Origin(self._place, kind == _RULE, self._logical_id, self._export)
+                    origin = RuleSource(self._place, kind == _RULE, self._logical_id, self._export)
                     properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", origin.remedy)
                     self._add(resource, properties, origin)
             elif kind in _SAM_TARGETS:
@@ -94,7 +94,7 @@ class _Resource:
                     "correct the type, or create the schedule manually",
                 )
 
-    def _add(self, resource: TypedObject, properties: TypedObject, origin: Origin) -> None:
+    def _add(self, resource: TypedFieldReader, properties: TypedFieldReader, origin: RuleSource) -> None:
         condition = resource.get("Condition")
         holds = True if condition is None else self._evaluator.condition(condition)
         if isinstance(holds, Unresolved):
@@ -104,7 +104,7 @@ class _Resource:
             return
         add_rule(self._collector, properties, origin)
 
-    def _read_events(self, resource: TypedObject, export: str) -> None:
+    def _read_events(self, resource: TypedFieldReader, export: str) -> None:
         properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", export)
         for part, read in ((resource, "Properties"), (properties, "Events")):
             if mentions_schedule({key: value for key, value in part.value.items() if key != read}):
@@ -117,11 +117,11 @@ class _Resource:
                 kind = require_value(event.get("Type"), "Type", export)
                 if kind in ("Schedule", "ScheduleV2"):
                     with self._collector.entry(place):
-                        self._add_event(resource, event, Origin(place, kind == "Schedule", self._logical_id + name, self._export))
+                        self._add_event(resource, event, RuleSource(place, kind == "Schedule", self._logical_id + name, self._export))
                 elif mentions_schedule(event.value):
                     raise Rejected(f"it has a schedule, but its Type is {quoted(kind)}", "write Schedule or ScheduleV2")
 
-    def _add_event(self, resource: TypedObject, event: TypedObject, origin: Origin) -> None:
+    def _add_event(self, resource: TypedFieldReader, event: TypedFieldReader, origin: RuleSource) -> None:
         check_members(event, "Type", "Properties")
         given = require_object(event.get("Properties"), "Properties", RULE_EXPORT if origin.is_rule else SCHEDULE_EXPORT)
         check_members(given, *_SAM_MEMBERS[event.needed_text("Type")], *_SAM_TARGET_MEMBERS)
@@ -130,10 +130,10 @@ class _Resource:
             rule = {"Name": given.get("Name"), "ScheduleExpression": given.get("Schedule"), "State": _state(given), "Targets": [target]}
         else:
             rule = {member: given.get(member) for member in (*TIME_MEMBERS, "Name", "GroupName")} | {"Target": target}
-        self._add(resource, TypedObject(rule), origin)
+        self._add(resource, TypedFieldReader(rule), origin)
 
 
-def _state(event: TypedObject) -> Any:
+def _state(event: TypedFieldReader) -> Any:
     enabled = event.get("Enabled")
     if enabled is None:
         return event.get("State")

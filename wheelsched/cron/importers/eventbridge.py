@@ -13,11 +13,11 @@ from wheelsched.core.text_files import MIB, InputError, normalise
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
 from wheelsched.cron.importers.cloudformation_functions import short_tag
-from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
+from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, Rejected
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
 from wheelsched.cron.importers.template_values import line_of, mark_repeated_keys, require_value, template_scalar
-from wheelsched.cron.importers.typed_fields import TypedObject, whole_file
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, whole_file
 
 _PROGRAMS: Final = (
     (re.compile(r'^(?:resource|module|provider) +"[\w-]+"', re.MULTILINE), "a Terraform configuration", DEPLOYED_EXPORT),
@@ -107,7 +107,7 @@ def _read(collector: PlanBuilder, document: Any, line: int, path: str) -> None:
         for key in lists:
             with collector.at(place):
                 require_value(document[key], key, "")
-                for number, one in enumerate(TypedObject(document).items(key)):
+                for number, one in enumerate(TypedFieldReader(document).items(key)):
                     _read_export(collector, one, f"line {getattr(one, 'line', None) or line}{path}, {key}[{number}]")
         if document.get("NextToken"):
             place = f"line {line_of(document, 'NextToken', line)}{path}"
@@ -120,7 +120,7 @@ def _read_export(collector: PlanBuilder, value: Any, place: str) -> None:
     if isinstance(value, dict) and isinstance(value.get("Name"), str) and value["Name"]:
         place = f"{place} ({value['Name']})"
     with collector.entry(place):
-        item = TypedObject.of(value, "")
+        item = TypedFieldReader.of(value, "")
         if "TemplateBody" in item.value:
             raise Rejected("this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`")
         if item.value.keys() == {"Targets"}:
@@ -131,4 +131,4 @@ def _read_export(collector: PlanBuilder, value: Any, place: str) -> None:
                 "if it is part of one, import the whole file, or the output of `serverless print`",
             )
         is_rule = not item.value.keys() & {"Target", "FlexibleTimeWindow", "GroupName"}
-        add_rule(collector, item, Origin(place, is_rule))
+        add_rule(collector, item, RuleSource(place, is_rule))

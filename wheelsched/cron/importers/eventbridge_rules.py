@@ -21,7 +21,7 @@ from wheelsched.cron.importers.eventbridge_expressions import read_expression
 from wheelsched.cron.importers.plan import PlanBuilder, PlannedSchedule, Rejected, capped_attempts, valid_name
 from wheelsched.cron.importers.template_values import GAP, Unresolved, check_members, require_all, require_value
 from wheelsched.cron.importers.times import parse_instant
-from wheelsched.cron.importers.typed_fields import TypedObject, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "eventbridge"
 RULE_EXPORT: Final = "import the output of `aws events describe-rule --name NAME`, with `list-targets-by-rule` as its Targets"
@@ -47,7 +47,7 @@ _EPOCH_S_MAX: Final = 253_402_300_800  # the year 10000
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class RuleSource:
     """Where an EventBridge rule or schedule is defined, and what the surrounding file says about it.
 
     `default_name` is used if a template leaves the name for AWS to assign on deployment. It is None for output of the AWS CLI.
@@ -70,7 +70,7 @@ class Origin:
         return self.export or (RULE_EXPORT if self.is_rule else SCHEDULE_EXPORT)
 
 
-def add_rule(collector: PlanBuilder, item: TypedObject, origin: Origin) -> None:
+def add_rule(collector: PlanBuilder, item: TypedFieldReader, origin: RuleSource) -> None:
     """Add one schedule to the plan for each target of an EventBridge rule or schedule. Call this inside `collector.entry`.
 
     Skip a rule that another AWS service manages, or that has only an event pattern.
@@ -100,7 +100,7 @@ def add_rule(collector: PlanBuilder, item: TypedObject, origin: Origin) -> None:
             collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, template, own))
 
 
-def _check_members(item: TypedObject, origin: Origin) -> list[str]:
+def _check_members(item: TypedFieldReader, origin: RuleSource) -> list[str]:
     """Check a rule or schedule for unknown properties, and return warnings.
 
     In a template, raise `Rejected`, as AWS would reject them too. In output of the AWS CLI, only warn, because a newer version may have
@@ -115,7 +115,7 @@ def _check_members(item: TypedObject, origin: Origin) -> list[str]:
     return [f"not imported: {', '.join(others)}"] if others else []
 
 
-def _group_and_name(item: TypedObject, origin: Origin, warnings: list[str]) -> tuple[str | None, str]:
+def _group_and_name(item: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> tuple[str | None, str]:
     group_member = "EventBusName" if origin.is_rule else "GroupName"
     for member in ("Name", group_member):
         value = item.get(member)
@@ -127,7 +127,7 @@ def _group_and_name(item: TypedObject, origin: Origin, warnings: list[str]) -> t
     return None if group == "default" else group, item.text("Name") or origin.default_name or item.needed_text("Name")
 
 
-def _targets(item: TypedObject, origin: Origin) -> list[TypedObject]:
+def _targets(item: TypedFieldReader, origin: RuleSource) -> list[TypedFieldReader]:
     if item.get("Target") is not None:
         if item.get("Targets") is not None:
             raise Rejected("it has both Target and Targets", "remove one")
@@ -135,10 +135,10 @@ def _targets(item: TypedObject, origin: Origin) -> list[TypedObject]:
     else:
         require_value(item.get("Targets"), "Targets", origin.remedy)
         found = {f"Targets[{number}]": target for number, target in enumerate(item.items("Targets"))}
-    return [TypedObject.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
+    return [TypedFieldReader.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
 
 
-def _target_id(target: TypedObject) -> str | None:
+def _target_id(target: TypedFieldReader) -> str | None:
     value = target.get("Id")
     if isinstance(value, Unresolved) and not value.remedy:
         return None
@@ -146,7 +146,7 @@ def _target_id(target: TypedObject) -> str | None:
     return str(value) if type(value) is int else target.text("Id")
 
 
-def _check_expression_is_given(item: TypedObject, origin: Origin, group: str | None, name: str) -> None:
+def _check_expression_is_given(item: TypedFieldReader, origin: RuleSource, group: str | None, name: str) -> None:
     if item.text("ScheduleExpression"):
         if item.get("EventPattern") is not None:
             raise Rejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
@@ -160,7 +160,13 @@ def _check_expression_is_given(item: TypedObject, origin: Origin, group: str | N
 
 
 def _planned(
-    collector: PlanBuilder, item: TypedObject, origin: Origin, name: str, source_name: str, template: dict[str, Any], warnings: list[str]
+    collector: PlanBuilder,
+    item: TypedFieldReader,
+    origin: RuleSource,
+    name: str,
+    source_name: str,
+    template: dict[str, Any],
+    warnings: list[str],
 ) -> PlannedSchedule:
     zone, expression = _zone(collector, item), item.needed_text("ScheduleExpression")
     start_ms, end_ms = _instant(item, "StartDate"), _instant(item, "EndDate")
@@ -196,7 +202,7 @@ def _planned(
     )
 
 
-def _zone(collector: PlanBuilder, item: TypedObject) -> Zone:
+def _zone(collector: PlanBuilder, item: TypedFieldReader) -> Zone:
     """Return a rule's time zone. A rule that names no zone runs in UTC, even if the user gave `--zone`."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
@@ -206,7 +212,7 @@ def _zone(collector: PlanBuilder, item: TypedObject) -> Zone:
         raise Rejected(f"ScheduleExpressionTimezone: {what}", remedy or REWRITE) from error
 
 
-def _instant(item: TypedObject, name: str) -> int | None:
+def _instant(item: TypedFieldReader, name: str) -> int | None:
     """Parse a timestamp from the AWS CLI: ISO 8601, or Unix seconds in version 1."""
     value = item.get(name)
     if value is not None and not isinstance(value, str):
@@ -224,7 +230,7 @@ def _instant(item: TypedObject, name: str) -> int | None:
 
 
 def _job_template(
-    collector: PlanBuilder, item: TypedObject, origin: Origin, name: str, target: TypedObject | None, warnings: list[str]
+    collector: PlanBuilder, item: TypedFieldReader, origin: RuleSource, name: str, target: TypedFieldReader | None, warnings: list[str]
 ) -> dict[str, Any]:
     payload: dict[str, Any] = {"schedule": name}
     queue = DEFAULT_QUEUE
@@ -254,7 +260,7 @@ def _job_template(
     return template
 
 
-def _check_target(target: TypedObject, origin: Origin, warnings: list[str]) -> None:
+def _check_target(target: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> None:
     extras = [name for name in sorted(target.value) if name.endswith("Parameters")]
     check_members(target, *_TARGET_MEMBERS, *extras)
     for member in ("Input", "InputPath", "RetryPolicy"):
@@ -271,7 +277,7 @@ def _check_target(target: TypedObject, origin: Origin, warnings: list[str]) -> N
         warnings.append(f"left out of the payload: {', '.join(used)}")
 
 
-def _address_and_queue(target: TypedObject, origin: Origin, warnings: list[str]) -> tuple[str, str]:
+def _address_and_queue(target: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> tuple[str, str]:
     """Return the target's ARN, and the name of the queue for its jobs.
 
     In a template, the ARN is usually only known at deploy time. Return the target's name in its place then.
@@ -321,7 +327,7 @@ def target_name(arn: str) -> str:
     return pieces[1] if parts[2] == "lambda" and len(pieces) > 1 else pieces[-1]
 
 
-def _retry(target: TypedObject, warnings: list[str]) -> dict[str, Any]:
+def _retry(target: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
     policy = target.members("RetryPolicy")
     check_members(policy, "MaximumRetryAttempts", "MaximumEventAgeInSeconds")
     found: dict[str, Any] = {}

@@ -18,7 +18,7 @@ from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
 from wheelsched.cron.importers.kubernetes_manifests import ManifestObject, check_keys, manifests, placeholder_in
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, capped_attempts, capped_timeout
-from wheelsched.cron.importers.typed_fields import TypedObject, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 from wheelsched.cron.translation import extended_readings, split_zone
 
 DEFAULT_QUEUE: Final = "kubernetes"
@@ -54,7 +54,7 @@ def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
 
 
 def _add(collector: PlanBuilder, manifest: ManifestObject) -> None:
-    top = TypedObject.of(manifest.value, "")
+    top = TypedFieldReader.of(manifest.value, "")
     check_keys(top.value, deep=False)
     if manifest.kind != "CronJob":
         _skip(collector, manifest, top)
@@ -80,7 +80,7 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
         raise Rejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
 
 
-def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedObject) -> None:
+def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedFieldReader) -> None:
     """Skip a Kubernetes object that is not a CronJob, with a note. Raise `Rejected` instead if it seems to contain a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact_json.write(top.value)):
         raise Rejected(
@@ -92,7 +92,7 @@ def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedObject) ->
     collector.skip(manifest.place, f"skipped kind {quoted(manifest.kind)}", "only CronJobs have a schedule")
 
 
-def _check_members(members: TypedObject, known: tuple[str, ...], warnings: list[str]) -> None:
+def _check_members(members: TypedFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
     """Reject a misspelt field, whose author expects it to apply, and warn about any other field that is not imported."""
     others = members.others(*known, *_HOUSEKEEPING)
     spellings = {name.lower(): name for name in known}
@@ -104,7 +104,7 @@ def _check_members(members: TypedObject, known: tuple[str, ...], warnings: list[
 
 
 def _planned(
-    collector: PlanBuilder, place: str, spec: TypedObject, metadata: TypedObject, name: str, namespace: str | None
+    collector: PlanBuilder, place: str, spec: TypedFieldReader, metadata: TypedFieldReader, name: str, namespace: str | None
 ) -> PlannedSchedule:
     warnings: list[str] = []
     source = spec.needed_text("schedule")
@@ -139,7 +139,7 @@ def _planned(
     )
 
 
-def _labels(labels: TypedObject) -> dict[str, str]:
+def _labels(labels: TypedFieldReader) -> dict[str, str]:
     """Return labels as strings, exactly as they were typed. For example, an unquoted `1.10` stays "1.10" and does not become "1.1"."""
     written = labels.value.written if isinstance(labels.value, ParsedObject) else {}
     found = {}
@@ -150,7 +150,7 @@ def _labels(labels: TypedObject) -> dict[str, str]:
     return found
 
 
-def _zone_of(collector: PlanBuilder, spec: TypedObject, source: str, warnings: list[str]) -> tuple[str, str]:
+def _zone_of(collector: PlanBuilder, spec: TypedFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
     """Return the time zone, and the schedule without its zone prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
@@ -208,7 +208,7 @@ def _plain(item: Item) -> Item:
     return Item(item.text.replace("?", "*", 1), "*", item.last, item.step)
 
 
-def _overlap(spec: TypedObject) -> str | None:
+def _overlap(spec: TypedFieldReader) -> str | None:
     policy = spec.text("concurrencyPolicy")
     if policy is None or policy == "Allow":
         return None
@@ -217,7 +217,7 @@ def _overlap(spec: TypedObject) -> str | None:
     return _OVERLAPS[policy]
 
 
-def _limits(job: TypedObject, warnings: list[str]) -> dict[str, Any]:
+def _limits(job: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
     limit = job.count("backoffLimit")
     attempts, description = capped_attempts(_BACKOFF_LIMIT_DEFAULT if limit is None else limit)
     warnings += description
@@ -234,9 +234,11 @@ def _limits(job: TypedObject, warnings: list[str]) -> dict[str, Any]:
     return {"retry": {"max_attempts": attempts, "initial_backoff_s": 10, "max_backoff_s": 360}, "timeout_s": timeout_s}
 
 
-def _payload(job: TypedObject, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
+def _payload(job: TypedFieldReader, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
     pod = job.members("template").members("spec")
-    containers = [TypedObject.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))]
+    containers = [
+        TypedFieldReader.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))
+    ]
     if not containers:
         raise Rejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
     payload: dict[str, Any] = {"cronjob": name}
@@ -254,7 +256,7 @@ def _payload(job: TypedObject, name: str, namespace: str | None, warnings: list[
     return payload
 
 
-def _container(container: TypedObject, warnings: list[str]) -> dict[str, Any]:
+def _container(container: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
     described: dict[str, Any] = {}
     if container.text("name"):
         described["container"] = container.text("name")
@@ -265,7 +267,7 @@ def _container(container: TypedObject, warnings: list[str]) -> dict[str, Any]:
             described[name] = container.texts(name)
     env, elsewhere = {}, []
     for number, value in enumerate(container.items("env")):
-        variable = TypedObject.of(value, f"{container.where('env')}[{number}]")
+        variable = TypedFieldReader.of(value, f"{container.where('env')}[{number}]")
         if variable.get("valueFrom") is not None:
             elsewhere.append(variable.needed_text("name"))
         else:

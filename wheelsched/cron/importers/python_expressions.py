@@ -25,7 +25,7 @@ _READ_ONLY: Final = re.compile(
 )
 
 
-class ExpressionReader(ReaderState, ABC):
+class StaticExpressionEvaluator(ReaderState, ABC):
     """The part of `ModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an `Unknown`."""
 
     def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:

@@ -18,7 +18,7 @@ from typing import Any
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.text_files import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
-from wheelsched.cron.importers.python_expressions import STRAY, ExpressionReader
+from wheelsched.cron.importers.python_expressions import STRAY, StaticExpressionEvaluator
 from wheelsched.cron.importers.python_state import Definition, Function, NameScope, own_nodes, source_of
 from wheelsched.cron.importers.python_values import DictValue, Unknown
 
@@ -37,7 +37,7 @@ def parse_module(text: str, remedy: str) -> ast.Module:
         raise InvalidRequest(f"line 1: cannot parse the file as Python ({str(error) or 'it is nested too deeply'}); {remedy}") from error
 
 
-class ModuleReader(ExpressionReader):
+class ModuleReader(StaticExpressionEvaluator):
     """A reader that follows the statements of one module in order and tracks their values."""
 
     def is_entry_point(self, function: Function) -> bool:

@@ -140,7 +140,7 @@ def _runs(
 
 
 @dataclass(frozen=True, slots=True)
-class RunSeries:
+class RecordedRunRange:
     """A node's record of `count` consecutive runs of a schedule, with the times of the first and the last."""
 
     from_ms: int
@@ -148,10 +148,10 @@ class RunSeries:
     count: int
 
 
-def recorded_runs(planned: PlannedRuns, stretches: Iterable[RunSeries], *, from_ms: int, to_ms: int) -> PlannedRuns:
+def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *, from_ms: int, to_ms: int) -> PlannedRuns:
     """Return `planned` with only the runs that a node recorded for the schedule in shadow mode.
 
-    The node stores each series of consecutive runs as a `RunSeries`: its first time, last time and count. The times in between come from
+    The node stores each series of consecutive runs as a `RecordedRunRange`: its first time, last time and count. The times in between come from
     `planned`, which must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
     """
     found: set[int] = set()

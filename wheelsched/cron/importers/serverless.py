@@ -13,7 +13,7 @@ from wheelsched.core.json_documents import ParsedObject, load_one_json
 from wheelsched.core.text_files import InputError
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
 from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.eventbridge_rules import Origin, add_rule
+from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
 from wheelsched.cron.importers.plan import PlanBuilder, Rejected
 from wheelsched.cron.importers.serverless_variables import VariableResolver
 from wheelsched.cron.importers.template_values import (
@@ -26,7 +26,7 @@ from wheelsched.cron.importers.template_values import (
     require_value,
     walk,
 )
-from wheelsched.cron.importers.typed_fields import TypedObject, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 _EXPORT: Final = (
     "import the output of `serverless print --stage STAGE`, or the deployed schedules from `aws events list-rules` "
@@ -119,7 +119,7 @@ class _Service:
                 remedy = "if it does, import the CloudFormation template that `serverless package` writes"
                 self._collector.note(self._place("plugins"), f"the plugin {quoted(plugin)} may add or change schedules", remedy)
 
-    def _read_events(self, key: str, function: TypedObject, line: int) -> None:
+    def _read_events(self, key: str, function: TypedFieldReader, line: int) -> None:
         if mentions_schedule({name: value for name, value in function.value.items() if name != "events"}):
             self._collector.problem(f"line {line} ({key})", "it has a schedule outside events", "check the spelling and indentation")
         require_value(function.get("events"), "events", _EXPORT)
@@ -133,13 +133,13 @@ class _Service:
                 name = target.name if count == 1 else f"{target.name}.{count}"
                 self._read_event(require_object(value, "the event", _EXPORT), replace(target, name=name), place)
 
-    def _target(self, key: str, function: TypedObject) -> _Target:
+    def _target(self, key: str, function: TypedFieldReader) -> _Target:
         service, own_name = self._variables.resolve(self._service.get("service")), function.get("name")
         service = service.get("name") if isinstance(service, dict) else service
         arn = Unresolved.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
         return _Target(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
-    def _obstacle(self, key: str, function: TypedObject) -> Rejected | None:
+    def _obstacle(self, key: str, function: TypedFieldReader) -> Rejected | None:
         """Return a `Rejected` if a condition, plugin or overriding resource may change the function's schedules on deployment, or None."""
         package = "import the CloudFormation template that `serverless package` writes"
         if function.get("condition") is not None and self._evaluator.condition(function.get("condition")) is not True:
@@ -157,16 +157,16 @@ class _Service:
                     return Rejected(f"the resource {logical_id} overrides a rule that is generated for this function", package)
         return None
 
-    def _read_event(self, event: TypedObject, target: _Target, place: str) -> None:
+    def _read_event(self, event: TypedFieldReader, target: _Target, place: str) -> None:
         kind = "eventBridge" if "eventBridge" in event.value else "schedule"
         check_members(event, kind)
         value = event.get(kind)
-        given = TypedObject({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
+        given = TypedFieldReader({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
         check_members(given, *_MEMBERS[kind])
         method = require_value(given.get("method"), "method", _EXPORT)
         if method not in (None, "eventBus", "scheduler"):
             raise Rejected(f"method is {quoted(method)}", "write eventBus or scheduler")
-        origin = Origin(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
+        origin = RuleSource(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
         if origin.is_rule and given.get("timezone") is not None:
             origin = replace(origin, obstacle=Rejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`"))
         rates = self._evaluator.resolve(require_value(given.get("rate"), "rate", _EXPORT) if kind == "schedule" else given.get("schedule"))
@@ -177,9 +177,9 @@ class _Service:
         for number, rate in enumerate(rates, 1):
             with self._collector.entry(place):
                 name = target.name if number == 1 else f"{target.name}.rate{number}"
-                add_rule(self._collector, TypedObject(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
+                add_rule(self._collector, TypedFieldReader(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
 
-    def _rule(self, given: TypedObject, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
+    def _rule(self, given: TypedFieldReader, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
         """Return the EventBridge rule or schedule that the Serverless Framework generates for an event, without `ScheduleExpression`."""
         policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
         check_members(policy, "maximumEventAge", "maximumRetryAttempts")

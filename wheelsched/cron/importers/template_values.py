@@ -15,7 +15,7 @@ from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.yaml_documents import json_scalar
 from wheelsched.cron.importers.plan import Rejected
-from wheelsched.cron.importers.typed_fields import TypedObject, quoted
+from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 GAP: Final = "\0"
 STEPS_MAX: Final = 1_000_000
@@ -154,14 +154,14 @@ def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True)
     return value
 
 
-def require_object(value: Any, path: str, export: str) -> TypedObject:
-    """Return a mapping as a `TypedObject`, which is empty for None. Raise `Rejected` if the value is unresolved or not a mapping."""
+def require_object(value: Any, path: str, export: str) -> TypedFieldReader:
+    """Return a mapping as a `TypedFieldReader`, which is empty for None. Raise `Rejected` if the value is unresolved or not a mapping."""
     if not isinstance(require_value(value, path, export), dict | None):
         raise Rejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
-    return TypedObject({} if value is None else value)
+    return TypedFieldReader({} if value is None else value)
 
 
-def check_members(item: TypedObject, *known: str) -> None:
+def check_members(item: TypedFieldReader, *known: str) -> None:
     """Raise `Rejected` for a member that is not `known`, since ignoring a misspelt one would change the schedule."""
     for name in item.others(*known):
         spellings = {one.lower(): one for one in known}

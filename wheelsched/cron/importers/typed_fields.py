@@ -20,14 +20,14 @@ _NUMBER_MAX: Final = 10**18
 
 
 @dataclass(frozen=True, slots=True)
-class TypedObject:
+class TypedFieldReader:
     """A JSON or YAML object with typed access to its fields. `path` is its location in the document, for error messages."""
 
     value: Mapping[str, Any]
     path: str = ""
 
     @classmethod
-    def of(cls, value: Any, path: str) -> TypedObject:
+    def of(cls, value: Any, path: str) -> TypedFieldReader:
         if not isinstance(value, dict):
             raise Rejected(f"{path or 'the document'} is {quoted(value)}, not an object", "export it again")
         return cls(value, path)
@@ -76,10 +76,10 @@ class TypedObject:
             raise Rejected(f"{self.where(name)} is {quoted(value)}, not a whole number of at least 0", "correct it at the source")
         return int(value)
 
-    def members(self, name: str) -> TypedObject:
+    def members(self, name: str) -> TypedFieldReader:
         """Return the nested object `name`, or an empty object if it is missing or null."""
         value = self.get(name)
-        return TypedObject.of({} if value is None else value, self.where(name))
+        return TypedFieldReader.of({} if value is None else value, self.where(name))
 
     def items(self, name: str) -> list[Any]:
         return list(self._typed(name, list, "a list") or ())

@@ -13,11 +13,11 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.schedules.common import ALLOW, FREE, NEXT, OUTDATED, is_already_created, load_at_version, load_run, schedule_of_run
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
 from wheelsched.engine.schedules.runs import assign_interval, hold_again, uncovered_from_ms, withdraw
-from wheelsched.model.commands import DecideAhead, Reply
+from wheelsched.model.commands import DecideOccurrenceEarly, Reply
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import Course, Definition, MissedRunPolicy, RunAhead
+from wheelsched.model.schedules import Course, Definition, EarlyDecidedRun, MissedRunPolicy
 from wheelsched.model.states import Lane
 
 
@@ -38,7 +38,7 @@ def may_decide_ahead(definition: Definition, state: JobState) -> bool:
     )
 
 
-def decide_ahead(context: ApplyContext, command: DecideAhead) -> Reply:
+def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply:
     """Turn a schedule's next occurrence into an ordinary waiting job before it is due, and insert the occurrence after it.
 
     If the command is rejected, the occurrence is decided at its time as usual.
@@ -52,7 +52,7 @@ def decide_ahead(context: ApplyContext, command: DecideAhead) -> Reply:
         return Reply(OUTDATED)
     before = take_next(context, course)
     assert before.run is not None
-    course.ahead = RunAhead(before.job_id, command.at_ms, before.fire_at_ms, course.decided_ms, course.covered_ms)
+    course.ahead = EarlyDecidedRun(before.job_id, command.at_ms, before.fire_at_ms, course.decided_ms, course.covered_ms)
     course.decided_ms = max(course.decided_ms, command.at_ms)
     # As for a run that fires on time, the job row still says `held`, which makes the loader read the state.
     after = replace(before, held=False, run=replace(assign_interval(course, before.run), phase=FREE))
@@ -62,8 +62,8 @@ def decide_ahead(context: ApplyContext, command: DecideAhead) -> Reply:
     return Reply()
 
 
-def _is_up_to_date(context: ApplyContext, course: Course, command: DecideAhead) -> bool:
-    """Return whether a `DecideAhead` command still fits the schedule's progress (`course`), which may have changed since it was proposed.
+def _is_up_to_date(context: ApplyContext, course: Course, command: DecideOccurrenceEarly) -> bool:
+    """Return whether a `DecideOccurrenceEarly` command still fits the schedule's progress (`course`), which may have changed since it was proposed.
 
     The command must name the schedule's next occurrence, that occurrence must not be due yet, and `undo_ahead` must be able to reverse the
     decision.

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.flow_concurrency import FlowSlots
+from wheelsched.engine.flow_concurrency import FlowRunSemaphore
 from wheelsched.engine.schedules.ahead import undo_ahead
 from wheelsched.engine.schedules.common import (
     ALLOW,
@@ -94,7 +94,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
 
 def _wake_parked_flows(context: ApplyContext, definition: Definition) -> None:
     """Wake flows that wait for the schedule's `max_concurrency`, in case the limit was raised or removed."""
-    FlowSlots(context, definition.tenant, definition.name, definition.schedule_id).wake()
+    FlowRunSemaphore(context, definition.tenant, definition.name, definition.schedule_id).wake()
 
 
 def _create(context: ApplyContext, command: PutSchedule, wanted: Definition) -> Reply:

@@ -30,7 +30,7 @@ from wheelsched.engine.schedules.runs import assign_interval, cancel_job, create
 from wheelsched.engine.schedules.skips import count_skipped, skip_job, skip_occurrence
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Reply
-from wheelsched.model.effects import CancelDeferred, JobsChanged, MissedRunCreated
+from wheelsched.model.effects import JobsChanged, MissedRunCreated, OverlapCancelDeferred
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import Course, Definition, Run, SkipReason
@@ -276,7 +276,7 @@ def _cancel_later(context: ApplyContext, command: Cancel) -> None:
     """Defer a cancellation to a later entry. It is stored in a row, so that the next leader can propose it after a failover."""
     if context.group_state.format >= 2:
         context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
-    context.effects.append(CancelDeferred(command))
+    context.effects.append(OverlapCancelDeferred(command))
 
 
 def forget_pending_cancel(context: ApplyContext, job_id: bytes) -> None:

@@ -46,8 +46,8 @@ from wheelsched.scheduler.remote.offers import (
     RPC_ERRORS,
     WITHDRAW,
     Delivery,
-    Grant,
     Offer,
+    OfferAcceptance,
     OfferResponse,
     Offers,
     ReadyHint,
@@ -619,7 +619,7 @@ class RemoteClaims:
     # Promises to local waiters.
 
     def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
-        """Assign the jobs that another node offers to the longest-waiting long polls here, and respond with one `Grant` for each poll.
+        """Assign the jobs that another node offers to the longest-waiting long polls here, and respond with one `OfferAcceptance` for each poll.
 
         This must not await, so that a poll is never promised jobs by two nodes.
         """
@@ -627,7 +627,7 @@ class RemoteClaims:
         if queue is None or self._draining:
             return OfferResponse(self._epoch, 0, [])
         until_ms = self._clock.mono_ms() + PROMISE_MS
-        grants: list[Grant] = []
+        grants: list[OfferAcceptance] = []
         left = offer.count
         while queue.waiters and left > 0:
             waiter = next(iter(queue.waiters))
@@ -639,7 +639,7 @@ class RemoteClaims:
             self._promises[self._promise_number] = _Promise(waiter, sender, offer.number, until_ms)
             jobs_max = min(waiter.jobs_max, left)
             left -= jobs_max
-            grants.append(Grant(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
+            grants.append(OfferAcceptance(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
         self._sent_demand.setdefault(sender, {})[queue] = queue.wanted_jobs
         return OfferResponse(self._epoch, queue.wanted_jobs, grants)
 

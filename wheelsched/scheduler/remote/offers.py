@@ -67,7 +67,7 @@ class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
     count: int
 
 
-class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Accepts up to `jobs_max` jobs of an `Offer` for one waiting worker, with the arguments needed to claim them.
 
     `promise` identifies the worker's long poll, and comes back in the `Delivery`.
@@ -80,7 +80,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The response to an `Offer`, with one `Grant` for each waiting worker that accepts some of the jobs.
+    """The response to an `Offer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
 
     `epoch`: identifies the process run that made the promises.
     `slots`: how many more jobs the node's remaining waiters can take.
@@ -88,11 +88,11 @@ class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     epoch: int
     slots: int
-    grants: list[Grant]
+    grants: list[OfferAcceptance]
 
 
 class Delivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The jobs that were leased for one `Grant`, sent to the worker's node. `jobs` is empty if none could still be claimed."""
+    """The jobs that were leased for one `OfferAcceptance`, sent to the worker's node. `jobs` is empty if none could still be claimed."""
 
     promise: int
     jobs: list[ClaimedJob]
@@ -272,7 +272,7 @@ class Offers:
         except asyncio.CancelledError:
             self._claims.put_back(queue, reservation)
             raise
-        parts: list[tuple[Grant, Reservation]] = []
+        parts: list[tuple[OfferAcceptance, Reservation]] = []
         for grant in granted.grants:
             part, reservation = _split(reservation, grant.jobs_max)
             parts.append((grant, part))
@@ -311,7 +311,7 @@ class Offers:
 
     # Deliveries.
 
-    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[Grant, Reservation]]) -> None:
+    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[OfferAcceptance, Reservation]]) -> None:
         """Claim the jobs that a node accepted, concurrently for each of its workers, and send them to the node.
 
         Claims that finish in the same loop iteration are delivered together.
@@ -328,7 +328,7 @@ class Offers:
                 else:
                     await self._deliver(node, epoch, chunk)
 
-    async def _claim_for(self, queue: QueueState, grant: Grant, part: Reservation) -> Delivery:
+    async def _claim_for(self, queue: QueueState, grant: OfferAcceptance, part: Reservation) -> Delivery:
         try:
             jobs = await self._claims.claim_reserved(queue, part, lease_ms=grant.lease_ms, worker=grant.worker)
         except (Unavailable, OutcomeUnknown):

@@ -14,15 +14,15 @@ checks a backup offline, `split.py` divides its groups into more, and `data_dirs
 """
 
 from wheelsched.services.backup.capture import ChunkBatch, OpenSnapshots, take_backup
-from wheelsched.services.backup.format import BackupUnusable, GroupEntry, Manifest
+from wheelsched.services.backup.format import BackupUnusable, Manifest, ManifestGroupEntry
 from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
 from wheelsched.services.backup.verify import verify
 
 __all__ = [
     "BackupUnusable",
     "ChunkBatch",
-    "GroupEntry",
     "Manifest",
+    "ManifestGroupEntry",
     "OpenSnapshots",
     "check_target_groups",
     "fill_group",

@@ -20,7 +20,7 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
-from wheelsched.services.backup.format import MANIFEST, GroupEntry, GroupWriter, Manifest, group_name, write_manifest
+from wheelsched.services.backup.format import MANIFEST, GroupWriter, Manifest, ManifestGroupEntry, group_name, write_manifest
 from wheelsched.services.backup.object_store import move_file
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
@@ -169,7 +169,7 @@ async def take_backup(
 
 async def _take_group(
     folder: Path, group: int, reader: bytes, read: Read, throttle: _Throttle, progress: BackupProgress, check: Callable[[], None]
-) -> tuple[GroupEntry, int]:
+) -> tuple[ManifestGroupEntry, int]:
     """Write one group's backup file, starting again if the read fails. Return (its manifest entry, the group's data format number)."""
     reason = ""
     rows, size = progress.rows, progress.bytes

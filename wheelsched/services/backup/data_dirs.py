@@ -27,7 +27,7 @@ from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.process_settings import process_settings
 from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
-from wheelsched.services.backup.format import GroupEntry
+from wheelsched.services.backup.format import ManifestGroupEntry
 from wheelsched.services.backup.restore import check_splittable
 from wheelsched.services.backup.split import GroupSplitter, groups_from
 from wheelsched.store import Store, StoreError
@@ -59,7 +59,7 @@ def origin_of(manifest: Manifest, *, hold: bool) -> str:
     return f"backup {manifest.id}" + (", held" if hold else "")
 
 
-def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[GroupEntry], None] = lambda _: None) -> Manifest:
+def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> Manifest:
     """Verify a backup and return its manifest. Raise `BackupUnusable` if it is damaged or does not fit the settings."""
     manifest, faults = verify(folder, on_group=on_group)
     if faults:

@@ -20,7 +20,7 @@ from zlib import crc32
 
 import msgspec
 
-from wheelsched.cluster.replication.snapshots import ChunkReader, RowsChunk, SnapshotRefused
+from wheelsched.cluster.replication.snapshots import RowsChunk, SnapshotChunkValidator, SnapshotRefused
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
@@ -39,7 +39,7 @@ class BackupUnusable(Exception):
     """The backup is missing, damaged or cannot be restored here. The message names the file, the problem and a remedy."""
 
 
-class GroupEntry(msgspec.Struct, frozen=True, kw_only=True):
+class ManifestGroupEntry(msgspec.Struct, frozen=True, kw_only=True):
     """The manifest's description of one group's file.
 
     `index` and `term` identify the last log entry that the file includes. `checksum` is the file's BLAKE2b hash in hexadecimal.
@@ -74,7 +74,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     ended_at: str
     group_count: int
     partition_count: int
-    groups: tuple[GroupEntry, ...]
+    groups: tuple[ManifestGroupEntry, ...]
     checksum: str = ""
 
     @property
@@ -178,7 +178,7 @@ class GroupWriter:
         # Truncate any file left by a failed attempt.
         self._file = self._path.open("wb")
         self._digest = _digest()
-        self._reader = ChunkReader(group)
+        self._reader = SnapshotChunkValidator(group)
         self.byte_count = 0
         self._write(_MAGIC)
 
@@ -204,7 +204,7 @@ class GroupWriter:
         self._digest.update(data)
         self.byte_count += len(data)
 
-    def finish(self) -> GroupEntry:
+    def finish(self) -> ManifestGroupEntry:
         """Sync and close the file, and return its manifest entry. Raise `SnapshotRefused` if the last chunk is missing."""
         if not self._reader.is_complete:
             raise SnapshotRefused("its end is missing")
@@ -212,7 +212,7 @@ class GroupWriter:
         os.fsync(self._file.fileno())
         self.close()
         state = self._reader.state
-        return GroupEntry(
+        return ManifestGroupEntry(
             group=self._group,
             file=self._path.name,
             index=state.applied_index,
@@ -234,10 +234,10 @@ class GroupFileReader:
     `state`, the group's saved `GroupState`, is available only after `chunks()` has yielded its first chunk or has finished.
     """
 
-    def __init__(self, folder: Path, entry: GroupEntry) -> None:
+    def __init__(self, folder: Path, entry: ManifestGroupEntry) -> None:
         self._path = folder / entry.file
         self._entry = entry
-        self._reader = ChunkReader(entry.group)
+        self._reader = SnapshotChunkValidator(entry.group)
 
     @property
     def state(self) -> GroupState:

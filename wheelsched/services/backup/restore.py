@@ -15,7 +15,7 @@ from wheelsched.engine.fencing import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import GroupState
-from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFileReader, Manifest, read_manifest
+from wheelsched.services.backup.format import BackupUnusable, GroupFileReader, Manifest, ManifestGroupEntry, read_manifest
 from wheelsched.services.backup.split import GroupSplitter
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
@@ -74,7 +74,7 @@ def restored_state(state: GroupState) -> GroupState:
 def fill_group(
     store: Store,
     folder: Path,
-    entry: GroupEntry,
+    entry: ManifestGroupEntry,
     *,
     hold: bytes = b"",
     on_rows: Callable[[int], None] = lambda _: None,

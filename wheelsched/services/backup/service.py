@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class BackupRecord:
+class BackupRunStatus:
     """A backup that this node is writing, or has written since it started. `error` says why it failed, and is otherwise empty."""
 
     id: str
@@ -82,10 +82,10 @@ class BackupService:
         self._rng = rng
         self._read = read
         self._cluster_id = cluster_id
-        self._recent: deque[BackupRecord] = deque(maxlen=RECENT_MAX)
+        self._recent: deque[BackupRunStatus] = deque(maxlen=RECENT_MAX)
         self._draining = False
 
-    def recent(self) -> list[BackupRecord]:
+    def recent(self) -> list[BackupRunStatus]:
         """Return the most recent backups, newest first. The first may still be running."""
         return list(reversed(self._recent))
 
@@ -101,7 +101,7 @@ class BackupService:
         """Abort any running backup, because the node is about to stop."""
         self._draining = True
 
-    async def take(self, path: str) -> BackupRecord:
+    async def take(self, path: str) -> BackupRunStatus:
         """Write a backup to `path`, which is a new or empty directory on this machine, or a URL without objects.
 
         A failed backup leaves nothing in a directory. In object storage it may leave files, but no manifest.
@@ -112,7 +112,7 @@ class BackupService:
         if self._recent and self._recent[-1].state == "running":
             raise Unavailable(f"a backup is being written to {self._recent[-1].path}; wait for it to finish", retry_after_s=10)
         cluster = self._settings.cluster
-        record = BackupRecord(
+        record = BackupRunStatus(
             f"{self._rng.getrandbits(128):032x}", path, self._clock.wall_ms(), BackupProgress(groups=cluster.group_count + 1)
         )
         self._recent.append(record)
@@ -129,7 +129,7 @@ class BackupService:
         log.info("backup_done", path=path, id=record.id, rows=record.progress.rows, bytes=record.progress.bytes)
         return record
 
-    async def _take_to(self, record: BackupRecord, objects: ObjectStore) -> None:
+    async def _take_to(self, record: BackupRunStatus, objects: ObjectStore) -> None:
         if not await objects.claim(CLAIM, record.id.encode()):
             raise _bad_path(record.path, "is being used by another backup; choose another prefix")
         # In a container, the data directory may be the only writable place.
@@ -137,7 +137,7 @@ class BackupService:
         with tempfile.TemporaryDirectory(prefix=".backup-", dir=parent) as folder:
             await self._take(record, folder, objects)
 
-    async def _take(self, record: BackupRecord, path: str, objects: ObjectStore | None = None) -> None:
+    async def _take(self, record: BackupRunStatus, path: str, objects: ObjectStore | None = None) -> None:
         folder, made = await asyncio.to_thread(_make_folder, path)
         cluster = self._settings.cluster
         about = Manifest(

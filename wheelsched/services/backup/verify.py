@@ -24,7 +24,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.signing import decode_signing
 from wheelsched.services import format0
-from wheelsched.services.backup.format import BackupUnusable, GroupEntry, GroupFileReader, Manifest, read_manifest
+from wheelsched.services.backup.format import BackupUnusable, GroupFileReader, Manifest, ManifestGroupEntry, read_manifest
 
 _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.JOBS: decode_header,
@@ -61,7 +61,7 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
 }
 
 
-def verify(folder: Path, *, on_group: Callable[[GroupEntry], None] = lambda _: None) -> tuple[Manifest, list[str]]:
+def verify(folder: Path, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> tuple[Manifest, list[str]]:
     """Return the manifest and a list of errors, one for each damaged file. Raise `BackupUnusable` if the manifest itself is unusable."""
     manifest = read_manifest(folder)
     faults = []
@@ -74,7 +74,7 @@ def verify(folder: Path, *, on_group: Callable[[GroupEntry], None] = lambda _: N
     return manifest, faults
 
 
-def _verify_group(folder: Path, entry: GroupEntry) -> None:
+def _verify_group(folder: Path, entry: ManifestGroupEntry) -> None:
     file = GroupFileReader(folder, entry)
     for chunk in file.chunks():
         try:

@@ -15,7 +15,7 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackQueue
-from wheelsched.scheduler.circuit_breaker import TargetHealth
+from wheelsched.scheduler.circuit_breaker import CallHealthSignal
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 # A callback without a heartbeat for this long is forgotten. An executor sends one at least every 15 s.
@@ -35,7 +35,7 @@ class CallbackResult(msgspec.Struct, frozen=True, gc=False):
     error: bytes  # JSON, as in `Complete`
     result: bytes
     retry_after_ms: int
-    endpoint: TargetHealth
+    endpoint: CallHealthSignal
     kind: str = ""  # `type` of the error
     message: str = ""  # the error's message, which operators see as the target's last error
 
@@ -110,7 +110,7 @@ class CallbackService:
         A probe is a callback sent to test whether a target with an open circuit breaker has recovered. A failed probe does not count as an
         attempt, so its job is released instead of completed.
         """
-        if all(end.endpoint is TargetHealth.FAILURE for end in ends):
+        if all(end.endpoint is CallHealthSignal.FAILURE for end in ends):
             await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
         commands: list[AnyCommand] = []
         for end in ends:
@@ -150,7 +150,13 @@ class CallbackService:
         return counts
 
     def _finish_request(
-        self, job_id: bytes, fencing: int, endpoint: TargetHealth = TargetHealth.UNKNOWN, *, retry_after_ms: int = -1, error: str = ""
+        self,
+        job_id: bytes,
+        fencing: int,
+        endpoint: CallHealthSignal = CallHealthSignal.UNKNOWN,
+        *,
+        retry_after_ms: int = -1,
+        error: str = "",
     ) -> bool:
         counts, took_ms = self._callbacks.end(job_id, fencing, endpoint, retry_after_ms=retry_after_ms, error=error)
         if self._held.pop((job_id, fencing), None) is not None:

@@ -49,7 +49,7 @@ DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, li
 DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], SortKeyRange], _Part, is_safe=True)
 
 
-class DeadLetterGroups:
+class DeadLetterGrouper:
     """Collects and merges the error groups from all leaders."""
 
     def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter) -> None:

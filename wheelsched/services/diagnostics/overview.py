@@ -23,7 +23,7 @@ from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.states import Status
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, HourlySeries, Quantiles
+from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.services.trouble import NEVER, QueueLoad, Trouble
@@ -147,7 +147,7 @@ class OverviewService:
     async def _overview_here(self, tenant: str, step: int) -> _NodeOverview:
         now_ms = self._clock.wall_ms()
         jobs = await self._record_totals(tenant, now_ms // STEP_MS)
-        hour = self._dispatcher.queues.hours.get(tenant) or HourlySeries()
+        hour = self._dispatcher.queues.hours.get(tenant) or TenantActivityHistory()
         history = self._since_start(hour.read(now_ms // STEP_MS), step)
         lateness = [lane.quantiles(now_ms) for lane in hour.lateness]
         return _NodeOverview(jobs, lateness, history, await self._queues.loads_here(tenant), await self._count_finished(tenant))

@@ -37,7 +37,7 @@ _BETWEEN_CLAIMS_MS: Final = 5_000
 _Reason = tuple[WaitCode, str]
 
 
-class JobWait(msgspec.Struct, array_like=True, frozen=True):
+class JobWaitExplanation(msgspec.Struct, array_like=True, frozen=True):
     """Why a job is waiting, and since when. `until_ms` is set if it waits for a known time; `ahead` counts the jobs before it."""
 
     queue: str
@@ -48,7 +48,7 @@ class JobWait(msgspec.Struct, array_like=True, frozen=True):
     ahead: int
 
 
-WAITING: Final[Rpc[JobWait | None]] = Rpc("waiting", tuple[str, bytes], JobWait | None, is_safe=True)
+WAITING: Final[Rpc[JobWaitExplanation | None]] = Rpc("waiting", tuple[str, bytes], JobWaitExplanation | None, is_safe=True)
 # Returns the number of jobs ahead of the given job and, if its tenant has a concurrency limit, the tenant's running jobs.
 AHEAD: Final[Rpc[tuple[int, int]]] = Rpc("ahead", tuple[JobState], tuple[int, int], is_safe=True)
 
@@ -66,7 +66,7 @@ class WaitExplainer:
         leaders.serve(WAITING, self._read_here)
         leaders.serve(AHEAD, self._ahead_here)
 
-    async def read(self, tenant: str, job_id: bytes) -> JobWait | None:
+    async def read(self, tenant: str, job_id: bytes) -> JobWaitExplanation | None:
         """Return why a job is waiting, or None if it does not exist.
 
         If its group has no reachable leader, report that as the reason, using this node's possibly stale copy of the job.
@@ -80,7 +80,7 @@ class WaitExplainer:
             status = self._jobs.status_here(state)
             return _wait(state, status, [] if status in FINAL else [("no-leader", "the job's group has no reachable leader")])
 
-    async def _read_here(self, tenant: str, job_id: bytes) -> JobWait | None:
+    async def _read_here(self, tenant: str, job_id: bytes) -> JobWaitExplanation | None:
         if (record := await self._jobs.read(tenant, job_id)) is None:
             return None
         state, status = record.state, record.status
@@ -179,7 +179,7 @@ def _is_buffered(state: JobState) -> bool:
     return state.held and state.run is not None and state.run.phase == RunPhase.BUFFERED
 
 
-def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> JobWait:
+def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> JobWaitExplanation:
     since_ms = state.updated_at_ms
     if status is Status.QUEUED:
         since_ms = max(since_ms, due_at_ms(state))
@@ -188,4 +188,4 @@ def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 
     elif status is Status.SCHEDULED and not state.attempt:
         since_ms = state.created_at_ms
     has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not _is_buffered(state) and not is_parked_flow(state)
-    return JobWait(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)
+    return JobWaitExplanation(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)

@@ -21,7 +21,7 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas.callbacks import OutgoingCall, decode_target, origin_of
 from wheelsched.model.events import EventFilter, Position, SinkProgress, SinkRow
 from wheelsched.model.signing import host_secret
-from wheelsched.scheduler.callback_targets import CallbackTargets, Target
+from wheelsched.scheduler.callback_targets import CallbackTargetLimiter, Target
 from wheelsched.services.callbacks.signing import SigningKeys
 from wheelsched.services.events.batch_queue import SinkBatchQueue
 from wheelsched.services.events.cloudevents import render
@@ -129,7 +129,7 @@ class SinkSender:
     def __init__(
         self,
         feed: FeedReader,
-        targets: CallbackTargets,
+        targets: CallbackTargetLimiter,
         signing: SigningKeys,
         rng: Rng,
         cluster: str,

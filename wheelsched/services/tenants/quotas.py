@@ -29,7 +29,7 @@ from wheelsched.model.tenants import TenantRow
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.ttl_cache import TtlCache
-from wheelsched.services.tenants.usage import JobTotals, UsageTracker
+from wheelsched.services.tenants.usage import TenantJobUsage, UsageTracker
 
 RPC_TIMEOUT_MS: Final = 100
 # The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.
@@ -84,7 +84,7 @@ class _CachedTotals:
     def __init__(self) -> None:
         self.asked_at_s = -COUNT_S
         self.asking: asyncio.Task[None] | None = None
-        self.totals = JobTotals()
+        self.totals = TenantJobUsage()
 
 
 class Quotas:
@@ -207,7 +207,7 @@ class Quotas:
             quota="max_due_per_minute",
         )
 
-    async def _totals(self, tenant: str) -> JobTotals:
+    async def _totals(self, tenant: str) -> TenantJobUsage:
         count = self._counts.get(tenant)
         if count is None:
             count = self._counts[tenant] = _CachedTotals()
@@ -275,7 +275,7 @@ class Quotas:
         return bucket.take(row.creates_per_s, count, _now_s())
 
 
-def _check_totals(tenant: str, row: TenantRow, totals: JobTotals) -> None:
+def _check_totals(tenant: str, row: TenantRow, totals: TenantJobUsage) -> None:
     for quota, most, used, what in (
         ("max_pending", row.max_pending, totals.pending, "unfinished jobs"),
         ("max_stored_bytes", row.max_stored_bytes, totals.stored_bytes, "bytes of job data, including finished jobs"),

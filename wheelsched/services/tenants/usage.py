@@ -18,7 +18,7 @@ _UNFINISHED_CELLS: Final = Status.SUCCEEDED * PRIORITY_COUNT
 _QUEUES_AT_ONCE: Final = 2_000  # about 2 ms
 
 
-class JobTotals(NamedTuple):
+class TenantJobUsage(NamedTuple):
     """A tenant's running jobs, unfinished jobs, and stored bytes of all jobs that have not been purged."""
 
     running: int = 0
@@ -26,7 +26,7 @@ class JobTotals(NamedTuple):
     stored_bytes: int = 0
 
 
-STOCKS: Final[Rpc[list[JobTotals]]] = Rpc("tenant_stocks", tuple[list[str]], list[JobTotals], is_safe=True)
+STOCKS: Final[Rpc[list[TenantJobUsage]]] = Rpc("tenant_stocks", tuple[list[str]], list[TenantJobUsage], is_safe=True)
 CREATE_RATES: Final[Rpc[list[float]]] = Rpc("create_rates", tuple[list[str]], list[float], is_safe=True)
 
 
@@ -43,12 +43,12 @@ class UsageTracker:
         leaders.serve(STOCKS, self._stocks_here)
         leaders.serve(CREATE_RATES, self._rates_here)
 
-    async def stocks(self, tenants: Sequence[str]) -> list[JobTotals]:
+    async def stocks(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
         """Return the cluster-wide job totals of each tenant. Raise `Unavailable` if any group has no leader."""
         found = await self._leaders.ask_all(STOCKS, lambda _: (tenants,))
-        return [JobTotals(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
+        return [TenantJobUsage(*map(sum, zip(*parts, strict=True))) for parts in zip(*found, strict=True)]
 
-    async def _stocks_here(self, tenants: Sequence[str]) -> list[JobTotals]:
+    async def _stocks_here(self, tenants: Sequence[str]) -> list[TenantJobUsage]:
         stocks, seen = [], 0
         for tenant in tenants:
             running = pending = stored_bytes = 0
@@ -59,7 +59,7 @@ class UsageTracker:
                 seen += 1
                 if not seen % _QUEUES_AT_ONCE:
                     await asyncio.sleep(0)
-            stocks.append(JobTotals(running, pending, stored_bytes))
+            stocks.append(TenantJobUsage(running, pending, stored_bytes))
         return stocks
 
     def note_creates(self, tenant: str, count: int) -> None:
