@@ -43,11 +43,11 @@ from wheelsched.model.rows import (
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
-from wheelsched.scheduler import reserved_jobs
+from wheelsched.scheduler import reserved_job_rows
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.fast_path import BatchedJobChangeHandler
-from wheelsched.scheduler.job_tracker import JobChangeHandler
-from wheelsched.scheduler.reserved_jobs import ReservedJob
+from wheelsched.scheduler.job_changes import JobChangeHandler
+from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
 
@@ -331,7 +331,7 @@ def states(draw: st.DrawFn) -> JobState:
 @SETTINGS
 @given(made=st.lists(states(), min_size=1, max_size=8, unique_by=lambda state: state.serial), rank=st.integers(0, 99), data=st.data())
 def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int, data: st.DataObject) -> None:
-    seeks_of, found_in, hand_over = reserved_jobs.seeks_of, reserved_jobs.found_in, reserved_jobs.hand_over
+    seeks_of, found_in, hand_over = reserved_job_rows.seeks_of, reserved_job_rows.found_in, reserved_job_rows.hand_over
     group_count = 8
     records = [TIMER.pack(state.fire_at_ms, state.serial, state.version, timer_flags(3, state.priority, KIND_JOB)) for state in made]
     taken = [(0, b"".join(records[:4])), (1, b"".join(records[4:]))]

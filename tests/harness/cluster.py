@@ -16,7 +16,7 @@ from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import VirtualCluster
 from tests.harness.virtual_loop import running_loop
 from tests.harness.world import Weather
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.transport.inbound_rpc import check_response
 from wheelsched.cron import ZoneData
 from wheelsched.node.node import Node

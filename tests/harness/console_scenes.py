@@ -10,7 +10,7 @@ from wheelsched.client import Job
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.model.states import Outcome
 from wheelsched.scheduler.circuit_breaker import CallHealthSignal
-from wheelsched.services.callbacks.service import CallbackResult, CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackResult, CallbackService
 from wheelsched.testing import TestNode
 
 DOWN: Final = "https://billing.example.com:443"

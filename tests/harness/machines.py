@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.links import PORTS
-from wheelsched.core.processes import process_name
+from wheelsched.core.node_process_layout import process_name
 
 
 class Machines(ClusterProcesses):

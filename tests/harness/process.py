@@ -8,7 +8,7 @@ itself can be made to note (`notes`), at each sync, how long its WAL files are b
 to append those lengths to a file of ours after the fsync has returned and before anybody is told: before the store's own mark
 of it is written, and so before any answer leaves. After a kill every byte beyond the last noted length of a WAL file is one
 that no acknowledgement rests on, and `cut_wal` cuts off the end of the file at a random one of them. Everything before has to
-be there, else the answers were lies. The store's mark (store/synced_mark.py) neither helps nor hinders: it tells of less than was
+be there, else the answers were lies. The store's mark (store/wal_sync_marker.py) neither helps nor hinders: it tells of less than was
 noted, never of more.
 """
 
@@ -34,7 +34,7 @@ from typing import Any, Final
 from wheelsched.core.settings import StoreSettings
 from wheelsched.store.directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.synced_mark import WalSyncMarker
+from wheelsched.store.wal_sync_marker import WalSyncMarker
 
 START_S_MAX: Final = 60.0
 _PR_SET_PDEATHSIG: Final = 1

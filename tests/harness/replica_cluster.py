@@ -8,7 +8,7 @@ from typing import Any
 from tests.sim.cluster_sim import Profile, SimNode, Simulation
 from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.store.memory import MemoryStore

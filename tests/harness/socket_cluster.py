@@ -13,7 +13,7 @@ import pytest
 from tests.harness.http import call, open_api
 from tests.harness.links import free_ports
 from tests.harness.virtual_loop import LoopClock
-from wheelsched.api.codec.history import archive_line
+from wheelsched.api.codec.job_history import archive_line
 from wheelsched.cluster.membership.admin import ClusterView, MemberView
 from wheelsched.core.errors import NotFound, Unavailable
 from wheelsched.core.ids import format_job_id

@@ -21,10 +21,10 @@ from tests.harness.http import open_api
 from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
-from wheelsched.api.codec.history import archive_line
+from wheelsched.api.codec.job_history import archive_line
 from wheelsched.cluster.replication.apply import GroupApplyState, PendingEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.cluster.transport.errors import NotConnected
 from wheelsched.cluster.transport.frames import BODY_BYTES_MAX

@@ -23,7 +23,7 @@ from tests.harness.virtual_links import VirtualLinks
 from tests.harness.virtual_loop import OWNER, LoopClock, running_loop
 from tests.harness.world import SlowStore, ensure
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
 from wheelsched.node import Node, build, open_node

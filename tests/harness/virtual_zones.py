@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from tests.harness.virtual_loop import OWNER
 from tests.harness.virtual_regions import VirtualRegions
 from tests.harness.world import ensure
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.transport import Transport, peer
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import FrameKind, encode_frame

@@ -33,7 +33,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.proposals import ReplyBatch
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply

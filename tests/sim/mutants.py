@@ -51,6 +51,7 @@ from wheelsched.model.states import LEASED
 from wheelsched.raft import Configuration, Entry, PreVoteRequest, Raft
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.inflight_proposals import InflightProposals
+from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
@@ -58,7 +59,6 @@ from wheelsched.scheduler.remote.limit_coordinator import _Ledger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
-from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.views import ZonesReloaded

@@ -61,7 +61,7 @@ from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.cluster_sim import _cause
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant

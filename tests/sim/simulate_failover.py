@@ -32,7 +32,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.server import Server, serve
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion, Heartbeat
 from wheelsched.client.pooled import PooledTransport
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.raft import make_configuration
 

@@ -31,7 +31,7 @@ from unittest import mock
 
 import msgspec
 
-import wheelsched.scheduler.decide_ahead as ahead_module
+import wheelsched.scheduler.early_occurrence_decisions as ahead_module
 import wheelsched.scheduler.timer_loader as loader_module
 from tests.harness.checks import all_rows, check_audit, check_rows, check_schedules
 from tests.harness.node import DirectNode, make_settings

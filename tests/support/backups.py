@@ -11,7 +11,7 @@ from typing import Any
 from tests.harness.cluster import TestCluster
 from tests.harness.node import START_MS, DirectNode, make_settings
 from wheelsched.services.backup import Manifest, fill_group
-from wheelsched.services.backup.data_dirs import check_backup, fill_node
+from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
 from wheelsched.store.memory import MemoryStore
 
 

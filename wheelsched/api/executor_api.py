@@ -44,7 +44,7 @@ from wheelsched.model.states import Outcome
 from wheelsched.node import Node
 from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.scheduler.circuit_breaker import CallHealthSignal
-from wheelsched.services.callbacks.service import CallbackResult, CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackResult, CallbackService
 
 log = structlog.get_logger(__name__)
 

@@ -17,7 +17,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.executor import ExecutorSettings
 from wheelsched.model.commands import Expire
 from wheelsched.node import Node
-from wheelsched.services.callbacks.service import CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackService
 from wheelsched.services.callbacks.supervisor import END_S, ExecutorSupervisor
 
 # The longest path that a Unix socket may have, not counting the terminating NUL (unix(7)).

@@ -24,7 +24,7 @@ from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.runtime.tls import TlsAcceptor, client_port_context
-from wheelsched.services.callbacks.service import CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackService
 
 log = structlog.get_logger(__name__)
 

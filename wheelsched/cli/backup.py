@@ -199,8 +199,8 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
 
 def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str], *, hold: bool) -> int:
     from wheelsched.services.backup import BackupUnusable
-    from wheelsched.services.backup.data_dirs import check_backup
-    from wheelsched.services.backup.data_dirs import restore as restore_backup
+    from wheelsched.services.backup.restore_data_dirs import check_backup
+    from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
     from wheelsched.store.errors import StoreError
 
     if settings.store.kind != "rocksdb":

@@ -30,7 +30,7 @@ from wheelsched.cli.output import Output
 from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_machine
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.processes import own_http_port, process_names, split_process_name
+from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
 from wheelsched.core.settings import Settings, own_address
 from wheelsched.node.reload import ReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
@@ -205,7 +205,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
     # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
     from wheelsched.api import ExecutorPool
     from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
-    from wheelsched.node.sibling_processes import add_sibling_processes
+    from wheelsched.node.sibling_auto_join import add_sibling_processes
 
     try:
         check_aiohttp(asyncio.get_running_loop())
@@ -239,7 +239,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
 
 async def _open(settings: Settings, output: Output, without: tuple[str, ...]) -> Node:
     """Open the node and return it, ready to run."""
-    from wheelsched.api.codec.history import archive_line
+    from wheelsched.api.codec.job_history import archive_line
     from wheelsched.node import open_node
     from wheelsched.store.errors import StoreError
 

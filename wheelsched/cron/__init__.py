@@ -19,17 +19,18 @@ from any starting point.
 that cover one 400-year Gregorian cycle, which is a whole number of weeks. Later instants are shifted back by whole cycles, so there is no
 last year.
 
-Read `instants.py` first, then `counting.py` and `matching.py`. `expression.py` and `fields.py` have the grammar, `translation.py` other
-dialects, `zones.py` and `tzif.py` the zone data, and `intervals.py` intervals. `importers/` converts other schedulers' schedules.
+Read `fire_times.py` first, then `counting.py` and `matching.py`. `expression.py` and `fields.py` have the grammar,
+`dialect_translation.py` other dialects, `zones.py` and `tzif.py` the zone data, and `intervals.py` intervals. `importers/` converts other
+schedulers' schedules.
 """
 
 from wheelsched.cron.counting import count_between
+from wheelsched.cron.dialect_translation import Translation, translate
 from wheelsched.cron.expression import CronExpression, DstPolicy, parse
-from wheelsched.cron.instants import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
+from wheelsched.cron.fire_times import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
 from wheelsched.cron.intervals import count_every, last_every, next_every
 from wheelsched.cron.schedule_warnings import warnings
 from wheelsched.cron.timing import Timing, jitter_of
-from wheelsched.cron.translation import Translation, translate
 from wheelsched.cron.zones import Transition, Zone, ZoneData, changed_zones
 
 __all__ = [

@@ -14,7 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 
 from wheelsched.cron.expression import CronExpression, DstPolicy
-from wheelsched.cron.instants import reading_beyond
+from wheelsched.cron.fire_times import reading_beyond
 from wheelsched.cron.matching import count_readings
 from wheelsched.cron.zones import CYCLE_S, Zone
 

@@ -10,8 +10,8 @@ from typing import Final, NoReturn
 
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron.calendar import LENGTHS, mask_index
+from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, translate
 from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldValues, day_masks, fault, parse_field, quoted
-from wheelsched.cron.translation import extended_readings, looks_like_field, translate
 
 EXPRESSION_LENGTH_MAX: Final = 1_000
 MACROS: Final = {

@@ -9,7 +9,7 @@ from typing import Final
 from wheelsched.cron.calendar import text_of
 from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fields import FIELDS
-from wheelsched.cron.instants import next_after
+from wheelsched.cron.fire_times import next_after
 from wheelsched.cron.matching import next_reading
 from wheelsched.cron.zones import Transition, Zone
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from wheelsched.core.invariants import invariant
 from wheelsched.engine import (
     attempts,
-    claim_created,
+    claim_on_create,
     cluster,
     events,
     fast_path,
@@ -27,7 +27,7 @@ from wheelsched.engine import (
 )
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.entry_writes import Transaction
-from wheelsched.engine.fencing import FENCING_GAP, follow_clock
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock
 from wheelsched.model import commands as c
 from wheelsched.model.command_traits import ONE_JOB
 from wheelsched.model.commands import EntryPayload, Reply
@@ -44,7 +44,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.Cancel: jobs.cancel,
     c.Fire: jobs.fire,
     c.Claim: attempts.claim,
-    c.ClaimCreated: claim_created.claim_created,
+    c.ClaimCreated: claim_on_create.claim_created,
     c.Complete: attempts.complete,
     c.Extend: attempts.extend,
     c.Expire: attempts.expire,

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.fencing import FENCING_GAP
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model import cluster, keys, promotion
 from wheelsched.model.cluster import MemberState
 from wheelsched.model.commands import Promote, Reply

@@ -24,7 +24,7 @@ from wheelsched.cluster.promotion.coordinator import ForcedPromotion
 from wheelsched.cluster.promotion.participant import PromotionParticipant
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NullPeerSender
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant

@@ -32,8 +32,8 @@ from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_shares import LimitShareClient
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
 from wheelsched.services.attempts import AttemptService
-from wheelsched.services.backup.service import BackupService, read_at_leaders
-from wheelsched.services.blobs.archive import ArchivingPurger
+from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
+from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeys
@@ -60,7 +60,7 @@ from wheelsched.services.tenants.service import TenantService
 from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.workers import WorkerRegistry
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 # Renders a finished job as a line of the archive. The API defines that format, so the caller passes it down.
 ArchiveLine = Callable[[JobService, JobState], bytes]

@@ -8,7 +8,7 @@ from typing import Final
 import structlog
 
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.core.processes import split_process_name
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.model.cluster import MemberState
 from wheelsched.node.node import Node
 

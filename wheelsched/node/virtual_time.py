@@ -62,7 +62,8 @@ class VirtualTimeDriver:
             await self._go_to(clock, clock.wall_ms())
 
     async def _go_to(self, clock: VirtualClock, to_ms: int) -> None:
-        """Advance the clock to `to_ms`, stopping to run the dispatcher whenever it has something due. Then run each `VirtualClockTask` once."""
+        """Advance the clock to `to_ms`, stopping to run the dispatcher whenever it has something due. Then run each `VirtualClockTask`
+        once."""
         await self._dispatcher.run_once()
         steps = 0
         while (next_ms := self._dispatcher.next_event_ms()) is not None and next_ms <= to_ms:

@@ -25,7 +25,7 @@ from msgspec import inspect
 
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import parse_instant, to_rfc_3339
-from wheelsched.core.processes import process_errors
+from wheelsched.core.node_process_layout import process_errors
 from wheelsched.core.settings import (
     AuthSettings,
     SettingProblem,

@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec import inspect
 from msgspec.structs import replace
 
-from wheelsched.core.processes import PROCESSES_NAME, machines_of, process_addresses, process_name, process_peer_address
+from wheelsched.core.node_process_layout import PROCESSES_NAME, machines_of, process_addresses, process_name, process_peer_address
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import KEYS, data_dir
 

@@ -34,7 +34,7 @@ from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, Callbac
 from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
 from wheelsched.scheduler.parked import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
-from wheelsched.scheduler.reserved_jobs import ReservedJob
+from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
 
 # The most queues that one claim examines, which takes a few hundred microseconds. The others get their turn in later claims.

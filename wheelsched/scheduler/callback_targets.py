@@ -154,9 +154,9 @@ class Target:
         self.answers = answers
         self.in_flight = 0
         self.parked = ParkedJobs()
-        # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargetLimiter.sweep` resets it. Without it the
-        # same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to park
-        # them again.
+        # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargetLimiter.sweep` resets it. Without it
+        # the same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to
+        # park them again.
         self.returning = 0
         self.shares = PriorityShares()
         self.called_at_ms = called_at_ms

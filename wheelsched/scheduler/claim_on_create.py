@@ -3,7 +3,7 @@
 This saves one of the two waits for the log between a create and the start of its job. It is done only if no other job could have a better
 right to the worker: the queue has no limit in force and no ready jobs, and its waiting workers can take all of its new jobs.
 
-The claim leases only what its entry has created (`engine/claim_created.py`). If it gets nothing, the worker goes on waiting.
+The claim leases only what its entry has created (`engine/claim_on_create.py`). If it gets nothing, the worker goes on waiting.
 """
 
 from __future__ import annotations

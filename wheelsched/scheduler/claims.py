@@ -23,7 +23,7 @@ from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, read
 from wheelsched.scheduler.concurrency_caps import Cap, ConcurrencyCaps
 from wheelsched.scheduler.fast_path import find, hand_over
 from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
-from wheelsched.scheduler.reserved_jobs import ReservedJob
+from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store import Store
 
 # A group without a quorum must not delay the jobs claimed from other groups. Those are handed over after this long at the latest, and

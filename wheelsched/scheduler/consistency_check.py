@@ -21,14 +21,14 @@ from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
-from wheelsched.scheduler.key_limits import JobKeyBacklogFilter
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 SLICE_ROWS = 200
 # The sweep pauses between slices so that it takes a few percent of a core at most.

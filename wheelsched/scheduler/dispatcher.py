@@ -52,34 +52,34 @@ from wheelsched.model.states import LANES, Lane, Status
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.scheduler import early_claim
-from wheelsched.scheduler.active_jobs import ActiveJobLister
+from wheelsched.scheduler import claim_on_fire
+from wheelsched.scheduler.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.consistency_check import ConsistencyCheck
-from wheelsched.scheduler.decide_ahead import EarlyOccurrenceLoop
+from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceLoop
 from wheelsched.scheduler.entry_budget import EntryBudget
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
+from wheelsched.scheduler.job_changes import Ready
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter, JobKeyIndexReader
 from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.job_tracker import Ready
-from wheelsched.scheduler.key_limits import JobKeyBacklogFilter, JobKeyIndexReader
+from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.leases import Lease, Leases
+from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.ready_queue_refill import Refiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.structures import split_by_queue
-from wheelsched.scheduler.suspended_leases import LeaseDeadlineStash
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack
-from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.scanning import scan_rows
 
 _QUEUED = Status.QUEUED
@@ -438,7 +438,7 @@ class Dispatcher:
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
                 continue
-            waiting = early_claim.still_waiting(batch, self._replicas.job_cache) if is_fired else batch
+            waiting = claim_on_fire.still_waiting(batch, self._replicas.job_cache) if is_fired else batch
             if claimed:
                 waiting = without_serials(waiting, claimed)
             if is_fired and queue.settings.max_concurrency_per_key >= 0:
@@ -452,9 +452,9 @@ class Dispatcher:
             unpark_keys(self._large_keys, self.claims)
 
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
-        """Let waiting workers claim due jobs in the same log entry that fires them (see `early_claim.py`)."""
+        """Let waiting workers claim due jobs in the same log entry that fires them (see `claim_on_fire.py`)."""
         if self.claims.waiter_count and self.claims.is_open:
-            for queue in early_claim.enqueue_copies(swept, self._replicas.job_cache, self.queues):
+            for queue in claim_on_fire.enqueue_copies(swept, self._replicas.job_cache, self.queues):
                 self.claims.serve(queue)
 
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:

@@ -1,7 +1,7 @@
 """Decides occurrences of schedules shortly before their time if many are due in the same second, so that the watermark fires them at once.
 
 This only saves time. `OccurrenceLoop` decides whatever this loop leaves out or fails to decide, so nothing is retried here. The rules are
-in `engine/schedules/ahead.py`.
+in `engine/schedules/early_decisions.py`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from wheelsched.core.clock import Clock
 from wheelsched.engine.schedules import may_decide_ahead
 from wheelsched.model.commands import DecideOccurrenceEarly
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
+from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import SLICE
-from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.scheduler.upcoming_occurrences import OccurrenceBucket, UpcomingOccurrences
 
 # Fewer occurrences than this in one second are decided at their time, which then takes under 30 ms.

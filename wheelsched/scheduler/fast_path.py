@@ -1,6 +1,6 @@
 """Chooses once, at import, between the compiled and the plain Python versions of the scheduler's hot loops.
 
-The plain versions in `reserved_jobs.py` and `job_tracker.py` are the specification. They run if `native/rows.pyx` is not available, and
+The plain versions in `reserved_job_rows.py` and `job_changes.py` are the specification. They run if `native/rows.pyx` is not available, and
 `tests/contract/test_native_rows.py` compares the two. Import `find`, `hand_over` and `Tracker` from here.
 """
 
@@ -15,17 +15,17 @@ from wheelsched.model.effects import JobsChanged
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LANES, Outcome
 from wheelsched.model.tenants import SYSTEM
-from wheelsched.scheduler import reserved_jobs
+from wheelsched.scheduler import reserved_job_rows
+from wheelsched.scheduler.job_changes import JobChangeHandler, Ready
 from wheelsched.scheduler.job_metrics import counted
-from wheelsched.scheduler.job_tracker import JobChangeHandler, Ready
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.reserved_jobs import Records, ReservedJob
+from wheelsched.scheduler.reserved_job_rows import Records, ReservedJob
 from wheelsched.store import Store
 
 _ROWS = compiled("rows")
 _SUCCEEDED = int(Outcome.SUCCEEDED)
 
-seeks_of, found_in, hand_over = reserved_jobs.seeks_of, reserved_jobs.found_in, reserved_jobs.hand_over
+seeks_of, found_in, hand_over = reserved_job_rows.seeks_of, reserved_job_rows.found_in, reserved_job_rows.hand_over
 if not TYPE_CHECKING and _ROWS is not None:
     seeks_of, found_in, hand_over = _ROWS.seeks_of, _ROWS.found_in, _ROWS.hand_over
 

@@ -16,14 +16,14 @@ from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
 from wheelsched.scheduler.firing import FireLoop
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
 from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.key_limits import JobKeyBacklogFilter
 from wheelsched.scheduler.leases import Leases
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 Ready = tuple[list[tuple[JobState, QueueState]], list[tuple[JobState, QueueState]]]  # jobs that became QUEUED, by lane
 

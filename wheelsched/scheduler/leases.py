@@ -2,7 +2,7 @@
 
 Deadlines exist only in memory: the log records a lease's length, but not its heartbeats. They use monotonic time, so a step of the wall
 clock ends no lease. A new leader grants every running attempt a full lease of the recorded length. A leader that only lost its own leader
-lease for a moment keeps the deadlines (`suspended_leases.py`).
+lease for a moment keeps the deadlines (`lease_deadline_stash.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
 from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
-from wheelsched.scheduler.suspended_leases import LeaseDeadlineStash
+from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.wakeup import Wakeup
 
 # Waking up this late means that the process stalled. Heartbeats sent meanwhile are still in the sockets, and must be read before any lease

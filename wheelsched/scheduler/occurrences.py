@@ -1,8 +1,8 @@
 """Decides whether to run or skip each due occurrence of a schedule. The command with that decision also creates the next occurrence.
 
 A hundred thousand plain jobs can fire by moving one watermark, but each occurrence writes about ten rows. So occurrences are handled in
-small slices between other work, and no job has to wait behind all of them. If many are due in the same second, `decide_ahead.py` handles
-most of them beforehand.
+small slices between other work, and no job has to wait behind all of them. If many are due in the same second,
+`early_occurrence_decisions.py` handles most of them beforehand.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from wheelsched.model.commands import AnyCommand, Cancel
 from wheelsched.model.rows import TIMER, JobState
 from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
+from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.timers import TimerDetails, Timers
-from wheelsched.scheduler.timetable import OccurrenceCalculator
 from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows

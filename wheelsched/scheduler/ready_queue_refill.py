@@ -10,11 +10,11 @@ import asyncio
 from wheelsched.model.rows import CALLBACK_INDEX_BASE
 from wheelsched.scheduler.claims import Claims
 from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.key_limits import JobKeyBacklogFilter
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
+from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.leases import Lease
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.suspended_leases import LeaseDeadlineStash
 from wheelsched.scheduler.timer_loader import TimerLoader
 
 # One refill reads this many index rows and their states, which takes about 4 ms.

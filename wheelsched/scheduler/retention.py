@@ -61,7 +61,7 @@ class _NextScan:
 
 
 class JobPurger:
-    """The loop that deletes expired finished jobs in the led groups. A subclass in `services/blobs/archive.py` archives them first."""
+    """The loop that deletes expired finished jobs in the led groups. A subclass in `services/blobs/job_archive.py` archives them first."""
 
     is_thorough = False  # if True, a sweep ignores `SLICES_MAX`
 

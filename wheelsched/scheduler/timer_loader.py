@@ -35,7 +35,7 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import Timers, pack
 from wheelsched.scheduler.wakeup import Wakeup
 from wheelsched.store import Rows, Store
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 SLICE_ROWS = 500
 # Rows include payloads, so a slice has fewer rows if they are large. One slice reads about this many bytes at most.

@@ -26,7 +26,7 @@ from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.views import JobFilter
 from wheelsched.store import Rows, Store
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 _BATCH_ROWS_MIN, _BATCH_ROWS_MAX = 8, 256
 # Batches are also limited by size, because rows contain payloads and results.

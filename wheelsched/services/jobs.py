@@ -43,7 +43,7 @@ from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import JobScanner, SortKeyRange
 from wheelsched.services.views import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
 # The most jobs scanned for one page. Labels have no index and are filtered during the scan, so a page may come back short.
 SCANNED_MAX: Final = 5_000

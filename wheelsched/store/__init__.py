@@ -7,7 +7,7 @@ A `Store` maps byte keys to byte values in several column families, which `model
 - A failed write or sync ends the process, because the contents of the disk are then unknown (`fail_stop.py`).
 
 Read the protocol below first, then `write_buffer.py` for when rows reach the database and `rocks.py` for how RocksDB is configured.
-`raftlog.py` and `scan_bounds.py` work on any `Store`. `object_store.py` is independent of the rest: it wraps S3, GCS and Azure.
+`raftlog.py` and `first_live_key_cache.py` work on any `Store`. `object_store.py` is independent of the rest: it wraps S3, GCS and Azure.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from wheelsched.core.processes import PROCESSES_NAME
+from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreRefused

@@ -1,8 +1,8 @@
 """Remembers where the live rows of a queue-like key range begin, so that scans skip the rows deleted from its front.
 
 A RocksDB seek steps over every deleted row before the first live one. That takes 2 ms after 10,000 deletions and 215 ms after a million,
-compared with 3 µs from the right key. So after about 10,000 deletions under a prefix, `FirstLiveKeyCache` looks up the first live row, starting
-from the previous bound, and does two things:
+compared with 3 µs from the right key. So after about 10,000 deletions under a prefix, `FirstLiveKeyCache` looks up the first live row,
+starting from the previous bound, and does two things:
 
 - It keeps that key as the new lower bound. This helps the current process, because a range deletion in a memtable does not spare a seek the
   rows that it covers (after 200,000 deletions, 20 ms from the prefix and 8 µs from the bound).

@@ -35,8 +35,8 @@ from wheelsched.store.disk_space import DiskSpace, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
 from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import Syncer
-from wheelsched.store.synced_mark import WalSyncMarker
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
+from wheelsched.store.wal_sync_marker import WalSyncMarker
 from wheelsched.store.write_buffer import WriteBuffer
 
 MIB = 1024 * 1024
@@ -456,7 +456,7 @@ def _database_options(settings: StoreSettings, buffers: Any, *, create: bool) ->
     options.create_if_missing(create)
     # Create the families that a newer release has added. A family that was lost could not be detected here anyway.
     options.create_missing_column_families(True)
-    # Recovery stops at the first damaged record, and `synced_mark.py` then rejects the database if synced data was cut off. The mode
+    # Recovery stops at the first damaged record, and `wal_sync_marker.py` then rejects the database if synced data was cut off. The mode
     # `tolerate_corrupted_tail_records` would reject it without help, but it continues with the next WAL file after a torn one. A power cut
     # could then leave a hole: an entry's rows missing, but a later applied index present (tests/e2e/test_power_cut.py). All this assumes
     # that WAL files are not recycled, so leave recycling off.

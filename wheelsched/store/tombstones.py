@@ -13,7 +13,7 @@ So `RocksStore` applies three measures:
 3. A memtable is flushed after `RANGES_PER_MEMTABLE` range deletions, whoever wrote them.
 
 None of this changes what a reader sees. It lies below `Store` because the replicas' checksum covers the ranges that a command names.
-`scan_bounds.py` does the same job for the queues of unfinished jobs, where the dispatcher knows about every write.
+`first_live_key_cache.py` does the same job for the queues of unfinished jobs, where the dispatcher knows about every write.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ The check keeps no state of its own, so it also covers a directory that an earli
 - The first and last batch of each WAL file give its sequence numbers. Neighbouring files must join up, and together they must reach
   everything that is known to be durable.
 
-Checksums are left to RocksDB, which stops at a damaged record; `synced_mark.py` then tells whether synced data was lost.
+Checksums are left to RocksDB, which stops at a damaged record; `wal_sync_marker.py` then tells whether synced data was lost.
 """
 
 from __future__ import annotations

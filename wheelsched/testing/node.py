@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar, Unpack
 import msgspec
 
 from wheelsched.api import Api, Server, serve
-from wheelsched.api.codec.history import archive_line
+from wheelsched.api.codec.job_history import archive_line
 from wheelsched.client import AsyncClient, ClaimedJob
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import format_instant as instant_of

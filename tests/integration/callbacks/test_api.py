@@ -18,8 +18,8 @@ from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
 from wheelsched.core.schemas.callbacks import StoredTarget, decode_target
 from wheelsched.model.commands import Expire
-from wheelsched.services.callbacks import service as node_callbacks
-from wheelsched.services.callbacks.service import CallbackService
+from wheelsched.services.callbacks import executor_handoff as node_callbacks
+from wheelsched.services.callbacks.executor_handoff import CallbackService
 from wheelsched.webhooks import signed, verify
 
 URL = "https://api.example.com/paid?x=%2F"

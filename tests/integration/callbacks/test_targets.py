@@ -26,7 +26,7 @@ from wheelsched.scheduler import callback_targets, circuit_breaker
 from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
 from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.services.callbacks.service import CallbackResult
+from wheelsched.services.callbacks.executor_handoff import CallbackResult
 
 
 def test_callbacks_are_called_and_tasks_are_left_to_workers() -> None:

@@ -31,7 +31,7 @@ from tests.harness.virtual_loop import LoopClock, VirtualLoop
 from tests.harness.world import SlowStore, Weather
 from tests.sim.simulate_node import quiet_logs
 from wheelsched import api
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.routing import router as node_leaders
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.core.errors import OutcomeUnknown, Unavailable

@@ -19,7 +19,7 @@ from tests.harness.virtual_cluster import VirtualCluster, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import Weather
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.ids import group_of, keyed_job_id
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec

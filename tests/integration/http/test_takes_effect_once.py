@@ -1,4 +1,4 @@
-"""The rule of `api/context/partial_failure.py`, over the route table: a request takes effect once, and 503 means that nothing happened."""
+"""The rule of `api/context/retry_safety.py`, over the route table: a request takes effect once, and 503 means that nothing happened."""
 
 from __future__ import annotations
 

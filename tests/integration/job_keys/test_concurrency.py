@@ -16,7 +16,7 @@ from tests.harness.node import DirectNode, open_test_node
 from tests.support.scheduling import Scheduling, scheduling
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED, Status
-from wheelsched.scheduler import key_limits
+from wheelsched.scheduler import job_key_concurrency
 
 
 @pytest.fixture
@@ -107,7 +107,9 @@ async def test_the_backlog_of_a_large_key_stays_out_of_the_ready_queue(how):
             await node.crash_and_restart()
         await Callers(node).ok("PUT", "/v1/queues/q", settings, token=None)
         await node.advance(s=10)
-        assert node.node.dispatcher.queues.get("default", "q").ready_count <= (key_limits.LARGE_KEY_JOBS + 3 if how == "created due" else 3)
+        assert node.node.dispatcher.queues.get("default", "q").ready_count <= (
+            job_key_concurrency.LARGE_KEY_JOBS + 3 if how == "created due" else 3
+        )
         claimed = await node.claim("q", jobs_max=2)
         assert [job.payload for job in claimed] == [b"0", b'"small"']
         await node.complete(claimed[0])
@@ -186,8 +188,8 @@ class Story:
 
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_requests_keep_the_limit_and_the_order_and_lose_no_job(seed, monkeypatch):
-    monkeypatch.setattr(key_limits, "LARGE_KEY_JOBS", (256, 4)[seed % 2])
-    monkeypatch.setattr(key_limits, "UNPARKED_MAX", 3)
+    monkeypatch.setattr(job_key_concurrency, "LARGE_KEY_JOBS", (256, 4)[seed % 2])
+    monkeypatch.setattr(job_key_concurrency, "UNPARKED_MAX", 3)
     async with open_test_node(settings={"cluster": {"group_count": 2}}) as node:
         story = Story(node, seed)
         await story.set_limit()

@@ -20,8 +20,8 @@ from wheelsched.scheduler import leases, retention
 from wheelsched.scheduler.queue_stats import LATENESS_WINDOW_MS
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.memory import MemoryStore
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 
 async def test_a_waiter_is_served_at_the_new_rate_once_a_slow_one_is_raised() -> None:

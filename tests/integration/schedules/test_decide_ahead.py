@@ -21,7 +21,7 @@ from wheelsched.model.commands import DecideOccurrenceEarly, WipeTenant
 from wheelsched.model.rows import decode_state
 from wheelsched.model.schedules import NextOccurrence, RunPhase
 from wheelsched.model.states import Status
-from wheelsched.scheduler import decide_ahead
+from wheelsched.scheduler import early_occurrence_decisions
 from wheelsched.scheduler.firing import FireLoop
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
@@ -92,7 +92,7 @@ def count_ahead(node: DirectNode) -> int:
 
 @pytest.fixture(autouse=True)
 def one_is_a_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decide_ahead, "CROWD_MIN", 1)
+    monkeypatch.setattr(early_occurrence_decisions, "CROWD_MIN", 1)
 
 
 async def pause_and_resume(story: Story, *, until_ms: int) -> None:
@@ -267,7 +267,7 @@ async def test_an_occurrence_whose_outcome_depends_on_its_moment_is_not_decided_
 
 
 async def test_only_a_crowded_second_is_decided_and_only_within_half_the_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decide_ahead, "CROWD_MIN", 100)
+    monkeypatch.setattr(early_occurrence_decisions, "CROWD_MIN", 100)
     async with open_test_node() as node:
         due_ms = node.now_ms + 50_000
         for number in range(199):
@@ -344,7 +344,7 @@ async def test_a_cluster_decides_ahead_by_itself_and_runs_each_occurrence_once_a
 @pytest.mark.virtual_time
 async def test_deciding_ahead_does_not_wait_for_a_gap_between_due_jobs_beyond_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FireLoop, "yield_to_due_jobs", lambda _: asyncio.sleep(3_600))
-    monkeypatch.setattr(decide_ahead, "SLICE", 1)
+    monkeypatch.setattr(early_occurrence_decisions, "SLICE", 1)
     async with open_test_cluster(1) as cluster:
         due_ms = cluster.face(1).clock.wall_ms() + 5_000
         body = {"every_s": 3_600, "anchor_at": format_instant(due_ms), "job_template": {"queue": "q"}}

@@ -61,7 +61,7 @@ async def test_a_line_is_what_get_gave_under_the_day_on_which_the_job_ended(node
 
 async def test_each_job_is_written_once_whatever_the_slices_and_files(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.scheduler.retention.SLICE_JOBS", 3)
-    monkeypatch.setattr("wheelsched.services.blobs.archive.FILE_BYTES_MAX", 10_000)
+    monkeypatch.setattr("wheelsched.services.blobs.job_archive.FILE_BYTES_MAX", 10_000)
     await node.client.queues.put("q", retention_s=1)  # their keys keep them, so that they are looked at in vain first
     ids = await finish(node, 100)
     for _ in range(3):
@@ -117,7 +117,7 @@ async def test_a_low_disk_does_not_wait_for_a_store_that_is_down(node: DirectNod
 @pytest.mark.virtual_time
 async def test_the_next_leader_archives_what_a_dead_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.store.object_store.DaemonThreadPool", lambda *_: None)  # a virtual loop has no threads
-    monkeypatch.setattr("wheelsched.services.blobs.archive.AGAIN_MS", 5_000)
+    monkeypatch.setattr("wheelsched.services.blobs.job_archive.AGAIN_MS", 5_000)
     async with open_test_cluster(archive={"url": tmp_path.as_uri()}) as cluster:
         await cluster.call(1, "PUT", "/v1/queues/q", {"retention_s": 1})
         ids = [(await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"}))["job_id"] for _ in range(20)]

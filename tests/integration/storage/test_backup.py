@@ -20,9 +20,9 @@ from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
 from wheelsched.model.tenants import Scope, TenantRow
 from wheelsched.services.backup import BackupUnusable, ChunkBatch, OpenSnapshots, capture, verify
-from wheelsched.services.backup.data_dirs import check_backup, fill_node
+from wheelsched.services.backup.backup_requests import BackupService
 from wheelsched.services.backup.format import MANIFEST, file_name, read_manifest
-from wheelsched.services.backup.service import BackupService
+from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, read_group_state
 
 GROUPS = (0, 1, 2, 3, META_GROUP)

@@ -32,8 +32,8 @@ from wheelsched.model.keys import META, META_GROUP
 from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.node import Node, open_node
 from wheelsched.services.backup import BackupUnusable, verify
-from wheelsched.services.backup import data_dirs as restoring
-from wheelsched.services.backup.data_dirs import check_backup, fill_node, restore
+from wheelsched.services.backup import restore_data_dirs as restoring
+from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node, restore
 from wheelsched.services.views import JobFilter
 from wheelsched.store import StoreError, StoreRefused
 from wheelsched.store.memory import MemoryStore

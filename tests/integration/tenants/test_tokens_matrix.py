@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.callers import ADMIN, SCOPES, Callers, open_callers
-from wheelsched.api import queue_scope
+from wheelsched.api import token_queue_scope
 from wheelsched.api.routes import ROUTES, Route
 from wheelsched.model.tenants import scope_name
 from wheelsched.services.tenants.auth import Level
@@ -96,7 +96,7 @@ async def by_one_with_queues(callers: Callers, wrong: list[str]) -> int:
     for route in ROUTES:
         called = await callers.call(route.method, path_of(route), None if route.body is None else b"[]", token=token)
         is_let_in = route.scope is None or (
-            route.check_queue_scope not in (None, queue_scope.check_queue_parameter) and scope_name(route.scope) != "admin"
+            route.check_queue_scope not in (None, token_queue_scope.check_queue_parameter) and scope_name(route.scope) != "admin"
         )
         if called.status != 403 if not is_let_in else called.status in REFUSED:
             wrong.append(f"{id_of(route)} by one with queues: {called}")

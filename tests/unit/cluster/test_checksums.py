@@ -16,7 +16,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.apply import Applier, GroupApplyState, PendingEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicasDiffer, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, DropSchedule, EntryPayload, Fire, Purge, encode_entry

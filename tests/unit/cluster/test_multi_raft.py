@@ -22,7 +22,7 @@ from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES, check_change
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import StaggeredElectionTimeouts
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotRefused, SnapshotView
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import StoreSettings

@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.raft import ReplicationMode
 from wheelsched.store.raftlog import RaftLog
 

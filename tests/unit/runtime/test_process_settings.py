@@ -16,7 +16,7 @@ from wheelsched.cluster.membership.risks import outgrown_groups
 from wheelsched.cluster.membership.rpcs import NodeReport
 from wheelsched.cluster.transport.frames import Hello
 from wheelsched.cluster.transport.handshake import certificate_refusal
-from wheelsched.core.processes import split_process_name
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import Settings, SettingsError, shared_settings
 from wheelsched.engine.job_cache import CAPACITY_BYTES, JobCache
 from wheelsched.model.keys import META_GROUP

@@ -22,7 +22,7 @@ from wheelsched.store import StoreCorrupt, StoreError, StoreFailed, StoreRefused
 from wheelsched.store.directory import CREATING_NAME, DB_NAME, IDENTITY_KEY, PID_NAME, DirectoryIdentity
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.synced_mark import MARK_NAME
+from wheelsched.store.wal_sync_marker import MARK_NAME
 
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=4, free_bytes_min=1_000, free_bytes_stop=500)
 ROOT = Path(__file__).resolve().parents[3]

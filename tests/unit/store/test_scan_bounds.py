@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import JOBS, prefix_end
 from wheelsched.store import Rows
+from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.scan_bounds import FirstLiveKeyCache
 
 PREFIX = b"\0\x03\0"
 

@@ -8,7 +8,7 @@ import pytest
 import rocksdict
 
 from tests.harness.node import DirectNode
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.node import build

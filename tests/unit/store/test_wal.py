@@ -13,7 +13,7 @@ from wheelsched.model.keys import JOBS, STATE
 from wheelsched.store import StoreCorrupt
 from wheelsched.store.directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
-from wheelsched.store.synced_mark import MARK_NAME
+from wheelsched.store.wal_sync_marker import MARK_NAME
 
 SMALL = StoreSettings(block_cache_mib=8, write_buffer_mib=16, free_bytes_min=0, free_bytes_stop=0)
 ROWS_PER_FILE = 5

@@ -8,7 +8,7 @@ from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.cluster import BackupInfo, BackupList, BackupRequest, HoldReleased
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
-from wheelsched.services.backup.service import BackupRunStatus
+from wheelsched.services.backup.backup_requests import BackupRunStatus
 
 
 async def take(node: Node, request: Request) -> Response:

@@ -17,8 +17,8 @@ from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.job_spec import ParsedSpec, PendingCreate, with_default_retry
 from wheelsched.api.codec.new_jobs import ITEMS_AT_ONCE, parse_batch, parse_job
-from wheelsched.api.context.partial_failure import after_change
 from wheelsched.api.context.request import Request, Response
+from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import blob_refs, credential_detection, cursors, history, job_keys, preconditions, redaction, responses
+from wheelsched.api.codec import blob_refs, credential_detection, cursors, job_history, job_keys, preconditions, redaction, responses
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.request import Request, Response, ok
@@ -82,7 +82,7 @@ def _job_response(node: Node, request: Request, status: int, record: JobRecord) 
 
 async def attempts(node: Node, request: Request) -> Response:
     record, rows = await _history(node, request)
-    rendered = history.attempts(record, rows)
+    rendered = job_history.attempts(record, rows)
     if redaction.hides(node, request, record.state.queue):
         for attempt in rendered.attempts:
             attempt.error = msgspec.Raw(b"null")
@@ -90,7 +90,7 @@ async def attempts(node: Node, request: Request) -> Response:
 
 
 async def events(node: Node, request: Request) -> Response:
-    return ok(history.events(*await _history(node, request)))
+    return ok(job_history.events(*await _history(node, request)))
 
 
 async def _history(node: Node, request: Request) -> tuple[JobRecord, list[tuple[int, AttemptRow]]]:

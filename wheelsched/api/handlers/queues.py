@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.idempotency import fingerprint, header_key
 from wheelsched.api.codec.query_params import choice_in, name_in
-from wheelsched.api.context.partial_failure import after_change
 from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.context.retry_safety import after_change
 from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.api.handlers.jobs import page_of
 from wheelsched.cluster.routing.paging import in_slices

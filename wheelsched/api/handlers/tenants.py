@@ -9,8 +9,8 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from wheelsched.api.codec import cursors
-from wheelsched.api.context.partial_failure import after_change
 from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.context.retry_safety import after_change
 from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name

@@ -14,7 +14,7 @@ import structlog
 
 from wheelsched.cli.errors import FAILURE, USAGE, CommandFailed
 from wheelsched.cli.processes.child import CHECK_S, REMOVED, ChildProcess
-from wheelsched.core.processes import process_names
+from wheelsched.core.node_process_layout import process_names
 from wheelsched.core.settings import Settings
 from wheelsched.node.reload import reload_settings
 from wheelsched.node.systemd import SystemdNotifier

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.core.processes import split_process_name
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, make_configuration

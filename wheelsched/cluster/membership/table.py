@@ -245,7 +245,7 @@ class MemberTableEditor:
             raise InvalidRequest(f"{name} and {table.name_of(raft_id)} have the same raft id {raft_id}; choose another name")
         return MemberRow(raft_id, name, http, peer, generation=generation, standby=standby)
 
-    # ---- requests from joining nodes (implements `bootstrap.JoinableMemberTable`)
+    # ---- requests from joining nodes (implements `bootstrap.MemberJoinOperations`)
 
     def awaits(self, name: str, raft_id: int, incarnation: bytes) -> bool:
         """Return whether an operator has added this node, and it may still join with the data directory whose id is `incarnation`."""

@@ -14,7 +14,7 @@ from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.removal import ReplicaRemoval
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.commands import decode_entry

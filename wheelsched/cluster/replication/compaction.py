@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from wheelsched.cluster.replication.peer_outbox import PeerSender
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.raft import ReplicationMode
 from wheelsched.store import Store

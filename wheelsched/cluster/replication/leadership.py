@@ -13,7 +13,7 @@ import structlog
 
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues
 from wheelsched.cluster.replication.replica import ReadRound, Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
 from wheelsched.raft import RequestVerdict, TimeoutNow

@@ -18,7 +18,7 @@ from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.peer_outbox import PeerOutbox
 from wheelsched.cluster.replication.replica import ReadRound, Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.core.clock import Clock
 from wheelsched.engine import JobCache

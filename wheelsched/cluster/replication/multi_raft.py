@@ -37,7 +37,7 @@ from wheelsched.cluster.replication.recovery import load_replica
 from wheelsched.cluster.replication.removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
 from wheelsched.cluster.replication.sealing import SealedReplicas
-from wheelsched.cluster.replication.settings import GroupStatus, PeerProgress, ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import GroupStatus, PeerProgress, ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.cluster.replication.standby_guard import StandbyLagGuard
 from wheelsched.core.clock import Clock, Rng

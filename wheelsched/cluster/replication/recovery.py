@@ -9,7 +9,7 @@ from functools import partial
 import structlog
 
 from wheelsched.cluster.replication.replica import Replica, StaggeredElectionTimeouts, decode_removal
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import SnapshotInstaller, decode_description, staged_range
 from wheelsched.core.clock import Rng
 from wheelsched.model.keys import META_GROUP

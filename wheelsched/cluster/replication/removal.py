@@ -26,7 +26,7 @@ import structlog
 
 from wheelsched.cluster.replication.recovery import make_raft
 from wheelsched.cluster.replication.replica import RemovalRecord, Replica
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.clock import Rng
 from wheelsched.model.keys import META_GROUP

@@ -12,7 +12,7 @@ import structlog
 
 from wheelsched.cluster.replication.peer_outbox import PeerSender
 from wheelsched.cluster.replication.replica import Replica, SnapshotInstallation, matches
-from wheelsched.cluster.replication.settings import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import (
     IncomingSnapshot,
     SnapshotInstaller,

@@ -4,7 +4,8 @@
 it can reach, and either
 
 - a peer reaches the leaders of more groups (`LeaderConnectivityStatus.BEHIND`), or
-- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it (`LeaderConnectivityStatus.ISOLATED`).
+- it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it
+  (`LeaderConnectivityStatus.ISOLATED`).
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
 

@@ -27,7 +27,7 @@ from typing import Any, Final
 import msgspec
 
 from wheelsched.cluster.transport.frames import MAGIC, Hello, Refusal
-from wheelsched.core.processes import split_process_name
+from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import NodeAddress, raft_id_of, split_address
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from wheelsched.core.instants import format_instant
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.text_files import normalise
-from wheelsched.cron import translation
+from wheelsched.cron import dialect_translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
 from wheelsched.cron.importers.cron_fields import DAY, REWRITE, WEEKDAY
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, timing_of, whole
@@ -353,7 +353,7 @@ def _check_is_cron(timetable: str) -> None:
         raise _several(timetable)
     if timetable.startswith(("@every", "TZ=", "CRON_TZ=")):
         raise Rejected(f"Airflow does not accept {quoted(timetable)}", "use a timedelta for an interval, and start_date for the zone")
-    if not timetable.startswith("@") and not translation.looks_like_field(timetable.partition(" ")[0]):
+    if not timetable.startswith("@") and not dialect_translation.looks_like_field(timetable.partition(" ")[0]):
         raise Rejected(f"its timetable {quoted(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
 
 
@@ -368,7 +368,7 @@ def _every_s(source: str) -> float | None:
 
 def translate(source: str, warnings: list[str] | None = None) -> str:
     """Translate a cron expression from croniter's syntax into ours. Append notes on what was rewritten to `warnings`."""
-    translated = translation.translate(_PRESETS.get(source, source), seconds="last")
+    translated = dialect_translation.translate(_PRESETS.get(source, source), seconds="last")
     if warnings is not None:
         warnings += translated.changes
     fields = (translated.cron or source).split()

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.python_reader import ModuleReader, parse_module
-from wheelsched.cron.importers.python_state import Function, source_of
+from wheelsched.cron.importers.python_reader_state import Function, source_of
 from wheelsched.cron.importers.python_values import DictValue, LibraryCall, Unknown
 
 EXPORT: Final = "import the output of `airflow dags details DAG -o json`, or of the REST API's /dags/DAG/details, which has the value"

@@ -12,7 +12,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
 from wheelsched.cron.importers.python_reader import ModuleReader, parse_module
-from wheelsched.cron.importers.python_state import Function, source_of
+from wheelsched.cron.importers.python_reader_state import Function, source_of
 from wheelsched.cron.importers.python_values import DictValue, LibraryCall, Unknown
 
 _SCHEDULE: Final = "beat_schedule"

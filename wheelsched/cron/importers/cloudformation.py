@@ -6,10 +6,17 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from wheelsched.cron.importers.aws_template_placeholders import (
+    Unresolved,
+    check_members,
+    line_of,
+    mentions_schedule,
+    require_object,
+    require_value,
+)
 from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, RuleSource, add_rule
 from wheelsched.cron.importers.plan import PlanBuilder, Rejected
-from wheelsched.cron.importers.template_values import Unresolved, check_members, line_of, mentions_schedule, require_object, require_value
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"

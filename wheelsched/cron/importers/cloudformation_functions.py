@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.cron.importers.template_values import AmbiguousNumber, ExpansionBudget, Unresolved, joined, map_members, walk
+from wheelsched.cron.importers.aws_template_placeholders import AmbiguousNumber, ExpansionBudget, Unresolved, joined, map_members, walk
 from wheelsched.cron.importers.typed_fields import quoted
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from wheelsched.cron import fields as grammar
+from wheelsched.cron.dialect_translation import translate_field
 from wheelsched.cron.importers.plan import Rejected
-from wheelsched.cron.translation import translate_field
 
 _MONTHS: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")

@@ -16,11 +16,11 @@ from typing import Any, Final
 from wheelsched import cron
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.text_files import check_encoding, normalise
+from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import FIELDS, REWRITE, check_plain, items_of, translated
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, name_with_digest
 from wheelsched.cron.importers.typed_fields import quoted
-from wheelsched.cron.translation import extended_readings, looks_like_field, split_zone
 
 DEFAULT_QUEUE: Final = "cron"
 _VARIABLE: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=\d*@#-][^\s=]*))\s*=\s*(.*)""")

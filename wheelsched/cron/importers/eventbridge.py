@@ -11,12 +11,12 @@ from typing import Any, Final
 from wheelsched.core.json_documents import load_json
 from wheelsched.core.text_files import MIB, InputError, normalise
 from wheelsched.core.yaml_documents import load_yaml
+from wheelsched.cron.importers.aws_template_placeholders import line_of, mark_repeated_keys, require_value, template_scalar
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
 from wheelsched.cron.importers.cloudformation_functions import short_tag
 from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, Rejected
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
-from wheelsched.cron.importers.template_values import line_of, mark_repeated_keys, require_value, template_scalar
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, whole_file
 
 _PROGRAMS: Final = (

@@ -16,10 +16,10 @@ from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.text_files import InputError
 from wheelsched.cron import Zone
+from wheelsched.cron.importers.aws_template_placeholders import GAP, Unresolved, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
 from wheelsched.cron.importers.plan import PlanBuilder, PlannedSchedule, Rejected, capped_attempts, valid_name
-from wheelsched.cron.importers.template_values import GAP, Unresolved, check_members, require_all, require_value
 from wheelsched.cron.importers.times import parse_instant
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 

@@ -14,12 +14,12 @@ from wheelsched import cron
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
 from wheelsched.cron.importers.kubernetes_manifests import ManifestObject, check_keys, manifests, placeholder_in
 from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, capped_attempts, capped_timeout
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
-from wheelsched.cron.translation import extended_readings, split_zone
 
 DEFAULT_QUEUE: Final = "kubernetes"
 # `Forbid` delays a run instead of dropping it: the controller starts the latest one as soon as the previous run ends, if

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from wheelsched.cron.importers import python_values as values
-from wheelsched.cron.importers.python_state import Function, NameScope, ReaderState, own_nodes, source_of
+from wheelsched.cron.importers.python_reader_state import Function, NameScope, ReaderState, own_nodes, source_of
 from wheelsched.cron.importers.python_values import SIZE_MAX, DictValue, LibraryCall, Unknown
 
 # Stands for a byte of the source that is not UTF-8.

@@ -5,7 +5,7 @@ functions. Whatever it cannot follow becomes an `Unknown` with a line, so an imp
 there is none. Conditions are never evaluated. Every branch is read, and what it changed is unknown afterwards.
 
 An importer subclasses `ModuleReader` and overrides the `on_*` methods to recognise its own library. This file reads statements.
-Its base classes evaluate expressions (`python_expressions.py`) and hold the values (`python_state.py`).
+Its base classes evaluate expressions (`python_expressions.py`) and hold the values (`python_reader_state.py`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.text_files import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
 from wheelsched.cron.importers.python_expressions import STRAY, StaticExpressionEvaluator
-from wheelsched.cron.importers.python_state import Definition, Function, NameScope, own_nodes, source_of
+from wheelsched.cron.importers.python_reader_state import Definition, Function, NameScope, own_nodes, source_of
 from wheelsched.cron.importers.python_values import DictValue, Unknown
 
 

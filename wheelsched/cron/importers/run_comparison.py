@@ -151,8 +151,8 @@ class RecordedRunRange:
 def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *, from_ms: int, to_ms: int) -> PlannedRuns:
     """Return `planned` with only the runs that a node recorded for the schedule in shadow mode.
 
-    The node stores each series of consecutive runs as a `RecordedRunRange`: its first time, last time and count. The times in between come from
-    `planned`, which must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
+    The node stores each series of consecutive runs as a `RecordedRunRange`: its first time, last time and count. The times in between come
+    from `planned`, which must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
     """
     found: set[int] = set()
     for stretch in stretches:

@@ -11,12 +11,7 @@ from typing import Any, Final
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, load_one_json
 from wheelsched.core.text_files import InputError
-from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
-from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
-from wheelsched.cron.importers.plan import PlanBuilder, Rejected
-from wheelsched.cron.importers.serverless_variables import VariableResolver
-from wheelsched.cron.importers.template_values import (
+from wheelsched.cron.importers.aws_template_placeholders import (
     Unresolved,
     check_members,
     line_of,
@@ -26,6 +21,11 @@ from wheelsched.cron.importers.template_values import (
     require_value,
     walk,
 )
+from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
+from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
+from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
+from wheelsched.cron.importers.plan import PlanBuilder, Rejected
+from wheelsched.cron.importers.serverless_variables import VariableResolver
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 _EXPORT: Final = (

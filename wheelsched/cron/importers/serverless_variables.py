@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.template_values import ExpansionBudget, Unresolved, joined, map_members
+from wheelsched.cron.importers.aws_template_placeholders import ExpansionBudget, Unresolved, joined, map_members
 
 # `${AWS::Region}` and `${Queue.Arn}` name no source; they belong to CloudFormation's `Fn::Sub`.
 _START: Final = re.compile(r"(\\?)\$\{(?=\s*(?:[A-Za-z][\w.-]*(?::(?!:)|\()|\$\{))")

@@ -11,13 +11,13 @@ nothing and is rejected with `OUTDATED`, and the leader computes again. `OCCURRE
 processed first. Clients see neither code. One rejection does change something: a command that was computed while a run was decided ahead
 of its time undoes that decision, so that the leader computes again from the schedule as clients see it.
 
-Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual_runs.py` handle users' commands. `ahead.py` decides
+Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual_runs.py` handle users' commands. `early_decisions.py` decides
 occurrences before their time. `next_occurrence.py`, `runs.py`, `skips.py` and `common.py` hold the operations that these five share.
 """
 
-from wheelsched.engine.schedules.ahead import decide_ahead, detach_ahead, is_ahead, may_decide_ahead
 from wheelsched.engine.schedules.common import OCCURRENCE_DUE, OUTDATED
 from wheelsched.engine.schedules.definitions import drop_schedule, forget_schedule, pause_schedule, put_schedule, rezone
+from wheelsched.engine.schedules.early_decisions import decide_ahead, detach_ahead, is_ahead, may_decide_ahead
 from wheelsched.engine.schedules.manual_runs import move, run_held, start_run, take_away
 from wheelsched.engine.schedules.occurrences import backfill, backfill_room, occur
 from wheelsched.engine.schedules.overlap import forget_pending_cancel, offer_set, redriven, run_ended

@@ -63,7 +63,8 @@ def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply
 
 
 def _is_up_to_date(context: ApplyContext, course: Course, command: DecideOccurrenceEarly) -> bool:
-    """Return whether a `DecideOccurrenceEarly` command still fits the schedule's progress (`course`), which may have changed since it was proposed.
+    """Return whether a `DecideOccurrenceEarly` command still fits the schedule's progress (`course`), which may have changed since it was
+    proposed.
 
     The command must name the schedule's next occurrence, that occurrence must not be due yet, and `undo_ahead` must be able to reverse the
     decision.

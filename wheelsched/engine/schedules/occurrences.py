@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.schedules.ahead import undo_ahead
 from wheelsched.engine.schedules.common import (
     BACKFILL,
     BUFFER_ONE,
@@ -18,6 +17,7 @@ from wheelsched.engine.schedules.common import (
     load_definition,
     schedule_not_found,
 )
+from wheelsched.engine.schedules.early_decisions import undo_ahead
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
 from wheelsched.engine.schedules.overlap import is_too_late, offer_run
 from wheelsched.engine.schedules.skips import record_skipped, skip_occurrence

@@ -619,7 +619,8 @@ class RemoteClaims:
     # Promises to local waiters.
 
     def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
-        """Assign the jobs that another node offers to the longest-waiting long polls here, and respond with one `OfferAcceptance` for each poll.
+        """Assign the jobs that another node offers to the longest-waiting long polls here, and respond with one `OfferAcceptance` for each
+        poll.
 
         This must not await, so that a poll is never promised jobs by two nodes.
         """

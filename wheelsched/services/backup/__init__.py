@@ -9,8 +9,9 @@ copied one after another, so a change that spans two groups may appear in only o
 - A restored group keeps the backup's watermark, so nothing that had fired by then fires again.
 - A restored group's fencing counter is far above any token that the lost cluster can have issued since the backup (`token_grows`).
 
-Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `service.py` handles backup requests on a node, `verify.py`
-checks a backup offline, `split.py` divides its groups into more, and `data_dirs.py` creates the data directories of restored nodes.
+Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `backup_requests.py` handles backup requests on a node,
+`verify.py` checks a backup offline, `split.py` divides its groups into more, and `restore_data_dirs.py` creates the data directories of
+restored nodes.
 """
 
 from wheelsched.services.backup.capture import ChunkBatch, OpenSnapshots, take_backup

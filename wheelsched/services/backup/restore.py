@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.replication.snapshots import RowsChunk
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import parse_instant
-from wheelsched.engine.fencing import FENCING_GAP
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import GroupState

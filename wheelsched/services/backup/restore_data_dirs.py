@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.initial_placement import InitialCluster
-from wheelsched.core.processes import PROCESSES_NAME
+from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir

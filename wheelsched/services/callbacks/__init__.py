@@ -2,6 +2,6 @@
 
 If an executor dies, its attempts end as if their leases had expired, and it is restarted.
 
-Read `service.py` first: it hands callbacks to an executor and records the results. `supervisor.py` keeps the process running,
+Read `executor_handoff.py` first: it hands callbacks to an executor and records the results. `supervisor.py` keeps the process running,
 `signing.py` manages the signing keys, and `target_health.py` merges the circuit breakers of all nodes into one view.
 """
