@@ -114,7 +114,7 @@ export class TooManyToReplaceError extends WheelschedError {
   override readonly status = 409;
 }
 
-/** The queue cannot be deleted because it has jobs, a schedule or waiting workers. */
+/** The queue cannot be deleted because it has jobs, a schedule or waiting workers, or is private. */
 export class QueueInUseError extends WheelschedError {
   override readonly name = "QueueInUseError";
   override readonly code = "queue-in-use";
