@@ -40,7 +40,7 @@ class Outbox:
         Raises ValueError for a job of more than 1 MiB, or with an invalid queue, delay or idempotency key.
 
         Args:
-            connection: A SQLAlchemy `CommandContext` or `Connection`, or a psycopg `Connection` or `Cursor`.
+            connection: A SQLAlchemy `Session` or `Connection`, or a psycopg `Connection` or `Cursor`.
             jobs: The jobs, as from `task.new(payload)`.
         """
         insert = _find_insert(connection, is_async=False)
