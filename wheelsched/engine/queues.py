@@ -11,7 +11,7 @@ from wheelsched.engine.purge import forget_finished
 from wheelsched.model import keys
 from wheelsched.model.audit import Pause
 from wheelsched.model.commands import DropQueue, PauseQueue, PurgeQueueRemnants, PutQueue, RecordAudit, ReleaseHold, Reply
-from wheelsched.model.effects import HoldReleased, QueueChanged, QueueDropped
+from wheelsched.model.effects import QueueChanged, QueueDropped, RestoreHoldReleased
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import QueueSettings, decode_done, decode_queue, encode_row
 
@@ -73,7 +73,7 @@ def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
     if context.txn.get(keys.META, keys.HOLD_KEY) is None:
         return Reply(replayed=True)
     context.txn.delete(keys.META, keys.HOLD_KEY)
-    context.effects.append(HoldReleased())
+    context.effects.append(RestoreHoldReleased())
     context.record_audit(command.author, "", "")
     return Reply()
 

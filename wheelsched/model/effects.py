@@ -83,7 +83,7 @@ class OverlapCancelDeferred(msgspec.Struct, frozen=True, gc=False):
     command: Cancel
 
 
-class HoldReleased(msgspec.Struct, frozen=True, gc=False):
+class RestoreHoldReleased(msgspec.Struct, frozen=True, gc=False):
     """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
 
@@ -130,7 +130,7 @@ Effect = (
     | OccurrencesSkipped
     | MissedRunCreated
     | OverlapCancelDeferred
-    | HoldReleased
+    | RestoreHoldReleased
     | Promoted
     | FormatRaised
     | TenantChanged

@@ -359,7 +359,7 @@ def is_job_of(row: bytes, tenant: bytes, queue: bytes) -> bool:
 
 
 def label_bytes(name: str, value: str) -> bytes:
-    """Return bytes that occur in the job row and done row of every job with this label, for filtering without decoding."""
+    """Return a label as it is encoded inside a job's rows. A listing searches rows for this substring before it decodes them."""
     return _encode(name) + _encode(value)
 
 

@@ -75,7 +75,7 @@ class CircuitBreaker:
         return max(self.window - in_flight, 0)
 
     def begin(self) -> int:
-        """Note that a call begins. Return the breaker's epoch, with which `end` detects that the state has changed since."""
+        """Note that a call begins, and return a number to pass to `end`. If the breaker changes state meanwhile, `end` ignores the call."""
         self._is_probed = self.state is BreakerState.PROBING
         return self.epoch
 

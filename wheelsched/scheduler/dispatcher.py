@@ -21,7 +21,6 @@ from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
     Effect,
-    HoldReleased,
     JobsChanged,
     MissedRunCreated,
     OccurrencesSkipped,
@@ -29,6 +28,7 @@ from wheelsched.model.effects import (
     Promoted,
     QueueChanged,
     QueueDropped,
+    RestoreHoldReleased,
     ScheduleChanged,
     TenantChanged,
     WatermarkAdvanced,
@@ -384,7 +384,7 @@ class Dispatcher:
                     self._metrics.catch_up_runs += 1
                 case OverlapCancelDeferred():
                     self._propose(effect.command.job_id, effect.command)
-                case HoldReleased() | Promoted():
+                case RestoreHoldReleased() | Promoted():
                     self._refresh_hold()
                 case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
                     self.callbacks.targets.forget_tenant(effect.tenant)

@@ -92,7 +92,7 @@ def diff(
     tolerance_ms = round(tolerance_s * 1000)
     bounds = {"from_ms": from_ms, "to_ms": to_ms, "tolerance_ms": tolerance_ms}
     if recorded:
-        stretches = _stretches(session, schedules, from_ms - tolerance_ms)
+        stretches = _fetch_runs(session, schedules, from_ms - tolerance_ms)
         # Take an interval's phase from the runs that the node recorded.
         phases = [LoggedRun(name, stretch.from_ms) for name, found in stretches.items() for stretch in found]
         planned = [
@@ -106,8 +106,8 @@ def diff(
     return OK if found.agrees else FAILURE
 
 
-def _stretches(session: CommandContext, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[RecordedRunRange]]:
-    """Fetch each schedule's runs back to at least `from_ms`, as ranges of consecutive runs, by schedule name.
+def _fetch_runs(session: CommandContext, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[RecordedRunRange]]:
+    """Fetch the runs since `from_ms`, and return them by schedule name. Consecutive runs may be combined into one range.
 
     This includes both the runs that fired a job and those that shadow mode only recorded.
     """

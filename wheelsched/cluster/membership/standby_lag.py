@@ -76,6 +76,6 @@ class StandbyLag:
 
 
 def _of_majority(values: Iterable[int], *, default: int) -> int:
-    """Return the highest value that more than half of the values reach, or `default` if there are none."""
+    """Return the lower median of `values`, or `default` if there are none. A majority of the values is at least this high."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2] if ordered else default

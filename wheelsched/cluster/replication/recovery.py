@@ -74,7 +74,10 @@ def make_raft(
 
 
 def _finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
-    """Redo from the start a snapshot installation that a crash interrupted, or delete the staged rows of an incomplete snapshot."""
+    """Clean up after a crash during a snapshot transfer.
+
+    If the whole snapshot had arrived, install it again from the start. Otherwise delete the part that had arrived.
+    """
     row = raft_log.installing(group)
     if row is None:
         leftovers = staged_range(group)

@@ -115,7 +115,7 @@ class _CeleryReader(ModuleReader):
         return [one for table in tables for one in (table, *self._nested(table))]
 
     def holders(self) -> list[DictValue]:
-        """Return the dicts and namespaces whose beat schedule may be the one that the app uses.
+        """Return the Celery configurations in the module that define a beat schedule, each as a dict of settings.
 
         There are several only if the module defines several configurations and does not show which one is loaded.
         """

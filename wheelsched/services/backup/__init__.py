@@ -14,17 +14,17 @@ Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `b
 restored nodes.
 """
 
-from wheelsched.services.backup.capture import ChunkBatch, OpenSnapshots, take_backup
+from wheelsched.services.backup.capture import OpenSnapshots, SnapshotPage, take_backup
 from wheelsched.services.backup.format import BackupUnusable, Manifest, ManifestGroupEntry
 from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
 from wheelsched.services.backup.verify import verify
 
 __all__ = [
     "BackupUnusable",
-    "ChunkBatch",
     "Manifest",
     "ManifestGroupEntry",
     "OpenSnapshots",
+    "SnapshotPage",
     "check_target_groups",
     "fill_group",
     "restored_state",

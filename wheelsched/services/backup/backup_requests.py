@@ -26,7 +26,7 @@ from wheelsched.core.urls import check_store_url
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
 from wheelsched.services.backup import Manifest, take_backup
-from wheelsched.services.backup.capture import BackupProgress, ChunkBatch, OpenSnapshots, Read
+from wheelsched.services.backup.capture import BackupProgress, OpenSnapshots, Read, SnapshotPage
 from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
@@ -35,7 +35,7 @@ RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
 DONE_KEY: Final = b"B"  # the key in raft_meta for the time of this node's last successful backup
 
-READ_BACKUP: Final[Rpc[ChunkBatch]] = Rpc("read_backup", tuple[int, bytes, int], ChunkBatch)
+READ_BACKUP: Final[Rpc[SnapshotPage]] = Rpc("read_backup", tuple[int, bytes, int], SnapshotPage)
 
 log = structlog.get_logger()
 
@@ -58,7 +58,7 @@ def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
     """Register the RPC that serves this node's groups to backups, and return a function that reads any group from its leader."""
     views = OpenSnapshots(store)
 
-    async def read_here(group: int, reader: bytes, sequence: int) -> ChunkBatch:
+    async def read_here(group: int, reader: bytes, sequence: int) -> SnapshotPage:
         leaders.require(group)
         return await views.read(group, reader, sequence)
 

@@ -36,7 +36,7 @@ _RETRY_S: Final = 0.5
 log = structlog.get_logger()
 
 
-class ChunkBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class SnapshotPage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The next chunks of a group's snapshot.
 
     `is_last` means that no more chunks follow. `is_gone` means that the snapshot was closed, and the reader must start again.
@@ -47,7 +47,7 @@ class ChunkBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_gone: bool = False
 
 
-Read = Callable[[int, bytes, int], Awaitable[ChunkBatch]]
+Read = Callable[[int, bytes, int], Awaitable[SnapshotPage]]
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ class OpenSnapshots:
     def __len__(self) -> int:
         return len(self._views)
 
-    async def read(self, group: int, reader: bytes, sequence: int) -> ChunkBatch:
+    async def read(self, group: int, reader: bytes, sequence: int) -> SnapshotPage:
         """Return the next batch of chunks of a group. The caller must have checked that this node leads the group.
 
         `reader` identifies the backup.
@@ -81,7 +81,7 @@ class OpenSnapshots:
         key = (reader, group)
         view = self._open(key) if sequence == 0 else self._views.get(key)
         if view is None or view.is_busy or view.next_sequence != sequence:
-            return ChunkBatch([], is_gone=True)
+            return SnapshotPage([], is_gone=True)
         view.is_busy = True
         chunks: list[bytes] = []
         size = 0
@@ -101,7 +101,7 @@ class OpenSnapshots:
                 view.timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, key)
             else:
                 del self._views[key]
-        return ChunkBatch(chunks, is_last=not chunk)
+        return SnapshotPage(chunks, is_last=not chunk)
 
     def _open(self, key: tuple[bytes, int]) -> _View:
         self._forget(key)
