@@ -124,7 +124,7 @@ async def test_a_payload_is_indented_without_changing_a_number_or_a_string(node:
         '"none": {},',
         '"id": []',
     ]
-    assert await page.locator("pre").inner_text() == "\n  ".join(["{", *lines, '"none": {},', '"id": []']) + "\n}"
+    assert await page.locator("pre").inner_text() == "\n  ".join(["{", *lines]) + "\n}"
 
 
 async def test_a_flow_is_a_graph_whose_statuses_can_be_read_without_colour(node: TestNode, page: Page) -> None:
