@@ -41,13 +41,14 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 # Stands for 10.0.0. On Linux all of 127.0.0.0/8 is this machine; the process id keeps runs apart.
 OWN_NETWORK: Final = f"127.{1 + os.getpid() // 250 % 250}.{1 + os.getpid() % 250}."
 
-_BLOCK: Final = re.compile(r"^(?:<!-- ([^\n]*) -->\n+)?( *)```(\S*)\n(.*?)^\2```$", re.DOTALL | re.MULTILINE)
+_BLOCK: Final = re.compile(r"^(?: *<!-- ([^\n]*) -->\n+)?( *)```(\S*)\n(.*?)^\2```$", re.DOTALL | re.MULTILINE)
 _FILE_NAME: Final = re.compile(r"# (\S+\.py)\n")
 _STARTS_NODE: Final = re.compile(r"^wheelsched (dev|serve)\b", re.MULTILINE)
 _GOES_ON: Final = re.compile(r"^wheelsched (dev|serve|worker)\b[^&\n]*\n\Z", re.MULTILINE)
 _IS_UP: Final = "listens on http|worker_started"
 _STRICT: Final = """set -o pipefail; trap 'echo "the page fails at: $BASH_COMMAND" >&2; exit 1' ERR\n"""
 _PATIENCE_S: Final = 120
+_OTHER_MACHINE: Final = re.compile(r"://(?!127\.)\d+\.\d+\.\d+\.\d+")
 
 
 class Block(NamedTuple):
@@ -65,6 +66,12 @@ def blocks_of(page: Path) -> Iterator[Block]:
         if language not in ("text", "mermaid") and not remark.startswith("not run: "):
             line = text.count("\n", 0, found.start(3)) + 1
             yield Block(f"{page.name}:{line}", language, code, remark)
+
+
+def check_addresses(block: Block) -> None:
+    """Raise AssertionError if running the block could send a request to the IP address of another machine."""
+    if block.language in ("sh", "python") and (found := _OTHER_MACHINE.search(block.text)):
+        raise AssertionError(f"{block.place} has a URL outside loopback ({found[0][3:]}); use 10.0.0.x, or mark the block as not run")
 
 
 @contextmanager
@@ -130,6 +137,7 @@ class Reader:
         return text.replace("10.0.0.", OWN_NETWORK)
 
     def _do(self, block: Block) -> None:
+        check_addresses(block)
         if block.language == "sh" and (command := _GOES_ON.search(block.text)):
             port = f"export WHEELSCHED_HTTP__PORT={self._ports['8080']}\n" if command[1] == "dev" else ""
             self._open_terminal().paste(port + block.text)

@@ -88,18 +88,11 @@ async def test_a_crash_at_every_step_of_the_switch_changes_no_row(role):
     assert step >= 5
 
 
-class CappedCluster(SocketCluster):
-    format_max = 1
-
-    def settings(self, name, names):
-        settings = super().settings(name, names)
-        return replace(settings, cluster=replace(settings.cluster, format_max=self.format_max))
-
-
 async def test_a_member_that_is_down_holds_the_switch_and_late_nodes_catch_up(monkeypatch):
     disks, names = in_memory(monkeypatch), ("n1", "n2", "n3")
     disks.kept = dict.fromkeys(names)
-    cluster = CappedCluster((*names, "n4"))
+    cluster = SocketCluster((*names, "n4"))
+    cluster.format_max = 1
     try:
         await asyncio.gather(*(cluster.start(name, names) for name in names))
         await cluster.wait(is_settled)

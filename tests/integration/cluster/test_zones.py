@@ -23,7 +23,8 @@ def is_spread(view: ClusterView) -> bool:
     zones = {member.name: member.zone for member in view.members}
     counts = [Counter(zones[replica.name] for replica in group.replicas if replica.role == "voter") for group in view.groups]
     shapes = [sorted(count.values()) for count in counts]
-    return view.is_settled and is_settled(view) and shapes == [[1, 1, 1]] * GROUPS + [[1, 2, 2]] and not view.warnings
+    at_risk = any("zone" in warning for warning in view.warnings)  # nine nodes also get a warning for having only four groups
+    return view.is_settled and is_settled(view) and shapes == [[1, 1, 1]] * GROUPS + [[1, 2, 2]] and not at_risk
 
 
 async def troubles(cluster: SocketCluster) -> dict[str, tuple[str, int]]:
