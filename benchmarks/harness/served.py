@@ -20,15 +20,18 @@ _SETTINGS = {"logging.level": "warning", "scheduler.canary_interval_s": Schedule
 
 
 @contextmanager
-def served_cluster(size: int, tree: Path = ROOT) -> Iterator[ClusterProcesses]:
-    """Run `size` nodes from the source tree `tree`, and yield them once each leads its share of the groups."""
+def served_cluster(size: int, tree: Path = ROOT, *, balanced: bool = True) -> Iterator[ClusterProcesses]:
+    """Run `size` nodes from the source tree `tree`, and yield them once they are ready.
+
+    If `balanced`, also wait until each leads its share of the groups. That can take over a minute, as balancing leaves out new nodes.
+    """
     with temporary_directory() as folder:
         cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings=_SETTINGS)
         for node in cluster.nodes.values():
             node.release = tree
         try:
             cluster.start()
-            cluster.wait("the leaders are spread", lambda: _are_leaders_spread(cluster))
+            cluster.wait("the leaders are spread", lambda: not balanced or _are_leaders_spread(cluster))
             yield cluster
         finally:
             cluster.kill()

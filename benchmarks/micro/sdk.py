@@ -47,7 +47,7 @@ def run(size: str = "small") -> list[Row]:
 
 def _medians(node_count: int, n: int, rounds: int) -> Figures:
     found = defaultdict(list)
-    with served_cluster(node_count) as cluster:
+    with served_cluster(node_count, balanced=n > SIZES["small"][0]) as cluster:
         for _, has_worker, (batch, count) in itertools.product(range(rounds), (False, True), ((1, n // 5), (100, n))):
             for figure, value in _measure(cluster, batch, count, has_worker=has_worker).items():
                 found[figure].append(value)
