@@ -658,6 +658,17 @@ STOPS_A_MEMBER = Refusal("removed", "n1 was removed from the cluster")
 RENAMES_A_BLANK_NODE = Refusal("other-raft-id", "n1 has another raft id", 77)
 
 
+@pytest.mark.parametrize(("cluster_id", "offered"), [(CLUSTER_ID, 77), (b"", 0)])
+async def test_only_a_member_tells_a_blank_node_which_raft_id_to_use(cluster_id: bytes, offered: int) -> None:
+    """Blank nodes that join together know each other by outdated ids. If they passed those on, each would keep changing its id."""
+    one, two = Node(1, cluster_id=b""), Node(2, cluster_id=cluster_id)
+    async with running(one, two, meet=False):
+        two.transport.set_peers({77: PeerAddress("n1", "127.0.0.1", 1)})
+        one.knows(two)
+        assert (await one.failures.get()).startswith("the peer rejected the connection")
+        assert one.transport.offered_raft_id == offered
+
+
 def heeds_nobody(node: Node) -> bool:
     return not node.transport.removed_because and not node.transport.offered_raft_id
 

@@ -134,6 +134,11 @@ class HandshakeExchange:
                     f"{theirs.name} was removed from the cluster; stop it and delete its data directory, or add it again with "
                     f"`wheelsched cluster add {theirs.name}` and an empty data directory",
                 )
+            if namesakes and not self._local.identity.cluster_id:
+                # This node's ids come from its settings and may be outdated, so it must not tell the peer to change its id.
+                return Refusal(
+                    "not-admitted", f"{self._local.identity.name} has not joined the cluster yet, so it cannot identify {theirs.name}"
+                )
             for node in namesakes:
                 return Refusal(
                     "other-raft-id",
