@@ -163,10 +163,16 @@ async def test_two_planned_promotions_under_load_lose_nothing(monkeypatch: pytes
                         created.add((await call(node, "POST", "/v1/jobs", {"queue": "q"}))["job_id"])
                     await asyncio.sleep(0.03)
 
+        async def promote(name: str) -> int:
+            while True:  # of two simultaneous requests, the later may be told to retry
+                with contextlib.suppress(Unavailable):
+                    return await cluster.nodes[name].cluster.promote_planned()
+                await asyncio.sleep(0.1)
+
         producing = asyncio.create_task(produce())
         for era, (old, new) in enumerate(((ACTIVE, STANDBY), (STANDBY, ACTIVE)), 1):
             count = len(created)
-            assert await asyncio.gather(*(cluster.nodes[name].cluster.promote_planned() for name in new[:2])) == [era, era]
+            assert await asyncio.gather(*map(promote, new[:2])) == [era, era]
             await asyncio.sleep(1.5)
             assert (await cluster.view()).is_switching and all(node.readiness().ready for node in cluster.nodes.values())
             with pytest.raises(InvalidRequest, match="still moving"):
