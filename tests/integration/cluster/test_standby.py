@@ -40,6 +40,18 @@ async def two_regions(monkeypatch: pytest.MonkeyPatch, standby: Sequence[str] = 
         yield cluster
 
 
+async def promote(cluster: SocketCluster, name: str) -> int:
+    """Start a planned promotion, and retry if told to: another request came first, or a new leader has not heard from the copies yet."""
+    async with asyncio.timeout(30):
+        while True:
+            try:
+                return await cluster.nodes[name].cluster.promote_planned()
+            except (Unavailable, InvalidRequest) as error:
+                if "retry shortly" not in error.detail and "has not caught up" not in error.detail:
+                    raise
+            await asyncio.sleep(0.13)
+
+
 def cut_link(cluster: SocketCluster) -> None:
     for name in STANDBY:
         asyncio.get_running_loop().ports.drop(cluster.ports[name])
@@ -163,16 +175,10 @@ async def test_two_planned_promotions_under_load_lose_nothing(monkeypatch: pytes
                         created.add((await call(node, "POST", "/v1/jobs", {"queue": "q"}))["job_id"])
                     await asyncio.sleep(0.03)
 
-        async def promote(name: str) -> int:
-            while True:  # of two simultaneous requests, the later may be told to retry
-                with contextlib.suppress(Unavailable):
-                    return await cluster.nodes[name].cluster.promote_planned()
-                await asyncio.sleep(0.1)
-
         producing = asyncio.create_task(produce())
         for era, (old, new) in enumerate(((ACTIVE, STANDBY), (STANDBY, ACTIVE)), 1):
             count = len(created)
-            assert await asyncio.gather(*map(promote, new[:2])) == [era, era]
+            assert await asyncio.gather(*(promote(cluster, name) for name in new[:2])) == [era, era]
             await asyncio.sleep(1.5)
             assert (await cluster.view()).is_switching and all(node.readiness().ready for node in cluster.nodes.values())
             with pytest.raises(InvalidRequest, match="still moving"):
@@ -193,7 +199,7 @@ async def test_a_planned_promotion_does_without_an_active_node_that_is_down(monk
         jobs = await create(cluster.nodes["n1"], 20)
         await cluster.kill("n2")
         await cluster.wait(is_settled)
-        assert await cluster.nodes["s1"].cluster.promote_planned() == 1
+        assert await promote(cluster, "s1") == 1
         await cluster.wait(lambda view: has_roles(view, STANDBY, ACTIVE))
         assert await all_there(cluster.nodes["s2"], jobs)
         node = await cluster.start("n2", ACTIVE + STANDBY)
