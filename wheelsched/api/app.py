@@ -245,8 +245,10 @@ def _internal(request_id: str) -> WheelschedError:
 async def _check_preconditions(route: Route, request: Request, headers: MultiMapping[str]) -> None:
     """Raise `VersionMismatch` if the request's `If-Match` or `If-None-Match` condition is false. This runs before anything changes.
 
-    Repeated lines of either header are first joined in `request.headers`, before the request is forwarded. Some routes' handlers compare
-    versions themselves. For those, nothing is checked here if the only condition is a list of versions in `If-Match`.
+    Some routes compare the resource's version with `If-Match` as part of the change itself. On such a route, the check is left to the
+    handler if the request has no `If-None-Match`, and its `If-Match` lists versions rather than `*`.
+
+    If the request repeats either header, its values are joined into one in `request.headers`, so that they are forwarded together.
     """
     request.headers = joined = CIMultiDict(headers)
     for name in (_IF_MATCH, _IF_NONE_MATCH):
@@ -257,9 +259,9 @@ async def _check_preconditions(route: Route, request: Request, headers: MultiMap
 
 
 def _with_prefix(lines: tuple[bytes, ...], prefix: str) -> tuple[bytes, ...]:
-    """Return the header lines with `prefix` inserted before the path in `Location`.
+    """Return the response's header lines, with `prefix` inserted before the path in the `Location` header.
 
-    `prefix` is the part of the path that a reverse proxy removed from the request. An invalid prefix is ignored.
+    `prefix` comes from `X-Forwarded-Prefix`, and is the part of the path that a reverse proxy removed. An invalid prefix is ignored.
     """
     if _PREFIX.fullmatch(prefix) is None:
         return lines

@@ -133,7 +133,10 @@ def _make_parser(protocol: BaseProtocol, loop: asyncio.AbstractEventLoop) -> Htt
 
 
 def check_aiohttp(loop: asyncio.AbstractEventLoop) -> None:
-    """Raise `UnsupportedAiohttp` unless aiohttp has every private name that is used here and parses two requests as expected."""
+    """Raise `UnsupportedAiohttp` unless the installed aiohttp has the internals that `Connection` relies on.
+
+    This looks up the private attributes that `Connection` uses, and tries the parser on two sample requests.
+    """
     try:
         protocol = BaseProtocol(loop, None)
         for name in _PRIVATE_NAMES:
@@ -185,10 +188,10 @@ class ConnectionOwner(Protocol):
 
 
 class Connection(BaseProtocol):
-    """The asyncio protocol for one client connection. It also implements `app.Body` for the request being handled.
+    """The asyncio protocol for one client connection. It is also the `RequestBodySource` of the request being handled.
 
     Attributes:
-        deadline_s: The loop time at which the server's sweep calls `expire`, or 0 for no deadline.
+        deadline_s: The loop time after which the server closes the connection by calling `expire`, or 0 for no deadline.
         refusal: If set, the first request gets this error and the connection closes.
         is_over_limit: The connection was opened beyond `http.connections_max`, and gets only one response.
     """
@@ -292,10 +295,10 @@ class Connection(BaseProtocol):
             self.deadline_s = min(self.deadline_s, self._loop.time() + self._server.arrive_s)
 
     def _bound_unread(self, size: int, *, has_moved: bool) -> None:
-        """Limit buffered input after `size` more bytes were fed to the parser.
+        """Enforce the limits on buffered input. Call this after feeding `size` more bytes to the parser.
 
-        Pause reading if the requests that wait to be handled are too large, and reject a request whose headers grow too long. `has_moved`
-        says whether these bytes produced a new request or more of a body.
+        Pause reading if too many bytes of requests are waiting to be handled. Reject a request whose headers grow too long. `has_moved`
+        says whether the parser made progress with these bytes, by producing a new request or more of a body.
         """
         if has_moved:
             self._unfinished_bytes = 0
@@ -653,11 +656,14 @@ class Connection(BaseProtocol):
             self.deadline_s = 0.0
 
     async def _linger(self, *, is_read: bool) -> None:
-        """Wait up to `LINGER_S` for the client to close the connection first, discarding any further input.
+        """Wait up to `LINGER_S` for the client to close the connection before the server does, and discard any further input.
 
-        Closing a socket that has unread input sends a TCP reset, which can destroy the last response. Waiting also reveals a reset from the
-        client, which shows that it did not read a claim response. There is no wait if the whole request has been read (`is_read`) and no
-        claim response is unconfirmed.
+        There are two reasons to wait:
+
+        - Closing a socket that has unread input sends a TCP reset, which can destroy the last response.
+        - If the last response carried claimed jobs, a reset from the client shows that it never read them.
+
+        Return at once if the whole request has been read (`is_read`) and the delivery of no claimed job is in doubt.
         """
         transport = self.transport
         if transport is None or transport.is_closing() or self._ended:

@@ -142,10 +142,10 @@ class ExecutorApi:
         return Response(200, b'{"jobs":[%b]}' % b",".join(encoded), claimed_jobs=handed_out or None)
 
     async def _signing_keys(self, tenants: set[str]) -> dict[str, Sequence[SigningKey]]:
-        """Return the signing keys of these tenants, leaving out any tenant whose keys are not available in time.
+        """Return the keys with which these tenants' callbacks are signed. Omit any tenant whose keys are not available in time.
 
-        Creating a tenant's first key needs a leader for the meta group. The wait for that is short, so that it cannot hold up other
-        tenants.
+        A tenant's first key is created on demand, which needs a leader for the meta group (the Raft group for cluster-wide data). The
+        timeout is short, so that one tenant's missing key cannot hold up the callbacks of the others.
         """
         signing = self._node.signing
         found: dict[str, Sequence[SigningKey]] = {tenant: keys for tenant in tenants if (keys := signing.known(tenant))}

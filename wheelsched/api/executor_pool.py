@@ -27,7 +27,7 @@ log = structlog.get_logger(__name__)
 
 
 class ExecutorPool:
-    """A node's executor processes, each with its own Unix socket.
+    """Starts and supervises a node's executors, the child processes that make HTTP callbacks. Each has its own Unix socket.
 
     Start `run` alongside the node, and call `drain` to stop. Cancelling `run` also leaves no process behind.
     """
@@ -127,6 +127,7 @@ class ExecutorPool:
 def _spare_path(name: str, folders: ExitStack) -> str:
     """Return a socket path in a new temporary directory, which is removed when `folders` is closed.
 
-    This is only a fallback for `_path`, because in a container the data directory may be the only writable place.
+    Use this only if the socket cannot go in the data directory. That directory is preferred, because in a container it may be the only
+    writable place.
     """
     return str(Path(folders.enter_context(tempfile.TemporaryDirectory(prefix="wheelsched-"))) / name)

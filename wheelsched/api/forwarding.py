@@ -20,9 +20,10 @@ from wheelsched.services.tenants.auth import Principal
 
 
 class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
-    """A request that another node has already routed and authorised.
+    """A client's request, as one node forwards it to a group's leader. The sending node has already routed and authorised it.
 
-    `path` is the route's template, with `{…}` in place of the name. `headers` has only the headers that the route declares.
+    `path` is the route's template, such as `/v1/jobs/{job_id}`, and `name` is the value of its parameter. `headers` has only the headers
+    that the route declares.
     """
 
     method: str
@@ -98,7 +99,10 @@ class Forwarder:
         return await route.handler(self._node, request)
 
     async def subrequest(self, request: Request, method: str, path: str, body: bytes = b"") -> Response:
-        """Make an internal request with the identity of `request`, and return its response."""
+        """Call another route of the API on behalf of the caller of `request`, and return the response.
+
+        The call uses the same tenant and caller. It is forwarded to a group's leader if the route requires that.
+        """
         methods, name = find(path)
         assert methods is not None
         _, route = methods[method]

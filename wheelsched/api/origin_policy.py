@@ -83,7 +83,10 @@ class OriginPolicy:
             )
 
     def preflight(self, headers: MultiMapping[str], methods: Sequence[str]) -> Response | None:
-        """Return the response to a CORS preflight for a path with these methods, or None if this is no preflight from an allowed origin."""
+        """Return the response to a CORS preflight request. `methods` are the HTTP methods that the requested path supports.
+
+        Return None if the request is not a preflight, or if its origin is not allowed.
+        """
         if "Access-Control-Request-Method" not in headers or not self.headers(headers):
             return None
         lines = (

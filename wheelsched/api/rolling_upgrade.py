@@ -29,12 +29,12 @@ _NEW_FIELDS: Final[dict[type | None, frozenset[str]]] = {
 
 
 async def body_to_resend(node: Node, request: Request, kind: type | None) -> bytes | None:
-    """Return a request body that a leader on the previous release can accept, after that leader has rejected the original.
+    """Rewrite a request body that a leader on the previous release has rejected, so that it can be sent again.
 
-    The fields that are new in data format 2 are removed, provided that they are only null or empty. Return None if there is nothing to
-    remove. `kind` is the schema of the body.
+    Such a leader rejects the fields that are new in data format 2, even if they are null or empty. Return the body without those fields, or
+    None if there is nothing to remove. `kind` is the schema of the body.
 
-    Raise `Unavailable` if the request uses a feature of format 2, and `InvalidRequest` if this release finds it invalid too.
+    Raise `Unavailable` if the request really uses a feature of format 2. Raise `InvalidRequest` if the body is invalid in this release too.
     """
     if kind is None or kind not in _NEW_FIELDS or node.upgrade.format >= 2:
         return None

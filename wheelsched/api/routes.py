@@ -207,7 +207,10 @@ class Route:
         return _IF_MATCH in self.headers
 
     def resource_path(self, name: str) -> str | None:
-        """Return the path at which GET reads the resource that this route names, or None if there is none."""
+        """Return the path at which a GET reads the resource that this route acts on, or None if there is no such GET route.
+
+        `name` is the value of the path's parameter. For `/v1/jobs/{job_id}:run`, for example, the result is `/v1/jobs/<name>`.
+        """
         path = self.path[: self.path.index("}") + 1]
         return path[: path.index("{")] + quote(name, safe="") if "GET" in _BY_PATH.get(_key(path), ()) else None
 
@@ -701,10 +704,11 @@ _ESCAPED_UNRESERVED: Final = re.compile(r"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9
 
 
 def find(path: str) -> tuple[dict[str, tuple[int, Route]] | None, str]:
-    """Look up a request path in the route table, and return its routes and the value of its `{…}` parameter, still percent-encoded.
+    """Look up a request path in the route table. Return the path's routes and the value of its `{…}` parameter, still percent-encoded.
 
-    The routes are a dictionary from HTTP method to (index, route), or None if the path is unknown. The text after the last colon is a verb
-    such as `:run`, so names cannot contain colons.
+    The routes are a dictionary from HTTP method to (index in the route table, route), or None if the path is unknown.
+
+    A path may end in a verb such as `:run`. Whatever follows the last colon is read as that verb, so resource names cannot contain colons.
     """
     methods = _FIXED.get(path)
     if methods is not None:

@@ -232,7 +232,8 @@ class Server:
     def give_back_unread(self, jobs: Sequence[ClaimedJob]) -> None:
         """Release claimed jobs whose response was written but apparently not read, so that other workers can claim them.
 
-        On the public API, a job that has been released too often already (`GIVE_BACKS_MAX`) waits for its lease to expire instead.
+        On the public API, a job is released like this at most `GIVE_BACKS_MAX` times. After that, it has to wait for its lease to expire.
+        The limit does not apply on an executor's socket.
         """
         if allowed := within_give_back_limit(jobs) if self._has_clients else jobs:
             self.give_back(allowed)

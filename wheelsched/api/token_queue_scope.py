@@ -37,9 +37,10 @@ async def check_job_at_leader(node: Node, request: Request) -> None:
 
 
 async def check_schedule(node: Node, request: Request) -> None:
-    """Raise `NotFound` if the schedule exists in a queue that the token may not access. This must run on its group's leader.
+    """Raise `NotFound` if the schedule named in the request exists, but the token may not access its queue.
 
-    For a PUT, raise `Forbidden` instead, because the caller needs to know that the name is taken.
+    For a PUT, raise `Forbidden` instead, because the caller needs to know that the name is taken. This must run on the leader of the
+    schedule's group.
     """
     name = schedules.name_of(request)
     found = await node.schedules.read(request.tenant, name)

@@ -68,7 +68,10 @@ class UnreadJobReleaser(Protocol):
 
 
 class UnconfirmedClaims:
-    """Holds the jobs of a connection's last claim response until delivery is confirmed. It releases them at most once."""
+    """Remembers the jobs in a connection's last claim response until it is known whether the client received them.
+
+    If the client did not, the jobs are released so that other workers can claim them. They are released at most once.
+    """
 
     __slots__ = ("_at_s", "_jobs", "_node")
 
@@ -107,13 +110,14 @@ def came_through_proxy(headers: Mapping[str, str]) -> bool:
 
 
 def within_give_back_limit(jobs: Sequence[ClaimedJob]) -> list[ClaimedJob]:
-    """Return the jobs that were released without counting an attempt fewer than `GIVE_BACKS_MAX` times, and log the others.
+    """Return those of `jobs` that may be released again after an unread claim response, and log a warning for each of the others.
 
-    A proxy that resets every connection makes each claim response look unread. Without this limit, its jobs would run for ever.
+    The limit is `GIVE_BACKS_MAX` releases per job. It is needed because some proxies reset every connection, which makes every claim
+    response look unread. A release does not count as an attempt, so such a job would otherwise be run and released for ever.
 
     The number of releases is derived from the job's version, so it needs no storage and holds across nodes and restarts. A job starts at
     version 1, and each claim and each end of an attempt adds 1. A running job's version is therefore twice its attempt number, plus 2 for
-    each uncounted release. Edits also raise the version and so use up the limit, which errs on the side of waiting for the lease to expire.
+    each release. Edits also raise the version, so an edited job reaches the limit sooner. It then merely waits for its lease to expire.
     """
     allowed = []
     for job in jobs:
@@ -126,10 +130,10 @@ def within_give_back_limit(jobs: Sequence[ClaimedJob]) -> list[ClaimedJob]:
 
 
 def probe_while_silent(transport: asyncio.Transport) -> None:
-    """Turn on TCP keepalive, so that the connection ends soon after its client's host has vanished.
+    """Turn on TCP keepalive, so that the connection ends soon after the client's host has vanished.
 
-    A waiting claim has sent nothing that is unacknowledged, so keepalive alone finds a dead host. `TCP_USER_TIMEOUT` would also end the
-    connection of a live worker that is slow to read a large response.
+    Keepalive works only while the server has no unacknowledged data in flight, which is the case while a claim waits for jobs.
+    `TCP_USER_TIMEOUT` is not used, because it would also disconnect a live worker that is slow to read a large response.
     """
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family == socket.AF_UNIX:

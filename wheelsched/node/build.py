@@ -58,13 +58,17 @@ log = structlog.get_logger()
 
 
 async def open_node(settings: Settings, *, without: Collection[str] = (), archive_line: ArchiveLine | None = None) -> Node:
-    """Return a node that is ready for `run`, with its log replayed and its precise timers loaded.
+    """Build a node from its settings, replay its log and load the timers of its precise jobs. The result is ready for `run`.
 
-    The node is a cluster member if `cluster.nodes` is set, and a single node otherwise. The first start of a cluster waits for all its
-    nodes except those in `without`, which the operator asserts have never taken part.
+    The node is a cluster member if `cluster.nodes` is set, and a single node otherwise.
 
-    Raises a `StoreError` (such as `StartRefused`) if the data directory is locked, corrupt or another node's, `ValueError` if a
-    `cluster.tls` file is unusable, and `OSError` if the peer address is in use.
+    When a cluster starts for the first time, this waits for all its nodes except those named in `without`. By naming a node there, the
+    operator asserts that it has never taken part in the cluster.
+
+    Raises:
+        StoreError: The data directory is locked, is corrupt or belongs to another node. `StartRefused` is one such error.
+        ValueError: A `cluster.tls` file is unusable.
+        OSError: The peer address is in use.
     """
     try:
         if settings.cluster.nodes:
@@ -279,7 +283,10 @@ def _add_monitoring(node: Node) -> None:
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:
-    """Await `work`, but cancel it if `running`, the task that runs the transport, fails first. Then raise that task's exception."""
+    """Await `work` while watching `running`, the task that runs the transport.
+
+    If the transport fails before `work` is done, cancel `work` and raise the transport's exception.
+    """
     task = asyncio.ensure_future(work)
     try:
         await asyncio.wait({running, task}, return_when=asyncio.FIRST_COMPLETED)

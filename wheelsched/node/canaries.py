@@ -61,7 +61,10 @@ class Canaries:
                     await asyncio.sleep(FAST_POLL_S)
 
     def _create_due(self) -> set[int]:
-        """Create a canary in each group that is due for one, and return those groups. A newly led group is due at once."""
+        """Create a canary (a no-op test job) in each group whose next canary is due, and return those groups.
+
+        A group's first canary is due as soon as this node becomes its leader.
+        """
         node, now_ms = self._node, self._node.clock.mono_ms()
         due = [] if node.dispatcher.on_hold else [group for group in node.dispatcher.led if self._due_mono_ms[group] <= now_ms]
         if due and not self._is_queue_set:

@@ -20,10 +20,10 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class ClockGuard:
-    """Detects a wrong local clock.
+    """Detects that this node's clock is wrong, by comparing it with the clocks of its peers.
 
-    `is_off` is true while this clock differs by more than 250 ms from more than half of the cluster's clocks. Other nodes should then
-    lead.
+    `is_off` is True while this clock is more than 250 ms away from a majority of the cluster's clocks. The node should not lead any group
+    during that time.
     """
 
     clock: JumpGuardedClock
@@ -47,10 +47,11 @@ class ClockGuard:
             log.warning(event, majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
 
     async def settle(self) -> None:
-        """Compare clocks with the peers at start-up, before this node may lead, and adopt the majority's time if this clock is ahead.
+        """Compare clocks with the peers at start-up, and adopt the majority's time if this clock is ahead.
 
-        A node whose clock is ahead would fire jobs early as soon as it was elected. Giving up after `SETTLE_MS` is safe, because no node
-        can be elected without a majority.
+        Call this before the node may lead: with a clock that is ahead, it would fire jobs early as soon as it was elected.
+
+        Give up after `SETTLE_MS` if no peer is reachable. That is safe, because a node that reaches no peer cannot be elected.
         """
         clock = self.clock
         started_ms = clock.mono_ms()

@@ -91,16 +91,19 @@ class PeerNetwork:
 
 @dataclass(eq=False, repr=False)
 class Components:
-    """All components of a node, built in dependency order. `Node` adds the lifecycle.
+    """All components of a node, built in dependency order. The subclass `Node` adds starting and stopping.
 
-    To add a component, create it in `__post_init__`. List it in `background_tasks` if it runs by itself, in `timed` if a virtual clock
-    must drive it, and in the `on_` methods if it follows the log.
+    To add a component, create it in `__post_init__`. Then register it in each of these places that applies:
+
+    - `background_tasks`, if it has a task of its own.
+    - `timed`, if a virtual clock must drive it.
+    - The `on_` methods, if it reacts to applied log entries or leadership changes.
 
     Args:
         read_zones: Loads the time-zone data that is currently installed.
         make_replicas: Builds the Raft groups, which call this object's `on_` methods. It runs before the other components exist.
         network: The connection to the other nodes, or None for a single node.
-        archive_line: Renders a finished job for the archive. If an archive is configured, no job is purged without this function.
+        archive_line: Renders a finished job for the archive. If an archive is configured and this is None, no job is purged.
     """
 
     settings: Settings

@@ -53,7 +53,10 @@ class FormatUpgrade:
 
     @property
     def format(self) -> int:
-        """Return the cluster's format, which is the meta group's format as far as this node has applied its log."""
+        """Return the data format that the cluster uses, as far as this node knows.
+
+        It is read from this node's replica of the meta group, the Raft group for cluster-wide data, so it may lag behind a switch.
+        """
         return self._replicas.group_state(META_GROUP).format
 
     def require(self, format_version: int, feature: str) -> None:
@@ -69,7 +72,10 @@ class FormatUpgrade:
         return self._offered
 
     def wake(self) -> None:
-        """Trigger another check, because this node now leads another group or a snapshot replaced the meta group."""
+        """Make `run` check again whether any group needs a newer data format.
+
+        Call this when the node becomes the leader of a group, or when a snapshot has replaced the meta group's rows.
+        """
         self._wake.set()
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
@@ -97,7 +103,8 @@ class FormatUpgrade:
     async def _raise_formats(self) -> bool:
         """Try once to switch the groups that this node leads to a newer data format.
 
-        Return False if this node leads the meta group and that group is still below the offered format, so that the caller must retry.
+        Return False if the caller must try again later. This happens if this node leads the meta group, which decides the cluster's format,
+        and that format is still older than the newest one that this node is willing to use.
         """
         if self._behind((META_GROUP,), self._offered):
             await self._raise_meta()

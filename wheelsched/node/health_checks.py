@@ -30,12 +30,14 @@ log = structlog.get_logger()
 
 
 async def watch_leader_health(node: Components) -> None:
-    """Transfer this node's leaderships whenever it is unfit to lead, until cancelled. The node is unfit if:
+    """Keep checking whether this node is fit to lead, and transfer its leaderships whenever it is not. Run until cancelled.
 
-    - Its clock is wrong. If it is elected again, it transfers the leadership again.
-    - Its disk or network is slow, so the others would commit faster without it. In case all nodes are slow, this causes a transfer at
-      most every ten seconds.
-    - It cannot reach a leader that its peers can reach. Workers connected to that leader then cannot claim from this node's groups.
+    The node is unfit in these cases:
+
+    - Its clock is wrong. If the node is elected again while that lasts, it transfers the leadership again.
+    - Its disk or network is slow, so the others would commit faster without it. This triggers at most one transfer every ten seconds,
+      because the other nodes may be just as slow.
+    - It cannot reach another leader that its peers can reach. Workers connected to that leader could not claim from this node's groups.
     """
     assert node.network is not None
     guard, cooldown_until_ms = node.network.clock_guard, 0
@@ -62,7 +64,10 @@ async def watch_leader_health(node: Components) -> None:
 
 
 async def release_workers(node: Components) -> None:
-    """End all long polls whenever this node has lost contact with group leaders or has become a standby node, so that workers move on."""
+    """End all long polls whenever this node cannot serve them, so that workers move to another node. Run until cancelled.
+
+    That is the case if the node has lost contact with the groups' leaders, or has become a standby node, which serves no callers.
+    """
     while True:
         if node.leaders.reach.is_cut_off or node.roster.is_standby:
             node.access.end_polls(node.access.polls)
@@ -72,7 +77,8 @@ async def release_workers(node: Components) -> None:
 async def watch_disk(node: Components, stop: Callable[[], None]) -> None:
     """Check the disk until cancelled. Call `stop` if it is nearly full, and exit the process at once if an fsync hangs.
 
-    Each check also moves the start of range scans past rows that have been deleted, so that later scans need not skip them.
+    The same loop does some upkeep of the store. It advances the cached keys at which range scans start, so that later scans do not have to
+    step over deleted rows.
     """
     while True:
         node.store.check_disk()

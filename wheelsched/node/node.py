@@ -44,9 +44,14 @@ log = structlog.get_logger()
 class Node(Components):
     """A running scheduler node. The API's handlers call its components.
 
-    A request about one job or schedule is handled by the leader of its group (see `leaders`); any node can handle the others. Times are
-    in milliseconds and payloads are bytes. An operation that changes state raises `Unavailable` if nothing was accepted, or
-    `OutcomeUnknown` if it may have taken effect. A rejection by the state machine is returned in `Reply.refusal`.
+    A request about one job or schedule must be handled by the leader of its group, which the `leaders` attribute finds. Any node can handle
+    any other request. Times are in milliseconds and payloads are bytes.
+
+    An operation that changes state can fail in three ways:
+
+    - It raises `Unavailable` if nothing was accepted.
+    - It raises `OutcomeUnknown` if the change may have taken effect.
+    - It returns a reply with `Reply.refusal` set if the state machine rejected the change.
     """
 
     def __post_init__(self) -> None:
@@ -172,7 +177,10 @@ class Node(Components):
                 self.leave(str(removed))
 
     def leave(self, reason: str, *, hands_over: bool = True) -> None:
-        """Stop, because this node is no longer a member. Without `hands_over`, no peer is asked to take its leaderships."""
+        """Stop this node because it is no longer a member of the cluster, and log `reason`.
+
+        The node first transfers its leaderships to its peers, unless `hands_over` is False.
+        """
         if not self.removed:
             log.error("node_removed", reason=reason)
             self.removed, self._hands_over = reason, hands_over
@@ -185,11 +193,12 @@ class Node(Components):
         return new_job_id(self.clock.wall_ms(), self.rng)
 
     def new_job_ids(self, tenant: str, count: int) -> list[bytes]:
-        """Return `count` new ids for jobs that have no idempotency keys.
+        """Return `count` new ids for jobs that have no idempotency keys. A job's id determines its Raft group.
 
-        On a single node, the ids normally share a partition, and so a Raft group. They are spread over random groups in a cluster, so that
-        every node gets its share of a batch. They are also spread if the tenant has a `max_due_per_minute` quota, because each group
-        enforces an equal part of that quota.
+        On a single node, the ids normally all belong to one group. They are spread over random groups in two cases:
+
+        - In a cluster, so that every node gets its share of a batch.
+        - If the tenant has a `max_due_per_minute` quota, because each group enforces an equal part of that quota.
         """
         now_ms = self.clock.wall_ms()
         if self.replicas.groups_share_fate and not self.quotas.minute_max(tenant):
@@ -197,12 +206,15 @@ class Node(Components):
         return [new_job_id(now_ms, self.rng) for _ in range(count)]
 
     def place_headers(self, tenant: str, job_count: int) -> tuple[bytes, ...]:
-        """Return the `Wheelsched-Place` header line for the response to a create of `job_count` jobs, or an empty tuple.
+        """Return the `Wheelsched-Place` header line for the response to a create of `job_count` jobs.
 
-        The header suggests a partition. The client names it in its next idempotency keys ("placed keys"), so that those jobs share a group.
+        The header suggests a partition for the client's next jobs. The client includes that partition in their idempotency keys ("placed
+        keys"), which puts those jobs in the same Raft group.
 
-        There is no header before data format 2, because a node of the previous release would reject such keys. There is none for a tenant
-        with a `max_due_per_minute` quota either: each group enforces an equal part of that quota, so its jobs must be spread evenly.
+        Return an empty tuple in two cases:
+
+        - The cluster has not switched to data format 2. A node of the previous release would reject placed keys.
+        - The tenant has a `max_due_per_minute` quota. Each group enforces an equal part of it, so the jobs must be spread evenly.
         """
         if self.upgrade.format < 2 or self.quotas.minute_max(tenant):
             return ()

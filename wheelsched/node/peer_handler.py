@@ -17,7 +17,11 @@ CHUNKS_MAX: Final = 4
 
 
 class PeerHandler:
-    """Implements the transport's callbacks. Until `node` is set, it serves bootstrap RPCs and drops or rejects the rest."""
+    """Receives Raft messages, RPCs and snapshot chunks from the transport, and passes them to the node.
+
+    The transport starts before the node exists. Until `node` is set, only the RPCs that bootstrap a cluster are served, and everything else
+    is dropped or rejected.
+    """
 
     def __init__(self, bootstrap: BootstrapHandler) -> None:
         self.bootstrap = bootstrap
@@ -82,7 +86,10 @@ class _IncomingSnapshot:
             yield chunk
 
     async def take(self, data: bytes, last: bool) -> bool:
-        """Pass a chunk to the replica. Return whether the sender may continue or, for the last chunk, whether the snapshot is installed."""
+        """Pass one chunk of the snapshot to the replica, and return whether the sender may continue.
+
+        If `last` is True, wait for the installation to end instead, and return whether it succeeded.
+        """
         assert self._install_task is not None
         putting = asyncio.ensure_future(self._queue.put(None if last else data))
         await asyncio.wait({putting, self._install_task}, return_when=asyncio.FIRST_COMPLETED)

@@ -18,9 +18,9 @@ log = structlog.get_logger()
 
 
 async def add_sibling_processes(node: Node) -> None:
-    """Add each other process of this machine that has never been a member. Only a machine's first process does this.
+    """Add this machine's other node processes to the cluster. This does nothing except in the machine's first process.
 
-    A process that an operator has removed stays removed.
+    Only processes that have never been members are added, so a process that an operator has removed stays removed.
     """
     name, membership = node.settings.node.id, node.membership
     siblings = [entry for entry in node.settings.cluster.nodes if entry.id != name and split_process_name(entry.id)[0] == name]

@@ -53,7 +53,7 @@ def node_status(node: Node) -> dict[str, Any]:
 
 
 def _replica_status(state: GroupState) -> dict[str, int]:
-    """Render how far a replica has applied its log, and its running checksum, which all replicas share at the same entry."""
+    """Render a replica's applied log index and its running checksum. Replicas at the same index must have the same checksum."""
     return {"applied": state.applied_index, "checksum": state.digest}
 
 

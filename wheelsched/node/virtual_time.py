@@ -20,11 +20,13 @@ STANDSTILL_STEPS_MAX: Final = 100_000
 
 
 class VirtualClockTask(NamedTuple):
-    """Periodic work outside the dispatcher that a virtual clock has to drive.
+    """A periodic background task that must also run when a virtual clock is advanced.
+
+    Timers and leases need no such task, because the scheduler's `Dispatcher` is driven separately.
 
     Args:
-        run_once: Does whatever is due. It is called at the target time and at every intermediate stop.
-        stops: Given the target time, returns the earlier times at which the clock must stop for this work.
+        run_once: Does whatever is due. It is called at the time to which the clock is advanced, and at every stop on the way.
+        stops: Given that target time, returns the earlier times at which the clock must stop so that this task can run.
     """
 
     run_once: Callable[[], Awaitable[None]]
@@ -62,8 +64,10 @@ class VirtualTimeDriver:
             await self._go_to(clock, clock.wall_ms())
 
     async def _go_to(self, clock: VirtualClock, to_ms: int) -> None:
-        """Advance the clock to `to_ms`, stopping to run the dispatcher whenever it has something due. Then run each `VirtualClockTask`
-        once."""
+        """Advance the clock to `to_ms`, stopping to run the scheduler at each time at which it has work due.
+
+        Afterwards, run each periodic background task (`VirtualClockTask`) once.
+        """
         await self._dispatcher.run_once()
         steps = 0
         while (next_ms := self._dispatcher.next_event_ms()) is not None and next_ms <= to_ms:

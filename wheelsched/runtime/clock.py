@@ -41,9 +41,9 @@ class RealClock:
 
 
 class OffsetClock(RealClock):
-    """The system clock with its wall time shifted by the milliseconds in a file, which is read up to ten times a second.
+    """The system clock, with an offset added to its wall time. Tests use it to step one node's clock without changing the machine's.
 
-    Tests use it to step one node's clock without changing the machine's.
+    The offset is a number of milliseconds in a file, which is reread up to ten times a second.
     """
 
     def __init__(self, file: Path) -> None:
@@ -101,18 +101,20 @@ class JumpGuardedClock:
         self._ahead_ms = self._clock.wall_ms() - self._clock.mono_ms()
 
     def follow(self, ahead_ms: int) -> None:
-        """Set this clock back to match the other nodes' clocks. `ahead_ms` is their time minus this clock's, and must be negative.
+        """Set this clock back to match the other nodes' clocks.
 
-        Call this only before any job has been fired by this clock.
+        `ahead_ms` is the other nodes' time minus this clock's time, so it must be negative. Call this only before the node has used this
+        clock to fire any job.
         """
         assert ahead_ms < 0
         self._ahead_ms += ahead_ms
 
 
 def machine_wall_ms(clock: Clock) -> int:
-    """Return the wall time to report to peers: the system's, including any unconfirmed leap.
+    """Return the system's wall time, including any forward leap that `clock` is still ignoring. This is the time to report to peers.
 
-    If nodes reported their guarded time and NTP stepped all their clocks forward, each would wait for the others to accept the leap first.
+    A `JumpGuardedClock` ignores a leap until its peers report the new time too. Suppose that NTP steps every node's clock forward. If each
+    node reported the time without the leap, none would ever see it confirmed.
     """
     return clock.machine_wall_ms() if isinstance(clock, JumpGuardedClock) else clock.wall_ms()
 
@@ -146,10 +148,12 @@ class VirtualClock:
         await woken
 
     def advance_to(self, ms: int) -> None:
-        """Move to the wall time `ms` and wake the sleepers that are due, ordered by wake time and then by arrival.
+        """Move the clock to the wall time `ms`, and wake every task whose sleep ends by then. An `ms` in the past does not move it back.
 
-        They run when the caller next awaits, and all see the time `ms`. To let each see its own wake time, advance in steps of
-        `next_wake_ms`. The clock never moves back: an earlier `ms` is ignored. The cost is O(log sleepers) per sleeper woken.
+        The tasks wake in the order of their wake times, and in the order in which they began to sleep if those are equal. They run when the
+        caller next awaits, and all see the time `ms`. To let each see its own wake time, advance in steps, to each `next_wake_ms` in turn.
+
+        Waking a task costs O(log n), where n is the number of sleeping tasks.
         """
         self._now_ms = max(self._now_ms, ms)
         while self._sleepers and self._sleepers[0][0] <= self._now_ms:

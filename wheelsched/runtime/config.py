@@ -194,9 +194,9 @@ def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, 
 
 
 class _MergedSources:
-    """The settings from the file, the environment and the command line, merged, with the origin of each value.
+    """The merged settings from the file, the environment and the command line. It also records where each value came from.
 
-    `faults` has the errors that are evident from a single value, without comparing it with other settings.
+    `faults` lists the errors found while reading individual values. It does not include conflicts between settings.
     """
 
     def __init__(self, path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, Value]) -> None:
@@ -586,7 +586,10 @@ def _with_own_address(settings: Settings, values: Mapping[str, Value]) -> Settin
 
 
 def _contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
-    """Yield (setting name, message) for the errors that checking each value's type and bounds does not find."""
+    """Yield (setting name, message) for each conflict between settings, and for each value that fails a check specific to its setting.
+
+    Types and bounds have been checked already.
+    """
     groups = settings.cluster.group_count
     if groups & (groups - 1):
         below = 1 << (groups.bit_length() - 1)
@@ -671,7 +674,10 @@ def read_admin_tokens(auth: AuthSettings) -> tuple[str, ...]:
 
 
 def _peer_security_errors(settings: Settings) -> Iterator[tuple[str, str]]:
-    """Yield an error if other machines could reach the peer port unauthenticated. A peer can do anything and read every row."""
+    """Yield an error if the peer port is reachable from other machines but does not require authentication.
+
+    Whoever can connect to that port can do anything, and read every row.
+    """
     cluster, listener = settings.cluster, peer_listener(settings)
     if not listener or cluster.secret_file or cluster.tls.cert_file or is_loopback(split_address(listener)[0]):
         return

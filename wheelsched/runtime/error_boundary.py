@@ -20,9 +20,10 @@ log = structlog.get_logger()
 
 
 class ErrorBoundary:
-    """A context manager that logs and suppresses an unexpected exception in one unit of work.
+    """A context manager that logs and suppresses an unexpected exception, so that one failed unit of work does not stop the others.
 
-    Cancellation and broken invariants pass through. `work` names the kind of unit, and `fields` identify it in the log.
+    Cancellation and `InvariantBroken` are not suppressed. `work` is the name under which the failure is logged, and `fields` are extra log
+    fields that say which unit failed.
     """
 
     __slots__ = ("_fields", "_work")

@@ -33,9 +33,10 @@ class LoopLag:
 
     @property
     def lag_ms(self) -> float:
-        """The largest lag in the last second.
+        """The event loop's largest lag in the last second.
 
-        It includes a sample that is overdue right now, so that the first reader after a long stall already sees that stall.
+        If the measuring task is overdue right now, its delay so far counts too. A caller that runs just after a long stall therefore sees
+        the stall, even though the measuring task has not woken yet.
         """
         overdue_s = 0.0
         if self._due_s is not None and self._loop is not None:

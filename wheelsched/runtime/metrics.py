@@ -75,7 +75,10 @@ class Histogram:
         return sum(self.counts)
 
     def quantile(self, q: float) -> float | None:
-        """Return the upper bound of the bucket that contains quantile `q`: infinity for the last, and None if the histogram is empty."""
+        """Estimate the quantile `q` as the upper bound of the bucket that contains it.
+
+        Return infinity if the quantile is above the highest bound, and None if the histogram is empty.
+        """
         left = q * self.count
         if not self.count:
             return None
@@ -95,7 +98,10 @@ class Histogram:
 
 
 class HistogramByLabel:
-    """One histogram for each value of a label that has a few fixed values. Callers select a histogram by index."""
+    """A Prometheus histogram with one label that has a few fixed values.
+
+    It keeps a separate `Histogram` for each value. Callers identify a value by its index in `labels`.
+    """
 
     __slots__ = ("classes", "labels")
 

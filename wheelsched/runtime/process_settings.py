@@ -25,10 +25,12 @@ def process_directory(machine: Settings, number: int) -> Path:
 
 
 def generated_secret_file(machine: Settings) -> Path | None:
-    """Return the path of the generated secret with which the processes of a one-machine cluster authenticate to each other.
+    """Return the path of the generated secret that authenticates a machine's node processes to each other.
 
-    Without a secret, any user of the machine could connect to a peer port and bypass the API's authentication. Return None if the settings
-    list `cluster.nodes`, or already give a secret or a certificate for peers.
+    Without a secret, any user of the machine could connect to a peer port and bypass the API's authentication.
+
+    A secret is generated only for a cluster on a single machine. So return None if the settings list `cluster.nodes`. Also return None if
+    they already give a secret or a certificate for peers.
     """
     cluster = machine.cluster
     if cluster.nodes or cluster.secret_file or cluster.tls.cert_file:

@@ -46,7 +46,10 @@ def load_authority(context: ssl.SSLContext, setting: str, file: str) -> None:
 
 
 def load_certificate(context: ssl.SSLContext, section: str, cert_file: str, key_file: str) -> None:
-    """Make `context` present this certificate. `section` names the settings section of both files in errors."""
+    """Load a certificate and its private key into `context`. Raise `ValueError` if they cannot be used.
+
+    `section` is the settings section that names the two files, such as `http.tls`. It appears in the error message.
+    """
     try:
         context.load_cert_chain(cert_file, key_file, password=_no_password)
     except (OSError, ssl.SSLError, ValueError) as error:
@@ -165,9 +168,10 @@ class TlsAcceptor:
             log.debug("greeting_failed", caller=caller, error=str(error) or type(error).__name__)
 
     async def _speaks_tls(self, connection: socket.socket) -> bool:
-        """Wait for the client's first byte and return whether to use TLS. If so, also wait until the rate limit allows a handshake.
+        """Wait for the client's first byte, and return whether to use TLS on this connection.
 
-        Close the connection if this fails or is cancelled.
+        Before returning True, also wait until the rate limit allows another handshake. Close the connection on an error, a timeout or
+        cancellation.
         """
         try:
             async with asyncio.timeout(self._handshake_timeout_s):

@@ -34,9 +34,9 @@ async def check_ref(node: Node, tenant: str, ref: str, pointer: str = "/payload_
 
 
 async def errors_by_spec(node: Node, tenant: str, specs: Sequence[bytes]) -> dict[bytes, WheelschedError]:
-    """Run `check` on several specs concurrently, and return the error of each that fails.
+    """Check that the tenant has the blobs that these encoded `JobSpec`s refer to, and return the error for each spec that fails.
 
-    Once the object store is unavailable, the remaining specs get the same error without another wait.
+    The specs are checked concurrently. If the object store is unavailable, all specs not yet checked get that error without a lookup.
     """
     errors: dict[bytes, WheelschedError] = {}
     left = iter(set(specs))

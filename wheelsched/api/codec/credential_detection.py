@@ -40,7 +40,7 @@ def _unescape(match: re.Match[bytes]) -> bytes:
 
 
 def find_credential(text: bytes) -> str:
-    """Return the kind of a credential in JSON or plain text, or an empty string if there is none."""
+    """Search JSON or plain text for a credential. Return the name of the kind that was found, or an empty string if there is none."""
     if b"\\" in text:
         text = b"%b\n%b" % (text, _ESCAPE.sub(_unescape, text))
     return next((kind for kind, pattern in _KINDS.items() if pattern.search(text)), "")
@@ -76,7 +76,7 @@ def check(node: Node, request: Request, model: Checked) -> None:
 
 
 def _fields(model: Checked) -> Iterator[tuple[str, bytes]]:
-    """Yield the JSON pointer and content of each field to search."""
+    """Yield the JSON pointer and content of each request field that must be searched for credentials."""
     if isinstance(model, SinkPut):
         yield from _pairs("/headers", model.headers or {})
         return

@@ -38,14 +38,15 @@ _Creates = Sequence[PendingCreate | WheelschedError]
 
 
 def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes]:
-    """Return the compiled function that puts JSON into canonical form, or `plain` if there is none."""
+    """Return the function to use for putting JSON into canonical form: the compiled version if available, and otherwise `plain`."""
     return plain if BATCHES is None else BATCHES.canonical
 
 
 def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> Any:
     """Parse the body of a request that creates one job, in compiled code. Return None if the caller must decode it in Python instead.
 
-    Otherwise return a tuple of the job's fields, as described in `scan_jobs`. `specs` is a cache of job options that were parsed earlier.
+    Otherwise return a tuple of the job's fields, such as its queue, priority and payload. `scan_jobs` documents the tuple's layout. `specs`
+    is a cache of job options that were parsed earlier.
     """
     if BATCHES is None:
         return None
@@ -71,14 +72,15 @@ def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: di
 def build_creates(
     items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes], mark: bytes
 ) -> None:
-    """Replace each tuple that `scan_jobs` left in `items` with a `PendingCreate`, in place.
+    """Build the create commands for a batch, in compiled code. Each tuple in `items` is replaced, in place, with a `PendingCreate`.
 
     Args:
+        items: The batch's jobs, as parsed by `scan_jobs`. An item that is not a tuple is left unchanged.
         new_ids: The job ids for the items that have no idempotency key.
         spread_ms: The length of the window over which the batch's jobs are spread.
         order: The creation sequence number of the first item.
-        digest: Computes the fingerprint of an item that has an idempotency key, from its canonical JSON.
-        mark: The suffix for the fingerprint of an item whose key is short-lived.
+        digest: Hashes an item's canonical JSON. An item with an idempotency key stores this hash as its fingerprint.
+        mark: The suffix to append to the fingerprint if the idempotency key is short-lived, that is, only covers a client's retries.
     """
     assert BATCHES is not None
     BATCHES.draft_many(
@@ -131,9 +133,10 @@ def deferred_results(creates: _Creates, replies: Sequence[Reply | None]) -> list
 
 
 def mixed_batch_json(creates: _Creates, replies: Sequence[Reply | None], results: list[bytes | None]) -> bytes:
-    """Return the response body for a batch create of which some results were already rendered in Python.
+    """Return the response body for a batch create whose results are rendered partly in Python and partly in compiled code.
 
-    `results` holds the JSON of each such item, and None for each item that `deferred_results` assigned to the compiled code.
+    `results` has one element per item. It is the item's JSON if the caller has already rendered that, or None to have it rendered here.
+    Pass None only for the items for which `deferred_results` returned True.
     """
     return results_json(results) if BATCHES is None else BATCHES.created_json(creates, replies, results)
 
@@ -157,7 +160,10 @@ def claimed_json(jobs: Sequence[ClaimedJob]) -> bytes:
 
 
 def completions_json(replies: Sequence[Reply | WheelschedError], render: Callable[[Reply | WheelschedError], bytes]) -> bytes:
-    """Return the response body for a batch of completions. `render` is the plain way to encode one result."""
+    """Return the response body for a batch of completions.
+
+    `render` encodes one result in Python. It is used for every result if the compiled code is not available.
+    """
     if BATCHES is None:
         return results_json([*map(render, replies)])
     body: bytes = BATCHES.ended_json(replies, render, responses.STATUS_NAMES, _RETRYING)

@@ -42,8 +42,11 @@ def header_key(request: Request) -> str:
 async def unquoted_key(node: Node, key: str, is_in_use: Callable[[str], Awaitable[bool]]) -> str:
     """Remove the quotes around an `Idempotency-Key` value, so that `"abc"` becomes `abc`. Return an unquoted value unchanged.
 
-    Releases that use data format 1 treat the quotes as part of the key, and a retry must match its original. So the quotes are kept until
-    the cluster has switched to format 2, and also if `is_in_use(key)` finds something that was created under the quoted key.
+    Releases that use data format 1 treat the quotes as part of the key, and a retry must use the same key as the original request. The
+    quotes are therefore kept in two cases:
+
+    - The cluster has not yet switched to format 2.
+    - Something was already created under the quoted key, as `is_in_use(key)` reports.
     """
     match = _QUOTED.fullmatch(key)
     if match is None or _cluster_format(node) < 2 or await is_in_use(key):
@@ -85,10 +88,11 @@ def fingerprint(body: bytes) -> bytes:
 
 
 def lifetime_mark(node: Node, key: str) -> bytes:
-    """Return the suffix that marks a job's fingerprint as belonging to a short-lived idempotency key, or empty bytes.
+    """Return the suffix that records, in a job's fingerprint (the hash of its request), that its idempotency key is short-lived.
 
-    A key is short-lived if it starts with `wheelsched-retry:`. It only covers a client's retries, so its job can be purged sooner. The
-    result is also empty before data format 2, which is the first that can store the mark.
+    A key is short-lived if it starts with `wheelsched-retry:`. Such a key only covers a client's retries, so its job can be purged sooner.
+
+    Return empty bytes for any other key. Also return empty bytes before data format 2, because older formats cannot store the suffix.
     """
     return SHORT_LIVED_MARK if _is_retry_key(key) and _cluster_format(node) >= 2 else b""
 

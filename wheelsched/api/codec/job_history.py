@@ -23,8 +23,10 @@ _NULL: Final = Raw(b"null")
 
 
 def attempts(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Attempts:
-    """Return the response for `/attempts`. Ended attempts come from `rows`; a running or successful attempt is derived from the job's
-    state.
+    """Return a job's attempts, as the response for `/attempts`.
+
+    Attempts that have ended are read from `rows`, the job's stored history. A running attempt has no row, and a successful attempt normally
+    has none either, so these are derived from the job's state.
     """
     state = record.state
     ends = [row for _, row in rows if row.outcome != Outcome.NONE]
@@ -79,11 +81,13 @@ def events(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Events:
 
 
 class _TransitionBuilder:
-    """Reconstructs a job's status transitions in order.
+    """Reconstructs a job's status transitions, in order, from its history rows and its current state.
 
-    Creation, becoming due, claims and success are not stored as rows, so they are inferred. A row that starts from QUEUED or from a
-    running attempt implies the transitions before it, and the job's current state implies those after the last row. Their versions are
-    found by counting: each change adds one, except for becoming due.
+    Four transitions have no row and must be inferred: creation, becoming due, being claimed and succeeding. For example, a row that starts
+    from RUNNING shows that the job became due and was claimed before it. The job's current state likewise shows what happened after the
+    last row.
+
+    The version of an inferred transition is found by counting. Every transition adds one to the job's version, except becoming due.
     """
 
     def __init__(self, record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> None:

@@ -22,7 +22,11 @@ _FORBIDDEN: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 def checked(node: Node, job_key: str, pointer: str) -> str:
-    """Return `job_key`. Raise `InvalidRequest` if it is not valid, or `Unavailable` if the cluster cannot store keys yet."""
+    """Validate a job key, the caller's name for what a job is about, and return it.
+
+    Raise `InvalidRequest` for the field at `pointer` if the key is invalid. Raise `Unavailable` if the cluster's data format cannot store
+    job keys yet.
+    """
     bad = _FORBIDDEN.search(job_key)
     if bad or not 1 <= len(job_key) <= limits.JOB_KEY_LENGTH_MAX:
         fault = f"contains U+{ord(bad[0]):04X}" if bad else f"has {len(job_key)} characters"

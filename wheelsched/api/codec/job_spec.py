@@ -39,7 +39,9 @@ _TASK_ONLY_FIELDS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
 
 class ParsedSpec(NamedTuple):
-    """A job's options in every form that a create needs. Most jobs of a queue have the same options, so instances are cached and shared.
+    """A job's options (its `JobSpec`), together with their encodings for storage and for the response to a create.
+
+    Most jobs of a queue have the same options, so instances are cached and shared.
 
     Attributes:
         row: The spec encoded for storage.

@@ -29,7 +29,7 @@ class _Batch(msgspec.Struct):
 
 
 def format_0_fingerprint(body: bytes) -> bytes:
-    """Return the fingerprint that the format 0 release computed for a request body."""
+    """Return the fingerprint (hash) of a request body, computed as in the old release that used data format 0."""
     document = json.loads(body, object_pairs_hook=_sorted_object, parse_int=_number, parse_float=_number)
     fields = tuple(pair for pair in document[1] if pair[0] != "idempotency_key") if type(document) is tuple else document
     return hashlib.blake2b(ascii(fields).encode(), digest_size=16, person=b"ws-body").digest()
@@ -44,17 +44,19 @@ def _number(text: str) -> tuple[str, str]:
 
 
 def has_reused_key(replies: Sequence[Reply]) -> bool:
-    """Return whether any reply rejects an idempotency key as reused."""
+    """Return whether any create was rejected because its idempotency key was already used with a different request body."""
     return IdempotencyKeyReused.code in map(_refusal_of, replies)
 
 
 async def replay_creates(
     body: bytes, creates: Sequence[Create], replies: Sequence[Reply], propose: Callable[[list[Create]], Awaitable[list[Reply]]]
 ) -> list[Reply]:
-    """Propose again each create whose idempotency key was rejected as reused, this time with the format 0 fingerprint of its body.
+    """Retry the creates that were rejected with `IdempotencyKeyReused`, in case an old release stored their keys.
 
-    Return `replies` with the new replies in place of those rejections. If the format 0 release created a job from the same body, the new
-    reply refers to that job, as for any retry.
+    A key is stored with a hash of the request body. The release that used data format 0 hashed differently, so a true retry of one of its
+    requests looks like a different request. Each rejected create is therefore proposed again with the old hash.
+
+    Return `replies` with the new replies in place of the rejections. If the old hash matches, the new reply refers to the existing job.
     """
     rejected = [index for index, reply in enumerate(replies) if reply.refusal == IdempotencyKeyReused.code]
     rejected = [index for index in rejected if not is_short_lived(creates[index].fingerprint)]  # format 0 had no such keys

@@ -24,7 +24,10 @@ _UNVERSIONED: Final = -1
 
 
 def versions_in(request: Request, header: str) -> list[int] | None:
-    """Return the versions that a header lists, or None if it is absent or `*`. Weak tags count only in `If-None-Match`."""
+    """Return the resource versions listed in `header`, which is `If-Match` or `If-None-Match`. Return None if it is absent or `*`.
+
+    Weak entity tags, such as `W/"v3"`, are ignored in `If-Match`.
+    """
     text = request.headers.get(header)
     if text is None or text.strip() == "*":
         return None
@@ -35,7 +38,10 @@ def versions_in(request: Request, header: str) -> list[int] | None:
 
 
 def check(request: Request, what: str, version: int | None) -> None:
-    """Raise `VersionMismatch` unless the request's preconditions hold for a resource at `version`, which is None if it does not exist."""
+    """Raise `VersionMismatch` unless the request's `If-Match` and `If-None-Match` conditions hold for a resource.
+
+    `version` is the resource's current version, or None if it does not exist. `what` names the resource in the error message.
+    """
     if (wanted := request.headers.get(IF_MATCH)) is not None:
         versions = versions_in(request, IF_MATCH)
         if version is None:
@@ -57,9 +63,10 @@ def _why_not_matched(what: str, version: int, wanted: str) -> str:
 
 
 async def check_first(request: Request, path: str | None) -> None:
-    """Read the resource's version with an internal `GET path`, and raise `VersionMismatch` unless the request's preconditions hold.
+    """Check `If-Match` and `If-None-Match` before the handler runs, and raise `VersionMismatch` if either condition is false.
 
-    If `path` is None, the resource cannot be read, and is treated as existing without a version.
+    The resource's version is read with an internal GET of `path`. Pass None for a resource that has no GET route. Such a resource is
+    treated as one that exists but has no version.
     """
     version: int | None = _UNVERSIONED
     if path is not None:

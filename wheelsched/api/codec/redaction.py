@@ -39,9 +39,10 @@ def hides(node: Node, request: Request, queue: str, spec: JobSpec | None = None)
 
 
 async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make: Callable[[], Awaitable[bytes]]) -> Response:
-    """Return the tenant's cached response for `key`, or call `make` for the body and cache it for `ttl_s`.
+    """Return the tenant's cached response for `key`. On a miss, call `make` for the body and cache it for `ttl_s`.
 
-    The entry is no longer used once the privacy of any of the tenant's queues changes, so it cannot show content that is now private.
+    Changing the privacy setting of any of the tenant's queues invalidates the entry. A cached response therefore never shows content that
+    has since become private.
     """
     tenant = request.tenant
     return Response(200, await request.shared.cache.get((tenant, node.queues.privacy_epochs[tenant], key), ttl_s, make))
@@ -59,10 +60,12 @@ def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> 
 
 
 def error_visibility(node: Node, request: Request) -> Callable[[FeedEvent], bool]:
-    """Return a function that says whether the caller may see a feed event's error.
+    """Return a function that says whether the caller may see the error in an event of the event feed.
 
-    An event does not list a flow's tasks, so a flow's error is hidden if any of the tenant's queues is private. The failed task's own
-    event carries the same error.
+    A caller with the `operate` scope sees every error. Other callers do not see errors from private queues.
+
+    A flow's error may come from a task in a private queue, but the flow's event does not list its tasks. So a flow's error is hidden if the
+    tenant has any private queue. The failed task's own event carries the same error.
     """
     queues = () if sees_all(request) else node.dispatcher.queues.of_tenant(request.tenant)
     private = {queue.name for queue in queues if queue.settings.private}
@@ -97,6 +100,6 @@ def _preview(payload: bytes) -> str:
 
 
 def schedule(node: Node, request: Request, record: ScheduleRecord) -> Schedule:
-    """Render a schedule. Omit the payload and callback body of its job template if the caller may not see them on the jobs it creates."""
+    """Render a schedule. If its jobs' content is private and hidden from the caller, omit the template's payload and callback body too."""
     definition = record.definition
     return responses.schedule(record, has_content=not hides(node, request, definition.queue, decode_spec(definition.spec)))

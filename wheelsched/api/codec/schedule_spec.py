@@ -35,9 +35,10 @@ def empty_definition(tenant: str, name: str) -> Definition:
 
 
 def parse_definition(node: Node, request: Request, model: ScheduleBody, base: Definition) -> Definition:
-    """Return `base` updated with the fields of the request body. A null field resets its setting to the default.
+    """Return the schedule definition `base`, updated with the fields of the request body. A null field resets its setting to the default.
 
-    A new interval without `anchor_at` is left without an anchor, for `with_anchor` to fill in.
+    An interval is counted from a time called its anchor. If the request sets a new interval but no `anchor_at`, the result has no anchor
+    yet, and the caller must add one with `with_anchor`.
     """
     faults: list[Fault] = []
     changes = _timing(model, base, faults)
@@ -184,9 +185,10 @@ def lacks_anchor(definition: Definition) -> bool:
 
 
 def keep_anchor(wanted: Definition, existing: Definition) -> Definition:
-    """Return `wanted` with the anchor of `existing`, if `wanted` has the same interval and no anchor of its own.
+    """Return the new definition `wanted`, with its interval counted from the same time (the anchor) as in `existing`.
 
-    The anchor is the time that an interval is counted from. Keeping it means that repeating a PUT changes nothing.
+    This ensures that repeating a PUT changes nothing. Return `wanted` unchanged if it has its own anchor, no interval, or a different
+    interval.
     """
     if lacks_anchor(wanted) and wanted.every_ms == existing.every_ms:
         return replace(wanted, anchor_ms=existing.anchor_ms)

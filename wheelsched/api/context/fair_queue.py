@@ -149,7 +149,10 @@ class FairQueue:
         self._overdue_timer = self._loop.call_later(HOLD_S_MAX / 8, self._end_overdue) if self._waiting else None
 
     def enter(self, tenant: str, size: int) -> bool:
-        """Admit a request of `size` items, or return False if it must `wait`. Every admitted request must later call `leave`."""
+        """Try to admit a request of `size` items without waiting, and return whether it was admitted.
+
+        After False, call `wait` to queue the request. However a request is admitted, it must call `leave` when it is done.
+        """
         if tenant != self._last_tenant:
             self._last_tenant, self._alone_from_s = tenant, self._loop.time() + ALONE_AFTER_S
         if self._waiting or not self._has_capacity(size):

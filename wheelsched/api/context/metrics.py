@@ -84,7 +84,10 @@ class RequestMetrics:
 
 
 class RejectionMetrics:
-    """Counts requests rejected by authentication, authorisation or a quota. It also logs the first two kinds, at a limited rate."""
+    """Counts the requests that fail authentication, authorisation or a quota.
+
+    Authentication and authorisation failures are also logged, at a limited rate.
+    """
 
     def __init__(self) -> None:
         self.by_code = Counter({Unauthenticated.code: 0, Forbidden.code: 0})
@@ -92,7 +95,7 @@ class RejectionMetrics:
         self._second = self._lines = 0
 
     def note(self, error: WheelschedError, request_id: str, action: str) -> None:
-        """Count `error` if it is an authentication, authorisation or quota error, and log the first two kinds.
+        """Count `error` if it is an authentication, authorisation or quota error. Log it too, unless it is a quota error.
 
         `action` is the route's operation id. It is logged instead of the path, because a path may contain a lease token.
         """

@@ -287,7 +287,10 @@ async def release(node: Node, request: Request) -> Response:
 
 
 def released(reply: Reply, *, is_snooze: bool = False) -> Response:
-    """Return the response to a release, or raise the state machine's rejection. `is_snooze` means that the release had a delay."""
+    """Return the response to a request that releases a claimed job, or raise the error if the state machine rejected it.
+
+    `is_snooze` means that the worker asked for a delay before the job runs again.
+    """
     if reply.refusal:
         raise refusal(reply)
     state = reply.state

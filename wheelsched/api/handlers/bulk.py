@@ -72,7 +72,10 @@ async def cancel_many(node: Node, request: Request) -> Response:
 
 
 def _selects_one_key(model: BulkRequest) -> bool:
-    """Return whether the request has a filter of exactly `queue` and `job_key`, for which the scope `produce` is enough."""
+    """Return whether the request selects jobs by `queue` and `job_key` and by nothing else.
+
+    Cancelling such a selection needs only the `produce` scope, instead of `operate`.
+    """
     chosen = given(model.filter, BulkFilter())
     return (
         model.job_ids is UNSET
@@ -156,9 +159,9 @@ async def _apply(node: Node, request: Request, commands: list[_Command]) -> list
 
 
 async def _apply_at_leader(request: Request, command: _Command) -> Reply:
-    """Cancel or run a schedule's pending occurrence by sending a single-job request, which is forwarded to the group's leader.
+    """Cancel or run a job that is a schedule's pending occurrence, by sending the single-job API request to its group's leader.
 
-    The schedule's next occurrence must be computed too, and only the leader can do that.
+    Either action requires computing the schedule's next occurrence, which only the leader can do.
     """
     method, suffix = ("DELETE", "") if isinstance(command, Cancel) else ("POST", ":run")
     try:
@@ -169,7 +172,10 @@ async def _apply_at_leader(request: Request, command: _Command) -> Reply:
 
 
 async def _select_by_ids(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
-    """Return the ids in the next page of `job_ids` that the action applies to, and a `BulkResult` with no changes counted yet."""
+    """Select jobs from the next page of the request's `job_ids`, keeping those whose status the action can change.
+
+    Return their ids and a `BulkResult`. Its `changed` is 0, because the action has not been applied yet.
+    """
     names = list(dict.fromkeys(given(model.job_ids, ())))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, repr((request.tenant, names)))
     start = _position(codec, model, int) or 0
@@ -184,9 +190,10 @@ async def _select_by_ids(node: Node, request: Request, action: _Action, model: B
 
 
 async def _select_by_filter(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
-    """Return the ids of the next page of jobs that match the filter, and a `BulkResult` with no changes counted yet.
+    """Select the next page of jobs that match the request's filter.
 
-    A dry run only counts the matching jobs.
+    Return their ids and a `BulkResult`. Its `changed` is 0, because the action has not been applied yet. A dry run only counts the matching
+    jobs, and returns no ids.
     """
     wanted = _filter(node, request, action, given(model.filter, BulkFilter()))
     codec = cursors.CursorCodec(node.settings.cluster.name, action.name, wanted)

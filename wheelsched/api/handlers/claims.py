@@ -108,7 +108,10 @@ def _cut_off(node: Node) -> Unavailable:
 
 
 async def _complete(node: Node, request: Request, ends: list[End]) -> Results:
-    """Apply a claim's completions. Report a failure in each item's result, so that it does not fail the claim as well."""
+    """Apply the completions that a worker sent along with its claim request, and return a result for each.
+
+    An error is returned in the items' results instead of being raised, so that the claim can still proceed.
+    """
     try:
         return await attempts.complete_all(node, request, ends)
     except WheelschedError as error:
@@ -116,9 +119,10 @@ async def _complete(node: Node, request: Request, ends: list[End]) -> Results:
 
 
 def _made_nothing_due(ends: list[End], results: Results) -> bool:
-    """Return whether the completions `ends`, which have been applied with these `results`, cannot have made another job due.
+    """Return True if applying the completions `ends` cannot have made another job due. `results` holds the reply to each.
 
-    That is true if each was accepted as a success, and its job belongs to no schedule or flow. The jobs may be led by any node.
+    This requires that every completion was accepted as a success, and that none of the jobs belongs to a schedule or a flow. Only the
+    replies are consulted, so it does not matter which node leads the jobs' groups.
     """
     for end, result in zip(ends, results, strict=True):
         if type(end) is not tuple or end[3] != _SUCCEEDED or not isinstance(result, Reply):
@@ -129,10 +133,13 @@ def _made_nothing_due(ends: list[End], results: Results) -> bool:
 
 
 def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: list[End]) -> bool:
-    """Return whether a claim would get the same jobs before the completions `ends` as after them, so that both can run concurrently.
+    """Return whether a claim can run concurrently with the completions `ends`, because they cannot affect which jobs it gets.
 
-    That is true if enough jobs are ready on this node, no queue limit holds any back, and no completion can make another job due. A failed
-    attempt can make a job due, and so can the end of a schedule's run or of a flow's task.
+    All of these must hold:
+
+    - At least `jobs_max` jobs are ready on this node.
+    - The limits of each queue allow that many jobs to be claimed.
+    - No completion can make another job due. A failed attempt can, and so can the end of a schedule's run or of a flow's task.
     """
     ready = 0
     for queue in node.queues.claimed_from(tenant, queues):
@@ -143,7 +150,10 @@ def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: i
 
 
 def _are_plain_successes(node: Node, ends: list[End]) -> bool:
-    """Return whether all `ends` are successes of jobs that are leased on this node, and whose end cannot make another job due."""
+    """Return True if this node can tell, before applying the completions `ends`, that they will make no other job due.
+
+    Each must report a success, for a job that is leased on this node and belongs to no schedule or flow.
+    """
     lease_of = node.dispatcher.leases.get
     for end in ends:
         if type(end) is not tuple or end[3] != _SUCCEEDED or (lease := lease_of(end[0])) is None or lease.state.run is not None:

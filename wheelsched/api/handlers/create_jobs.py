@@ -89,9 +89,9 @@ async def create_batch(node: Node, request: Request) -> Response:
 
 
 def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCreate | WheelschedError], commands: list[Create]) -> bool:
-    """Give each job that has no retry policy the default of its queue. Return False if none of the queues has a default.
+    """Give each job in `drafts` that has no retry policy its queue's default policy, in place. Return False if no queue has a default.
 
-    This is done after decoding, because decoded specs are cached and shared by all queues.
+    The default cannot be filled in during decoding, because decoded job options are cached and shared by all queues.
     """
     defaults = {queue: node.queues.settings(tenant, queue).retry for queue in set(map(_queue_of, commands))}
     if not any(defaults.values()):
@@ -119,7 +119,7 @@ def _admits_each(node: Node, request: Request) -> bool:
 
 
 async def _admitted(node: Node, request: Request, draft: PendingCreate | WheelschedError) -> PendingCreate | WheelschedError:
-    """Return the batch item, or the error with which the tenant's limits reject it."""
+    """Check one batch item against the tenant's quotas. Return the item unchanged, or a `QuotaExceeded` error in its place."""
     if isinstance(draft, PendingCreate):
         try:
             await _admit_creates(node, request, [draft.command])
@@ -159,7 +159,9 @@ async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCr
 
 
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:
-    """Raise `QuotaExceeded` if the tenant may not create these jobs. A request that only repeats earlier creates is always admitted.
+    """Raise `QuotaExceeded` if creating these jobs would exceed one of the tenant's quotas.
+
+    A request is admitted anyway if all its jobs already exist under their idempotency keys, because it then creates nothing.
 
     Args:
         keyed_ids: For each job, the id derived from its idempotency key, or None if it has no key.
@@ -275,9 +277,10 @@ async def _propose_in_chunks(node: Node, commands: Sequence[Create]) -> list[Rep
 
 
 def _chunks(commands: Sequence[Create]) -> Iterator[Sequence[Create]]:
-    """Split a batch into chunks that are limited in bytes and in flow tasks.
+    """Split a batch into consecutive chunks, limiting both the bytes and the number of flow tasks in each.
 
-    Each chunk fits into one message to a leader, so that jobs with the same job key are applied in the given order.
+    The byte limit lets a chunk travel to a leader as one message. Its commands therefore cannot be reordered on the way, which matters for
+    jobs that share a job key.
     """
     start = width = size = 0
     for end, command in enumerate(commands, 1):

@@ -121,7 +121,10 @@ def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
 
 
 def summary_ttl_s(node: Node, tenant: str) -> float:
-    """Return how long to cache a response that summarises all of a tenant's queues. More queues cost more, so the time grows with them."""
+    """Return how long to cache a response that summarises all of a tenant's queues.
+
+    The time grows with the number of queues, because the response then takes longer to compute.
+    """
     return min(max(len(node.dispatcher.queues.of_tenant(tenant)) * _TTL_S_PER_QUEUE, _TTL_S_MIN), _TTL_S_MAX)
 
 

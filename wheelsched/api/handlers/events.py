@@ -59,7 +59,10 @@ async def read(node: Node, request: Request) -> Response:
 
 
 async def _page(node: Node, request: Request, positions: dict[int, Position], wanted: EventFilter, limit: int) -> tuple[list[bytes], bool]:
-    """Return up to `limit` rendered events without waiting for new ones, and whether the scan hit its work limit before the feed's end.
+    """Read up to `limit` events from the feed, without waiting for new ones.
+
+    Return the rendered events and a flag. The flag is True if the scan used up its work budget before it had filled the page or reached the
+    end of the feed.
 
     `positions` holds the read position in each group's feed. It is advanced, in place, past everything that was scanned.
     """

@@ -216,10 +216,10 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
 
 
 async def _required_version(node: Node, request: Request, job_id: bytes) -> int:
-    """Return the version that `If-Match` requires of the job, or 0 for any version.
+    """Return the version that the job must have for the request's `If-Match` to hold, or 0 if any version will do.
 
-    A single version is left for the state machine to compare. If the header lists several, check the job's current version against them
-    and require that one.
+    The state machine compares the result with the job's version when it applies the command. It can compare only one version. So if the
+    header lists several, read the job and return its current version, or raise `VersionMismatch` if that is not listed.
     """
     versions = preconditions.versions_in(request, preconditions.IF_MATCH)
     if versions is None:
@@ -330,9 +330,10 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 @contextmanager
 def _count_wait(shared: SharedState, tenant: str) -> Iterator[None]:
-    """Hold one of the node's `RESULT_WAITS_MAX` slots for requests that wait for a job's result, while the block runs.
+    """Count the request as waiting for a job's result while the block runs. A node allows at most `RESULT_WAITS_MAX` such requests.
 
-    Raise `Unavailable` if the tenant already holds at least as many slots as remain free. This keeps one tenant from taking them all.
+    Raise `Unavailable` if the tenant already has at least as many waiting requests as the node has room left for. One tenant can thus use
+    at most half of the limit.
     """
     counts = shared.result_waits
     if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():

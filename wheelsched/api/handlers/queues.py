@@ -90,10 +90,12 @@ async def list_queues(node: Node, request: Request) -> Response:
 
 
 async def _sort_keys(node: Node, request: Request, prefix: str, order: str) -> list[str]:
-    """Return a sorted list with one sort key for each queue whose name starts with `prefix`. Each key ends with its queue's name.
+    """Return the sort keys, in order, for a listing of the queues whose names start with `prefix`.
 
-    If `order` is not "name", queues with problems come first. Only queues that the caller may access are included, because a key becomes
-    part of the cursor, which the caller can decode.
+    If `order` is "name", a queue's key is its name. Otherwise the key is a rank followed by the name, so that queues with problems come
+    first.
+
+    Queues that the caller may not access are left out. A key becomes part of the page cursor, from which the caller could read the name.
     """
     names = list(filter(request.may_name, await node.queues.names(request.tenant, prefix=prefix)))
     if order == "name":
@@ -150,13 +152,16 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
 
 
 def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSettings:
-    """Return `settings` with `rate_burst` set to `burst` (0 for the default size), if the queue needs the strict rate limiter.
+    """Return `settings` with the strict rate limiter turned on if the queue needs it, and otherwise unchanged.
 
-    Setting `rate_burst` selects that limiter. A queue needs it if a burst is given, or if its rate is below one job per second, because a
-    restart could otherwise let a job start too early.
+    The strict limiter is turned on by setting `rate_burst`, here to `burst`. A `burst` of 0 stands for the default size. A queue needs this
+    limiter in two cases:
 
-    The strict limiter needs data format 2. On an older format, raise `Unavailable` for a burst or a rate below `_FORMAT_1_RATE_MIN`, and
-    otherwise return `settings` unchanged.
+    - The request gives a burst.
+    - The rate is below one job per second. With the ordinary limiter, a restart could then let a job start too early.
+
+    The strict limiter requires data format 2. On an older format, raise `Unavailable` if a burst is given or the rate is below
+    `_FORMAT_1_RATE_MIN`. Any other rate keeps the ordinary limiter there.
     """
     if burst or 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
         node.upgrade.require(2, "rate_burst" if burst else f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
@@ -246,10 +251,12 @@ async def _change_selected(
     command: Callable[[bytes, int], Redrive | Discard],
     make_result: Callable[[int], msgspec.Struct],
 ) -> Response:
-    """Propose `command(job_id, dedup_id)` for each selected dead letter, and respond with `make_result(count)`.
+    """Redrive or discard the dead letters that the request selects, and respond with the number of jobs changed.
 
-    With an `Idempotency-Key`, a repeated request gets the original response. If the original was interrupted, the repeat continues with
-    the jobs that were dead when the original began.
+    `command(job_id, dedup_id)` builds the command for one job, and `make_result(count)` builds the response body.
+
+    If the request has an `Idempotency-Key`, repeating it returns the original response. If the original request was interrupted, the repeat
+    continues its work, on the jobs that were already dead when the original began.
     """
     _check_selection(model)
     key = header_key(request)

@@ -145,7 +145,10 @@ async def patch(node: Node, request: Request) -> Response:
 async def _change(
     node: Node, request: Request, name: str, change: Callable[[Definition | None], Definition], *, paused: bool | None
 ) -> tuple[ScheduleRecord, bool]:
-    """Read a schedule, apply `change` and write it back, retrying after a concurrent write. Return it, and whether it was created."""
+    """Read a schedule, apply `change` to its definition and write it back. Start over if another request wrote it in the meantime.
+
+    `change` receives None if the schedule does not exist. Return the stored schedule, and whether it was newly created.
+    """
     for _ in range(_TRIES):
         found = await node.schedules.read(request.tenant, name)
         existing = None if found is None else found.definition

@@ -90,7 +90,10 @@ async def _add_usage(node: Node, tenants: list[TenantInfo]) -> None:
 
 
 async def _add_usage_if_known(node: Node, tenants: list[TenantInfo]) -> None:
-    """Add usage figures if they arrive in time, so that tenants can still be managed while a job group has no leader."""
+    """Fill in each tenant's usage figures, or leave them out if they cannot be collected in time.
+
+    Collecting them needs the leaders of the job groups, and tenants must remain manageable while a group has no leader.
+    """
     with suppress(WheelschedError, TimeoutError):
         async with asyncio.timeout(_USAGE_S):
             await _add_usage(node, tenants)
