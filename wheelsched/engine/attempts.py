@@ -226,13 +226,13 @@ def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
 
 
 def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
-    """Delete the job's old history rows that record a release (a worker handing the job back).
+    """Delete a job's old history rows that record a release (a worker handing the job back).
 
-    A release does not count as an attempt, so nothing else limits the number of these rows. A row is old once it is more than
-    `_RELEASE_VERSIONS_KEPT` versions behind the job.
+    A release does not count as an attempt, so `max_attempts` does not limit the number of these rows. A row is old once the job has
+    advanced 200 versions past it (`_RELEASE_VERSIONS_KEPT`).
 
-    Each call checks only the few versions that have just become old. A counted attempt or a manual change also advances the version, so
-    each of those can cause at most one row to be missed.
+    This runs on each release, and checks only the few versions that have just become old. Counted attempts and manual changes advance the
+    version without such a check, so each of them may leave one old row undeleted.
     """
     newest = job.version + 1 - _RELEASE_VERSIONS_KEPT
     for version in range(max(newest - _RELEASE_VERSIONS_CHECKED, 1) + 1, newest + 1):
@@ -302,7 +302,10 @@ def _end_attempt(
 
 
 def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:
-    """Return the job's next status after an attempt with this outcome, and the name of that transition (its cause in `states.MOVES`)."""
+    """Return `(status, cause)` for a job whose attempt has ended with `outcome`.
+
+    `status` is the job's next status. `cause` is the name of the transition, such as "retry" or "exhausted" (see `states.MOVES`).
+    """
     if outcome == _O_SUCCEEDED:
         return SUCCEEDED, "succeeded"
     if before.status == CANCEL_REQUESTED:

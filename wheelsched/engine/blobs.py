@@ -15,17 +15,19 @@ def keep_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
 
 
 def free_blobs(txn: Transaction, owner: bytes, spec: bytes) -> None:
-    """Delete the references that `keep_blobs` recorded."""
+    """Delete the rows which record that the job or schedule with the id `owner` references the blobs in `spec`."""
     for ref in named_by(spec):
         txn.delete(keys.META, naming_key(txn.group, ref, owner))
 
 
 def refuse_old_blobs(stamp_ms: int, spec: bytes, *, before: bytes = b"", under: str = "") -> Reply | None:
-    """Return a rejection if the job spec references a blob that was uploaded too long ago to get new references, or None.
+    """Return a rejection if the job spec references a blob that is too old, and otherwise None.
+
+    A blob accepts new references only for 24 hours after its upload.
 
     `stamp_ms`: the log entry's timestamp.
-    `before`: the spec that is being replaced. Blobs that it already references are allowed.
-    `under`: the JSON pointer of the spec in the request body, for the error.
+    `before`: the spec that `spec` replaces, if any. Blobs that `before` references are allowed at any age.
+    `under`: the JSON pointer to the spec in the request body. The rejection uses it to point at the offending field.
     """
     for ref, pointer in named_by(spec).items():
         if stamp_ms >= (uploaded_at_ms(ref) or 0) + NAMED_WITHIN_MS and ref not in named_by(before):

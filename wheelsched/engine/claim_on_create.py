@@ -9,10 +9,13 @@ from wheelsched.model.effects import JobsChanged
 
 
 def claim_created(context: ApplyContext, command: ClaimCreated) -> Reply:
-    """Lease those of the listed jobs that this entry has created in the command's queue and that are due.
+    """Lease newly created jobs to a worker, in the same log entry that created them.
 
-    A create that repeats an idempotency key makes no job. The earlier job is left alone, because it may already be in a ready queue, or
-    belong to another queue with other limits. The reply's `states` has one item per listed job, as for a `Claim`.
+    A listed job is leased only if this entry created it, it is in the command's queue, and it is due. The reply's `states` has one item per
+    listed job: its new state, or None if it was not leased.
+
+    If a create repeated an idempotency key, the listed job is an older one and is not leased. Such a job may already be in a ready queue,
+    or belong to another queue with other limits.
     """
     if context.group_state.format < 2:
         return Reply(states=(None,) * len(command.job_ids))

@@ -53,7 +53,10 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
 
 
 def _as_format_1(command: ChangeMembers) -> ChangeMembers:
-    """Return the command as a replica of the format 1 release decodes it, which is without the fields that were appended since."""
+    """Return a copy of the command with the fields that data format 2 added reset to their defaults.
+
+    A replica that runs the format 1 release does not decode those fields, and all replicas must write the same rows.
+    """
     return replace(command, members=[replace(member, zone="", machine="", standby=False) for member in command.members], era=0)
 
 

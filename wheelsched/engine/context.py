@@ -83,9 +83,10 @@ class ApplyContext:
     def __init__(
         self, group: int, group_state: GroupState, txn: Transaction, stamp_ms: int, on_run_end: Callable[[ApplyContext, JobState], None]
     ) -> None:
-        """Create the context for one log entry. `on_run_end(context, state)` is called when a job that has a `state.run` finishes.
+        """Create the context for applying one log entry.
 
-        Such a job is a run of a schedule, a flow, a task of a flow, or a job with a job key.
+        `on_run_end(context, state)` is called whenever one of these finishes: a run of a schedule, a flow, a task of a flow, or a job with
+        a job key. They are the jobs whose `state.run` is set.
         """
         self._on_run_end = on_run_end
         self.group = group
@@ -110,7 +111,8 @@ class ApplyContext:
     def new_serial(self, job_id: bytes, order: int = 0) -> int:
         """Allocate a new job's serial number, which is unique in the cluster and sorts jobs by creation.
 
-        `order` is the creation counter that the job got from the node that received the request. If it is 0, the log entry's time is used.
+        `order` is the job's position in creation order, as assigned by the node that received the request. Pass 0 to derive the position
+        from the log entry's time.
         """
         last = self.group_state.order
         self.group_state.order = order = max(last + 1, order or order_at(self.time_ms))
@@ -174,13 +176,14 @@ class ApplyContext:
         return status_of(state, max(self.group_state.watermark_ms, self.stamp_ms))
 
     def settle_due(self, due_at_ms: int) -> tuple[int, bool]:
-        """Adjust a job's requested due time against the log entry's timestamp and the watermark. Return `(due time, held)`.
+        """Decide when a job that is requested for `due_at_ms` becomes due. Return `(due time, held)`.
 
-        If `due_at_ms` has passed, the due time is the log entry's timestamp, so the `Fire` that follows makes the job QUEUED.
+        A time in the past is replaced by the log entry's timestamp, so that the next `Fire` makes the job QUEUED. A time in the future is
+        kept.
 
-        `held` means that the watermark must not fire the job. It is True if `due_at_ms` is in the future but the watermark has already
-        reached it, because the clock went back or the previous leader's clock ran ahead. The job would otherwise appear QUEUED before its
-        time (`never_early`).
+        `held` is True if the time is in the future but the watermark has already reached it. That happens if the clock went back, or if the
+        previous leader's clock ran ahead. The watermark would make such a job QUEUED too early (`never_early`). A held job ignores the
+        watermark, and waits until a `Fire` command lists it by id.
 
         Create, update, redrive and retry all use this rule.
         """
@@ -205,7 +208,11 @@ class ApplyContext:
         self.effects.append(JobsChanged(cause, [] if before is None else [before], [after]))
 
     def forget(self, cause: str, before: JobState, job_row: bytes, *, actor: str = "") -> None:
-        """Delete a job's state row and its blob, run and flow rows, update its queue's counts and emit a `JobsChanged` effect."""
+        """Delete a job's state row, update its queue's counts and emit a `JobsChanged` effect.
+
+        Also delete the job's references to blobs, its entry in its schedule's list of runs and, for a flow, the progress of its tasks.
+        `job_row` is the job's encoded spec and payload, which is read to find the blobs.
+        """
         if cause != "purge":
             record = AttemptRow(self.time_ms, cause, int(self.visible_status(before)), DISCARDED, before.attempt, actor=actor)
             self.records[before.job_id, before.version, cause] = record
@@ -222,12 +229,13 @@ class ApplyContext:
         self.effects.append(JobsChanged(cause, [before], []))
 
     def put_job(self, state: JobState, spec: bytes, payload: bytes) -> None:
-        """Write a job's spec and payload (its "job row") and its entry in its queue's index, and record the blobs that it references.
+        """Write a job's "job row" (its spec and payload) and its row in its queue's index.
 
-        A run of a schedule is also added to the schedule's list of runs.
+        Also record which blobs the job references. If the job is a run of a schedule, add it to the schedule's list of runs.
 
-        These rows keep the version that the job has now, because claims and retries do not rewrite them. The loader takes a timer's
-        version from the job row, so a rule that increments the version of a job that has not fired must write them again.
+        Both rows contain the job's current version, and claims and retries do not rewrite them. When the leader loads a job's timer from
+        disk, it takes the version from the job row. So call this again after incrementing the version of a job that has not fired, or its
+        timer will be ignored as stale.
         """
         group = self.group
         job_key = job_key_of(group, state)
@@ -243,7 +251,10 @@ class ApplyContext:
         return self._read_job(state, job_key_of(self.group, state))
 
     def drop_job(self, state: JobState) -> None:
-        """Delete the rows that `put_job` wrote, except the references to blobs."""
+        """Delete a job's job row (spec and payload), its row in its queue's index and its entry in its schedule's list of runs.
+
+        The job's state row and its references to blobs stay.
+        """
         group, txn = self.group, self.txn
         txn.delete(keys.JOBS, job_key_of(group, state))
         txn.delete(keys.INDEX, index_key_of(group, state))
@@ -258,15 +269,20 @@ class ApplyContext:
         return keys.run_key(self.group, run.schedule_id, state.fire_at_ms, run_instant_ms(state), state.job_id)
 
     def mark_held(self, before: JobState, after: JobState) -> None:
-        """Copy a changed `held` flag from the job's state to the header of its job row. The watermark does not fire a held job."""
+        """Rewrite the job row if the `held` flag differs between `before` and `after`, because the row's header has a copy of the flag.
+
+        A held job is not fired by the watermark. A command must fire it individually.
+        """
         if before.held != after.held:
             spec, payload = split_job(self.job_row(before))
             self.txn.put(keys.JOBS, job_key_of(self.group, after), encode_job(after, spec, payload))
 
     def finish(self, cause: str, before: JobState, after: JobState, *, error: bytes = b"", result: bytes = b"") -> JobState:
-        """Store a job's final state `after`, and return it as stored, with its size and retention updated.
+        """Finish a job by storing its final state `after`, together with its error and result.
 
-        The job's rows move from the column families `jobs` and `index` to `done`. `cause` names the transition (`states.MOVES`).
+        The job's rows move from the column families `jobs` and `index` to `done`. `cause` names the transition (see `states.MOVES`).
+
+        Return the state as stored. It may differ from `after` in its size, and in how long the job must be kept.
         """
         group, txn = self.group, self.txn
         job_key = job_key_of(group, before)
@@ -332,9 +348,10 @@ class ApplyContext:
         )
 
     def revive(self, before: JobState, after: JobState, *, actor: str) -> JobState:
-        """Make a finished job unfinished again with the state `after`, as in a redrive. Return that state as stored.
+        """Bring a finished job back so that it can run again, as a redrive does. `after` is its new state.
 
-        The job's rows move from the column family `done` back to `jobs` and `index`.
+        The job's rows move from the column family `done` back to `jobs` and `index`, and its error and result are dropped. Return the state
+        as stored, which is `after` with its size updated.
         """
         done = self.take_done(before)
         after = replace(after, stored_bytes=before.stored_bytes - len(done.error) - len(done.result))
@@ -429,7 +446,10 @@ def not_found(job_id: bytes) -> Reply:
 
 
 def finished(state: JobState, verb: str) -> Reply:
-    """Return the rejection of a command that the job's status does not allow. `verb` completes "it cannot be ..."."""
+    """Return a `job-finished` rejection, for a command that is not allowed in the job's current status.
+
+    `verb` is a past participle such as "cancelled". It ends the error message: "..., so it cannot be cancelled".
+    """
     status = status_of(state, 0)
     why = "has finished" if is_final(state) else "is being cancelled" if status == CANCEL_REQUESTED else "is not dead"
     detail = f"{format_job_id(state.job_id)} {why} ({status.name}), so it cannot be {verb}"

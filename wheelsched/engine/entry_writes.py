@@ -27,13 +27,17 @@ class StateReader(RowReader, Protocol):
 
 
 class Transaction:
-    """The buffered writes of one log entry. Reads see these writes.
+    """A buffer for the writes of one log entry, layered over the store so that reads see those writes.
 
-    The caller passes `ranges` (range deletions) and then `writes` to `Store.write`.
+    To commit it, call `finish`, then pass `ranges` (the range deletions) and `writes` to `Store.write`.
 
-    Three kinds of row must be read through their own methods, never through `get`. Queue counts (`counts`) and schedules' progress
-    (`course`) stay decoded until `finish`, because several commands of an entry often touch the same ones. Job states (`state`) are in the
-    job cache.
+    Do not read these kinds of row with `get`. Each has its own method:
+
+    - Queue counts: `counts`.
+    - A schedule's progress: `course`.
+    - Job states: `state`, which looks in the job cache first.
+
+    Queue counts and schedule progress stay decoded until `finish`, because several commands of an entry often change the same row.
     """
 
     __slots__ = (
@@ -57,7 +61,11 @@ class Transaction:
         kept_counts: dict[tuple[str, str], QueueCounts] | None = None,
         job_cache: JobCache | None = None,
     ) -> None:
-        """Start an empty transaction. It reads and updates two caches that outlive it: `kept_counts`, of queue counts, and `job_cache`."""
+        """Start an empty transaction on top of the store `reader`.
+
+        `kept_counts` caches queue counts by (tenant, queue), and `job_cache` caches jobs. Both outlive the transaction, which reads them
+        and keeps them up to date.
+        """
         self.group = group
         self.job_cache = job_cache or JobCache()
         self._reader = reader
@@ -73,7 +81,7 @@ class Transaction:
     def read_ahead(self, job_ids: Sequence[bytes]) -> None:
         """Load these jobs into the job cache with two batched reads instead of two reads per job.
 
-        Call this before anything other than the fast path has written to the transaction.
+        Call this before any Python rule has written to the transaction. Earlier writes by the compiled fast path are allowed.
         """
         if not job_ids:
             return
@@ -188,9 +196,10 @@ class Transaction:
         self._changed_courses[tenant, name] = None
 
     def newest(self, family: str, prefix: bytes, limit: int, *, end: bytes = b"") -> list[bytes]:
-        """Return the keys of the last `limit` stored rows with this prefix, in descending order.
+        """Return up to `limit` of the highest stored keys that start with `prefix`, in descending order.
 
-        If `end` is given, the range is [prefix, end) instead. Rows that this transaction has added or deleted are left out.
+        If `end` is given, search the range [prefix, end) instead. Keys that this transaction has added are not seen. Keys that it has
+        deleted are left out of the result, but still count towards `limit`.
         """
         rows = self._reader.scan_back(family, prefix, end or keys.prefix_end(prefix), limit)
         own = self.writes[family]

@@ -43,10 +43,13 @@ _key_of: Final = lru_cache(maxsize=4_096)(key_of)
 
 
 def write_events(context: ApplyContext) -> None:
-    """Append an event to the feed for each job change or removal in this log entry. Call this once, at the end of the entry.
+    """Append an event to the event feed for each job change or removal in this log entry. Call this once, at the end of the entry.
 
-    This is a hot path, so only the first job of each `JobsChanged` effect is examined to decide whether its jobs get events. The rows must
-    not depend on how jobs are grouped into effects, because replicas with and without the fast path must write the same bytes.
+    Purges, and changes that keep the job's version, get no event. For speed, only the first job of each `JobsChanged` effect is checked for
+    this, and the answer applies to all of the effect's jobs.
+
+    The compiled fast path puts many jobs in one effect, whereas the Python rules emit one effect per job. Replicas must write the same
+    bytes either way, so the feed's rows must not depend on that grouping.
     """
     states: list[JobState] = []
     records: dict[int, AttemptRow] = {}
@@ -99,9 +102,9 @@ def _append(context: ApplyContext, tenant: str, row: FeedRow, event_count: int) 
 
 
 def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
-    """Split a row of events that is `size` bytes long into rows of about half of `ROW_BYTES_MAX`, by number of events.
+    """Split an oversized row of the event feed into parts of roughly half the maximum row size. `size` is the row's size in bytes.
 
-    If events differ in size, a part may still be too large. The caller then splits that part again.
+    The split goes by number of events, not by bytes, so a part with large events may still be too big. The caller splits such a part again.
     """
     count = max(1, len(row.states) * ROW_BYTES_MAX // (2 * size))
     for start in range(0, len(row.states), count):
@@ -152,12 +155,12 @@ def name_feed(context: ApplyContext, command: SetFeedId) -> Reply:
 
 
 def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
-    """Delete a deleted tenant's event feed rows from this group, as one step of a `WipeTenant` command.
+    """Delete a tenant's event feed from this group, as one step of wiping a deleted tenant (`WipeTenant`).
 
-    Always return 0 as the number of deleted items, because range deletions do not count towards `WipeTenant.limit`.
+    Return the number of items to count towards `WipeTenant.limit`. That is always 0, because range deletions are not counted.
 
-    Wiping the tenant's jobs adds new events at the end of the same log entry. The last `WipeTenant` finds no more jobs, and so leaves the
-    feed empty.
+    If the same command also deletes jobs, their events are written after this step. A later `WipeTenant` deletes those events. The last one
+    finds no jobs, so the feed ends up empty.
     """
     for letter in (EVENTS, TRIMMED, PROGRESS, TROUBLE):
         prefix = key_of(context.group, letter, tenant)
@@ -167,9 +170,9 @@ def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
 
 
 def put_sink(context: ApplyContext, command: PutSink) -> Reply:
-    """Create or replace an event sink. The reply's `count` is 1 if the sink is new.
+    """Create or replace an event sink, a destination to which a tenant's events are delivered.
 
-    A replaced sink keeps `starts`, the positions in the feed at which its delivery began.
+    Replacing a sink does not change where in the feed its delivery began (`SinkRow.starts`). The reply's `count` is 1 if the sink is new.
     """
     key, sink = key_of(context.group, SINKS, command.tenant, command.name), command.sink
     row = context.txn.get(keys.META, key)

@@ -28,9 +28,10 @@ _NO_LIMIT: Final = 1 << 62
 
 
 class FlowRunCounts(msgspec.Struct, array_like=True, gc=False):
-    """How many flows of one schedule are running, and how many are parked (due, but waiting because of `max_concurrency`).
+    """The number of a schedule's flows that are running, and the number that are parked (due, but waiting because of `max_concurrency`).
 
-    `first_place` is a lower bound on the sort keys of the parked flows, which lets a scan skip the deleted rows before it.
+    `first_place` is the sort key at which to start scanning for parked flows. No parked flow sorts before it, and starting there saves the
+    scan from stepping over deleted rows.
     """
 
     running: int = 0
@@ -42,9 +43,10 @@ _decode_counts: Final = msgspec.msgpack.Decoder(FlowRunCounts).decode
 
 
 def slots_of(context: ApplyContext, flow: JobState) -> FlowRunSemaphore | None:
-    """Return the `FlowRunSemaphore` that enforce `max_concurrency` for this flow's schedule, or None if the job is not a schedule's flow.
+    """Return the semaphore that enforces the `max_concurrency` of this flow's schedule.
 
-    The result is also None before format 2, which introduced slots.
+    Return None if the job is not a flow, or was not created by a schedule. Also return None if the group still uses data format 1, which
+    has no such semaphores.
     """
     run = flow.run
     if run is None or not run.flow or not run.schedule_id or context.group_state.format < 2:
@@ -53,9 +55,10 @@ def slots_of(context: ApplyContext, flow: JobState) -> FlowRunSemaphore | None:
 
 
 class FlowRunSemaphore:
-    """A stored semaphore for one schedule's `max_concurrency`: each running flow holds a slot, and "parked" flows wait for one.
+    """A persistent semaphore that limits how many flows of one schedule run at once (`max_concurrency`).
 
-    Every method reads and writes the transaction, so nothing here can become stale.
+    Each running flow holds a slot. A flow that finds no free slot is "parked" on a waiting list. This object caches nothing: every method
+    goes to the transaction, so an instance cannot become stale.
     """
 
     def __init__(self, context: ApplyContext, tenant: str, name: str, schedule_id: bytes) -> None:

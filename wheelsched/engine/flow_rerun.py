@@ -49,9 +49,10 @@ def clear(context: ApplyContext, command: ClearTasks) -> Reply:
 
 
 def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | None:
-    """Update a flow because `job`, one of its DEAD tasks, is being redriven: mark the task as started, and resume the flow if needed.
+    """Update a flow for the redrive of `job`, which is one of its DEAD tasks.
 
-    Return a rejection if the task may not run now, and otherwise None.
+    The task is marked as started, and the flow resumes if it is not running. Return a rejection if the task may not run now, and otherwise
+    None.
     """
     if (found := flow_of(context, job)) is None:
         return None
@@ -122,9 +123,10 @@ def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
 
 
 def _resume(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
-    """Make a flow RUNNING again or, if `stage` is `FLOW_PARKED`, make it wait for its schedule's `max_concurrency`.
+    """Make a flow RUNNING again, so that some of its tasks can be rerun.
 
-    If the flow had finished, its schedule's overlap policy treats it as an unfinished run again.
+    If `stage` is `FLOW_PARKED`, the flow instead waits until its schedule's `max_concurrency` lets it run. A flow that had finished counts
+    as unfinished again for its schedule's overlap policy.
     """
     before, after = flow.state, replace(flow.staged(stage), change=dedup_id)
     if is_final(before):

@@ -45,7 +45,10 @@ _VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
 
 
 def held(state: JobState, spec: JobSpec) -> JobState:
-    """Return a new job's state, marked as a flow and as `held`, which keeps the watermark from ever making it QUEUED."""
+    """Return a copy of a new job's state that marks the job as a flow (a graph of tasks).
+
+    The copy also has `held` set, so that the watermark never makes the flow QUEUED. Workers claim a flow's tasks, never the flow itself.
+    """
     graph = decode_graph(spec.graph)
     return replace(state, held=True, run=replace(state.run or NO_RUN, flow=FLOW_IDLE, flow_width=graph.width, flow_size=len(graph.tasks)))
 
@@ -85,9 +88,10 @@ def task_ended(context: ApplyContext, job: JobState) -> None:
 
 
 def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
-    """Return the flow that a task's job belongs to, and the task's index in it.
+    """Return the flow that a task's job belongs to, and the task's index in that flow.
 
-    Return None if the flow is gone, even if its idempotency key has since created another flow with the same id.
+    Return None if the flow has been deleted. A newer flow can get the same id by reusing the idempotency key, but is not mistaken for the
+    deleted flow.
     """
     run = job.run
     assert run is not None
@@ -124,9 +128,12 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
 
 
 def next_status(task: FlowTask, before: set[int]) -> int:
-    """Return the next status of a task that waits for its dependencies, given the set of their statuses in `before`.
+    """Decide what happens to a flow's task, given the statuses of the tasks that it depends on (`before`). Return one of:
 
-    The result is STARTED if the task may run, BLOCKED if it must keep waiting, and otherwise UPSTREAM_FAILED or NOT_NEEDED.
+    - STARTED: the task may run now.
+    - BLOCKED: it must keep waiting.
+    - UPSTREAM_FAILED: it will not run, because a dependency failed.
+    - NOT_NEEDED: it will not run, because it handles a failure that did not happen, or depends on such a task.
     """
     has_failure = not before <= NOT_FAILED
     if has_failure and not task.when_ended:
@@ -173,9 +180,10 @@ class Flow:
             self.end("ended", CANCELLED if self.is_being_cancelled else DEAD)
 
     def decide(self, indexes: Iterable[int]) -> list[int]:
-        """Return the sorted indexes of those given tasks whose dependencies now allow them to start.
+        """Check the dependencies of the waiting tasks at `indexes`. Return the sorted indexes of the tasks that may now start.
 
-        A task that can never run becomes UPSTREAM_FAILED or NOT_NEEDED, and the tasks that depend on it are then checked too.
+        A task that can never run is marked UPSTREAM_FAILED or NOT_NEEDED. The tasks that depend on it are then checked too, and may appear
+        in the result.
         """
         ready = set()
         left = deque(indexes)
@@ -198,7 +206,10 @@ class Flow:
     # Methods that change the flow's own job.
 
     def staged(self, stage: int) -> JobState:
-        """Return the flow's job state with the next version and the given stage, such as `FLOW_RUNS`. Nothing is stored."""
+        """Return a copy of the flow's job state with the version incremented and `run.flow` set to `stage`. Nothing is stored.
+
+        `stage` is a `FLOW_` constant that says whether the flow is idle, running, being cancelled or waiting for its turn.
+        """
         state, now_ms = self.state, self._context.time_ms
         assert state.run is not None
         run, started_at_ms = replace(state.run, flow=stage), state.first_started_at_ms or now_ms
@@ -231,8 +242,8 @@ class Flow:
     def _start(self, index: int) -> JobState:
         """Start the task at `index`, and return the state of its job.
 
-        If the task ran before without succeeding, its previous job runs again, with the same idempotency key. After a success it gets a new
-        job, because one idempotency key must stand for only one success.
+        If the task ran before without succeeding, its previous job runs again and keeps its idempotency key. A task that succeeded gets a
+        new job with a new key, because no idempotency key may succeed twice.
         """
         context, task, last_id = self._context, self.graph.tasks[index], self.tasks[index].job_id
         context.wants_fire = True

@@ -9,7 +9,10 @@ from wheelsched.model.effects import FormatRaised
 
 
 def raise_format(context: ApplyContext, command: RaiseFormat) -> Reply:
-    """Apply all later commands by the rules of the new format. A format never goes down."""
+    """Switch the group to a newer format of stored data, whose rules apply to all later commands.
+
+    If the group already uses this format or a newer one, nothing changes.
+    """
     state = context.group_state
     if command.format <= state.format:
         return Reply(replayed=True)

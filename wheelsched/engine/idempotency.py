@@ -13,10 +13,13 @@ from wheelsched.model.rows import DoneRow, JobState, decode_done, done_key_of, e
 
 
 def keep_answer(context: ApplyContext, command: StoreBulkResponse) -> Reply:
-    """Record that a bulk request with an idempotency key has started or, if `command.answer` is set, store the request's response.
+    """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.
 
-    The reply's `state` is the stored record, which has the time at which the request started. If the command adds nothing to an existing
-    record, the reply is `replayed`, and its `detail` is the stored response, or empty if there is none yet.
+    If `command.answer` is empty, only record that the request has started. The reply's `state` is the stored record, which includes the
+    time at which the request started.
+
+    An existing record is changed only to add a missing response. Otherwise the reply has `replayed` set, and its `detail` is the stored
+    response, or empty if there is none yet.
     """
     before = context.txn.state(command.job_id)
     if before is not None and before.keep_until_ms <= context.stamp_ms:

@@ -85,9 +85,10 @@ class JobCache:
             self._drop_oldest()
 
     def trim(self) -> None:
-        """Evict the oldest jobs until the cache is within `BYTES_MAX`.
+        """Evict the oldest jobs until the cache is within its hard size limit, `BYTES_MAX`.
 
-        Code that adds jobs without checking `free_bytes` must call this at a point where it does not rely on any job being cached.
+        Code that adds jobs without checking `free_bytes` must call this afterwards. Any job may be evicted, so call it only when nothing
+        relies on a job staying cached.
         """
         while CAPACITY_BYTES // self._processes - self.free_bytes > BYTES_MAX // self._processes:
             self._drop_oldest()

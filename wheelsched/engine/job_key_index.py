@@ -17,7 +17,10 @@ _PASSED_MAX: Final = 8
 
 
 class JobKeyIndexUpdater:
-    """One log entry's view of the index from job keys to their unfinished jobs. It buffers each key's summary row until `finish`."""
+    """Reads and updates the index from job keys to their unfinished jobs, while one log entry is applied.
+
+    Each job key has a summary row (`JobKeySummary`). Changes to these rows stay in memory until `finish` writes them.
+    """
 
     def __init__(self, txn: Transaction) -> None:
         self._txn = txn
@@ -114,9 +117,10 @@ class JobKeyIndexUpdater:
             row.newest = b""
 
     def _join(self, row: JobKeySummary, neighbours: JobKeyLinks, *, after_older: bytes, before_newer: bytes) -> None:
-        """Update the neighbours' links when a job is inserted into, or removed from, its job key's doubly linked list.
+        """Relink a job's two neighbours after the job is inserted into, or removed from, its job key's doubly linked list.
 
-        `after_older` is the id that now follows the older neighbour, and `before_newer` the id that now precedes the newer one.
+        `after_older`: the job id that the older neighbour must now point to.
+        `before_newer`: the job id that the newer neighbour must now point to.
         """
         if neighbours.older:
             self._put_links(neighbours.older, JobKeyLinks(self._links(neighbours.older).older, after_older))

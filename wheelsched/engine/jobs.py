@@ -82,7 +82,10 @@ def count_in_minute(context: ApplyContext, command: Create, state: JobState) -> 
 
 
 def insert(context: ApplyContext, command: Create, state: JobState, tombstone: JobState | None) -> JobState:
-    """Store a new job and return its state. `tombstone` is the expired record of a discarded job with the same id, which is deleted."""
+    """Store a new job and return its state.
+
+    `tombstone` is the expired record of a discarded job that had the same id, or None. If given, it is deleted.
+    """
     if tombstone is not None:
         context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
     if (spec := decode_spec(command.spec)).graph:
@@ -167,9 +170,10 @@ def _other_version(job: JobState, wanted: int) -> Reply:
 
 
 def _is_retry(job: JobState, command: Update | RunNow | Redrive) -> bool:
-    """Return whether `command` was already applied, and is only being resent. Only the job's latest such command is recognised.
+    """Return whether `command` is a resent copy of a command that was already applied to this job.
 
-    The job may have been claimed or finished in between.
+    The job remembers only the `dedup_id` of its latest change, so copies of older commands are not recognised. A claim or a completion in
+    between does not erase that id.
     """
     return command.dedup_id != 0 and command.dedup_id == job.change
 
@@ -233,9 +237,9 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
 
 
 def fire(context: ApplyContext, command: Fire) -> Reply:
-    """Advance the watermark, but never past the log entry's timestamp, and fire the jobs in `command.held`.
+    """Advance the watermark to `command.up_to_ms`, but never past the log entry's timestamp.
 
-    Those jobs are marked `held`, so the watermark alone does not fire them.
+    Also fire each job listed in `command.held`. These are "held" jobs, which ignore the watermark and must be fired individually.
     """
     group_state = context.group_state
     # A watermark past the stamp would fire jobs early on every replica (`never_early`).

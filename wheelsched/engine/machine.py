@@ -97,10 +97,13 @@ class GroupMachine:
         self._group = group
 
     def apply(self, state: GroupState, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
-        """Apply an entry's commands in order. Return one reply per command, and the effects that the leader must act on.
+        """Apply a log entry's commands in order. Return one reply per command, and the effects that the leader must act on.
 
-        `state` and `txn` are changed in place. The caller then sets the applied index, calls `txn.finish()` and writes both in one batch. A
-        rejected command gets a reply like any other. An exception means that the entry is one that no release would propose.
+        `state` and `txn` are changed in place. The caller must then set the applied index, call `txn.finish()`, and write `state` and `txn`
+        to the store in one batch.
+
+        A command is rejected through its reply, never by an exception. An exception means that the entry is invalid: no release of
+        wheelsched would have proposed it.
         """
         invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
         context = ApplyContext(self._group, state, txn, entry.stamp_ms, _run_ended)

@@ -19,9 +19,10 @@ _HOLD_ROW: Final = b"\x01promotion"
 
 
 def promote(context: ApplyContext, command: Promote) -> Reply:
-    """Record in this group that the standby nodes have taken over by force, and raise its fencing tokens above the former leaders'.
+    """Record in this group that the standby nodes have taken over the cluster by force.
 
-    Each promotion has a higher number, its era. A command whose era is not above the recorded one changes nothing.
+    The group's fencing token counter jumps ahead, so that new tokens are higher than any that the former leaders issued. Promotions are
+    numbered in increasing order by `command.era`. If the group has already recorded this era or a later one, nothing changes.
     """
     if context.group_state.format < 2:
         return Reply(refusal="invalid-request", detail="a promotion needs data format 2")

@@ -46,7 +46,10 @@ def purge(context: ApplyContext, command: Purge) -> Reply:
 
 
 def drop_attempts(context: ApplyContext, state: JobState) -> None:
-    """Delete a job's history rows without reading them. There is at most one for each version after the first."""
+    """Delete a job's history rows.
+
+    The rows are keyed by job version, from 2 up to the current version, so they can be deleted without being read.
+    """
     if state.status == SUCCEEDED and state.version <= _VERSION_PLAIN and not is_flow(state):
         return
     group, job_id = context.group, state.job_id
@@ -58,7 +61,7 @@ def drop_attempts(context: ApplyContext, state: JobState) -> None:
 
 
 def forget_finished(context: ApplyContext, done: DoneRow) -> None:
-    """Delete all rows of a finished job except its row in `done`, which the caller deletes."""
+    """Delete a finished job's state, history and related rows. The caller must delete the job's `DoneRow` itself."""
     state = done.state
     if state.status == DISCARDED:
         # This is a tombstone. The discard has already removed the history, updated the counts and emitted the event.

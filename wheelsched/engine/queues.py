@@ -37,7 +37,11 @@ def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
 
 
 def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
-    """Delete a queue's settings. This succeeds even if there are none, because a node may know a queue whose row was lost in a crash."""
+    """Delete a queue's settings row.
+
+    This succeeds even if the row does not exist. A node may still remember a queue whose row was lost in a crash, and that queue must be
+    deletable too.
+    """
     if context.group_state.format < 2:
         return _NEEDS_FORMAT_2
     context.effects.append(QueueDropped(command.tenant, command.queue))
@@ -49,10 +53,12 @@ def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
 
 
 def wipe_queue(context: ApplyContext, command: PurgeQueueRemnants) -> Reply:
-    """Delete the rows that a queue's former jobs have left in this group. The reply's `count` is the number of tombstones deleted.
+    """Delete the rows that a queue's former jobs have left in this group. There are two kinds:
 
-    Tombstones hold the idempotency keys of discarded jobs, and at most `command.limit` of them are deleted. So is the row that records, for
-    rate limiting, when the queue last started a job.
+    - Tombstones, which remember the idempotency keys of discarded jobs. At most `command.limit` are deleted.
+    - The rate limiter's record of when the queue last started a job.
+
+    The reply's `count` is the number of tombstones deleted.
     """
     if context.group_state.format < 2:
         return _NEEDS_FORMAT_2

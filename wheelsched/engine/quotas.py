@@ -24,9 +24,10 @@ def minute_of(at_ms: int) -> int:
 
 
 def count_due(context: ApplyContext, tenant: str, fire_at_ms: int, most: int) -> Reply | None:
-    """Count a job towards the tenant's quota of `most` jobs due in the minute of `fire_at_ms`, and return None.
+    """Count a job towards its tenant's quota of jobs due per minute. Call this when a job is created or rescheduled.
 
-    If that minute is already full, return a rejection whose detail is the minute. Call this when a job is created or moved.
+    `most` is the number of jobs that this group allows in the minute that contains `fire_at_ms`. Return None if the job fits. Otherwise
+    return a rejection whose `detail` is the start of that minute.
     """
     prefix, minute = _prefix(context, tenant), minute_of(fire_at_ms)
     key = prefix + keys.time_prefix(minute)

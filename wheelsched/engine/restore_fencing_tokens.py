@@ -17,12 +17,13 @@ _TOKENS_PER_MS: Final = 1_024
 
 
 def follow_clock(state: GroupState, stamp_ms: int) -> None:
-    """Raise a group's fencing token counter to a minimum that grows with `stamp_ms`, the log entry's timestamp.
+    """Raise a restored group's fencing token counter to a minimum that is proportional to `stamp_ms`, the log entry's timestamp.
 
-    This is for groups that were restored from a backup, which are recognised by a counter past `FENCING_GAP`. If one backup is restored
-    twice, both clusters start from the same counter, but the later one must issue higher tokens.
+    If one backup is restored twice, both clusters start from the same counter. Tying the counter to the time makes the later cluster issue
+    higher tokens. The caller recognises a restored group by its counter, which is at least `FENCING_GAP`.
 
-    The time comes from the log because nodes are restored separately, and all replicas must still compute the same minimum.
+    The minimum cannot be set during the restore itself. Nodes are restored separately, so they would read different times, whereas the log
+    gives every replica the same time.
     """
     if state.format >= 2:
         state.fencing = max(state.fencing, stamp_ms * _TOKENS_PER_MS)

@@ -57,7 +57,11 @@ def _put_tenant(context: ApplyContext, tenant: str, row: TenantRow) -> None:
 
 
 def create_token(context: ApplyContext, command: CreateToken) -> Reply:
-    """Store a new token. Tokens are 256 random bits, so a known digest means that the command is a retry, which changes nothing."""
+    """Store a new API token.
+
+    If a token with this digest already exists, nothing changes. Tokens are 256 random bits and do not collide, so the command must be a
+    retry.
+    """
     tenant, now_ms = command.tenant, context.stamp_ms
     if _token(context, tenant, command.digest) is not None:
         return Reply(replayed=True)

@@ -11,10 +11,12 @@ import msgspec
 
 
 def used_fields(row: msgspec.Struct, last_released: str) -> tuple[object, ...]:
-    """Return the row's field values for encoding, without the trailing ones that are new and still have their defaults.
+    """Return the row's field values to encode, leaving out new fields at the end that still have their defaults.
 
-    `last_released` names the last field that is always written. The fields after it are the new ones, and each needs an immutable default,
-    such as a number, a string or a tuple.
+    A row that uses no new field thus encodes to the same bytes as in the previous release.
+
+    `last_released` names the last field that is always written. Every field after it counts as new, and needs an immutable default such as
+    a number, a string or a tuple.
     """
     values, defaults = msgspec.structs.astuple(row), row.__struct_defaults__
     released_count, unused_count = row.__struct_fields__.index(last_released) + 1, 0

@@ -21,10 +21,11 @@ _LAST: Final = (1 << 64) - 1
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Identifies who makes a change, and with which request.
+    """Who made a change and with which request, as recorded in the audit log.
 
-    `token_id`: empty if the token comes from a file or there is no token.
-    `action`: empty if no audit row is wanted, because the cluster made the change itself or one row covers many commands.
+    `token_id`: the caller's API token. Empty if the token comes from a file, or if there is no token.
+    `action`: what the request did. If it is empty, the command writes no audit row. That is for changes that the cluster makes by itself,
+    and for requests that write one audit row for many commands.
     `number`: distinguishes requests in the same millisecond.
     """
 

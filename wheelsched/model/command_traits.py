@@ -31,15 +31,17 @@ class MakesJobDue(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """What the layers between the API and the state machine need to know about one kind of command.
+    """The properties of one kind of command that decide how it is routed, queued and batched.
 
     `repeat`: whether the router may resend the command after a lost response.
     `due`: whether the command can make a job due.
-    `one_job`: its `job_id` names the one existing row that it reads or changes.
-    `needs_lease`: the leader issues it from its own clock and memory, so it is accepted only while the leader lease is valid.
-    `new_work`: it adds jobs or schedules, so it is rejected before other commands when the node is overloaded.
-    `constant_work`: it touches a few rows whatever the state is. `scheduler/entry_budget.py` must weigh every other command, and needs
-    no addition for one that has `one_job`.
+    `one_job`: the command reads or changes one existing job, which its `job_id` names.
+    `needs_lease`: the command is based on the leader's own clock and memory, so it is accepted only while the leader lease is valid.
+    `new_work`: the command adds jobs or schedules. An overloaded node rejects such commands first.
+    `constant_work`: the command touches only a few rows, whatever the state is.
+
+    `scheduler/entry_budget.py` estimates the work of every command without `constant_work`. It handles `one_job` commands automatically,
+    but any other must be added there.
     """
 
     repeat: RepeatSafety

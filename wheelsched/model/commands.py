@@ -44,7 +44,10 @@ class Create(Command, frozen=True, tag="c"):
 
 
 class CreateFlow(Create, frozen=True, tag="flow"):
-    """Create a job whose spec has a task graph. It is a separate command so that the compiled fast path ignores it."""
+    """Create a flow, which is a job that consists of a graph of tasks.
+
+    This is a separate command from `Create` so that the compiled fast path, which handles only plain jobs, ignores it.
+    """
 
     width: int = 1  # the number of tasks that start immediately
 
@@ -102,9 +105,10 @@ class Cancel(Command, frozen=True, tag="x"):
 
 
 class Fire(Command, frozen=True, tag="f"):
-    """Advance the watermark to `up_to_ms`, but not past the log entry's timestamp, and fire the jobs in `held`.
+    """Advance the watermark to `up_to_ms`, but not past the log entry's timestamp.
 
-    A held job is one that the watermark does not fire, so a command must list it. One command lists at most 100.
+    Also fire each job listed in `held`. These are "held" jobs, which ignore the watermark and must be fired individually. One command lists
+    at most 100 of them.
     """
 
     up_to_ms: int
@@ -121,7 +125,10 @@ class Claim(Command, frozen=True, tag="l"):
 
 
 class ClaimCreated(Command, frozen=True, tag="new"):
-    """Lease jobs that earlier commands of the same log entry create in one queue, if they are due. This command needs format 2."""
+    """Lease jobs to a worker in the same log entry that creates them. This command needs format 2.
+
+    A listed job is leased only if an earlier command of the entry created it in `queue`, and it is due.
+    """
 
     job_ids: list[bytes]
     tenant: str
@@ -149,7 +156,10 @@ class Complete(Command, frozen=True, tag="d"):
 
 
 class Extend(Command, frozen=True, tag="e"):
-    """Change the length of a lease. A heartbeat is logged only if it asks for a length other than the stored one."""
+    """Change the length of a job's lease.
+
+    Most heartbeats renew a lease only in the leader's memory. A heartbeat becomes this command only if it asks for a different length.
+    """
 
     job_id: bytes
     attempt: int
@@ -205,7 +215,10 @@ class Discard(Command, frozen=True, tag="w"):
 
 
 class StoreBulkResponse(Command, frozen=True, tag="k"):
-    """Record the start of a bulk request that has an idempotency key (if `answer` is empty), or store its response."""
+    """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.
+
+    If `answer` is empty, only record that the request has started.
+    """
 
     job_id: bytes  # derived from the idempotency key; see `ids.keyed_call_id`
     tenant: str
@@ -240,7 +253,10 @@ class Purge(Command, frozen=True, tag="p"):
 
 
 class PutQueue(Command, frozen=True, tag="q"):
-    """Set a queue's settings (meta group). `settings` is an encoded `QueueSettings`, or empty to only register the queue."""
+    """Set a queue's settings. This command goes to the meta group.
+
+    `settings` is an encoded `QueueSettings`. If it is empty, the queue is only registered.
+    """
 
     tenant: str
     queue: str
@@ -249,7 +265,7 @@ class PutQueue(Command, frozen=True, tag="q"):
 
 
 class PauseQueue(Command, frozen=True, tag="z"):
-    """Pause or resume a queue (meta group)."""
+    """Pause or resume a queue. This command goes to the meta group."""
 
     tenant: str
     queue: str
@@ -259,7 +275,7 @@ class PauseQueue(Command, frozen=True, tag="z"):
 
 
 class DropQueue(Command, frozen=True, tag="-queue"):
-    """Delete a queue's settings (meta group, from format 2 on). Jobs are not affected."""
+    """Delete a queue's settings, without affecting its jobs. This command goes to the meta group, and needs format 2."""
 
     tenant: str
     queue: str
@@ -269,7 +285,8 @@ class DropQueue(Command, frozen=True, tag="-queue"):
 class PurgeQueueRemnants(Command, frozen=True, tag="wipe-queue"):
     """Delete the rows that a queue's former jobs have left in one data group. This command needs format 2.
 
-    Those are up to `limit` tombstones of discarded jobs, and the row that records when the queue last started a job.
+    It deletes up to `limit` tombstones, which remember the idempotency keys of discarded jobs. It also deletes the rate limiter's record of
+    when the queue last started a job.
     """
 
     tenant: str
@@ -339,7 +356,10 @@ class ProcessOccurrence(Command, frozen=True, tag="O"):
 
 
 class DecideOccurrenceEarly(Command, frozen=True, tag="ahead"):
-    """Decide ahead of its time that a schedule's occurrence at `at_ms` will run, and create the job for the one after it (format 2)."""
+    """Turn a schedule's occurrence at `at_ms` into an ordinary waiting job shortly before it is due. This command needs format 2.
+
+    It also creates the job for the following occurrence, `next`. Doing this early saves work at the due time.
+    """
 
     tenant: str
     name: str
@@ -379,9 +399,13 @@ class StartRun(Command, frozen=True, tag="M"):
 
 
 class Backfill(Command, frozen=True, tag="B"):
-    """Create a schedule's runs for up to 100 given occurrences, except those that already have a job.
+    """Create runs of a schedule for up to 100 given occurrences. Occurrences that already have a job are left alone.
 
-    Each of `instants` is (the occurrence's time, the start of the interval that it covers, its local time if a clock change skipped it).
+    Each item of `instants` is a tuple of:
+
+    - The occurrence's time.
+    - The start of the period that the run is meant to process.
+    - The intended local time if a daylight saving or other clock change skipped that time, and otherwise an empty string.
     """
 
     tenant: str
@@ -392,10 +416,11 @@ class Backfill(Command, frozen=True, tag="B"):
 
 
 class ChangeMembers(Command, frozen=True, tag="A"):
-    """Change the cluster's members and the placement of its groups, atomically (meta group).
+    """Atomically change the cluster's members and the nodes that hold each group's replicas. This command goes to the meta group.
 
     `if_version`: the version that the membership must have for the change to apply. Version 0 initialises a new cluster.
-    `era`: set by a planned failover to the standby nodes, and stored if it is above the cluster's current era. Since format 2.
+    `era`: the sequence number of a planned failover to the standby nodes, or 0 for any other change. It is stored only if it is higher than
+    the cluster's current era. Since format 2.
     """
 
     if_version: int
@@ -427,7 +452,8 @@ class Promote(Command, frozen=True, tag="promote"):
 class RaiseFormat(Command, frozen=True, tag="format"):
     """Switch the group to a newer format of stored data.
 
-    In the meta group, `if_version` is the membership version at which every member was seen to support this format.
+    `if_version` matters only in the meta group. It is the membership version at which all members were found to support the format. If the
+    membership has changed since, the command is rejected.
     """
 
     format: int
@@ -435,15 +461,16 @@ class RaiseFormat(Command, frozen=True, tag="format"):
 
 
 class ReleaseHold(Command, frozen=True, tag="H"):
-    """Let a restored cluster that is on hold (dispatching no jobs) start dispatching (meta group)."""
+    """Let a restored cluster that is on hold (dispatching no jobs) start dispatching. This command goes to the meta group."""
 
     author: Author = NOBODY
 
 
 class PutSigningKey(Command, frozen=True, tag="signing"):
-    """Install a new key for signing a tenant's callbacks (meta group).
+    """Install a new key for signing a tenant's callbacks. This command goes to the meta group.
 
-    The old key keeps signing as well for `overlap_ms`. If that is -1, the new key is installed only if the tenant has none.
+    For the next `overlap_ms`, callbacks are signed with both the old and the new key. If `overlap_ms` is -1, the new key is installed only
+    if the tenant has no key yet.
     """
 
     tenant: str
@@ -460,7 +487,10 @@ class TrimFeed(Command, frozen=True, tag="trim"):
 
 
 class SetFeedId(Command, frozen=True, tag="feed"):
-    """Set the event feed's random id, unless it already has one (meta group). Cursors contain the id, to show which feed they belong to."""
+    """Set the event feed's random id, unless it already has one. This command goes to the meta group.
+
+    Readers' cursors contain the id, to show which feed they belong to.
+    """
 
     identity: bytes
 
@@ -468,8 +498,8 @@ class SetFeedId(Command, frozen=True, tag="feed"):
 class ReportTrouble(Command, frozen=True, tag="trouble"):
     """Record that a problem was detected in a queue or, if `trouble.until_ms` is set, that the problem has ended.
 
-    The command goes to the group that the queue's name maps to. It writes an event unless `is_event` is False, which means that nobody is
-    listening any more.
+    The command goes to the group that the queue's name maps to. It also adds an event to the tenant's event feed if `is_event` is True.
+    `is_event` is False if nobody listens for the event any more.
     """
 
     tenant: str
@@ -478,7 +508,7 @@ class ReportTrouble(Command, frozen=True, tag="trouble"):
 
 
 class PutSink(Command, frozen=True, tag="sink"):
-    """Create or replace an event sink (meta group)."""
+    """Create or replace an event sink. This command goes to the meta group."""
 
     tenant: str
     name: str
@@ -487,7 +517,7 @@ class PutSink(Command, frozen=True, tag="sink"):
 
 
 class DropSink(Command, frozen=True, tag="-sink"):
-    """Delete an event sink (meta group)."""
+    """Delete an event sink. This command goes to the meta group."""
 
     tenant: str
     name: str
@@ -506,7 +536,7 @@ class NoteSinkProgress(Command, frozen=True, tag="sent"):
 
 
 class PutTenant(Command, frozen=True, tag="tenant"):
-    """Create a tenant or change its settings (meta group)."""
+    """Create a tenant or change its settings. This command goes to the meta group."""
 
     tenant: str
     author: Author = NOBODY
@@ -514,7 +544,7 @@ class PutTenant(Command, frozen=True, tag="tenant"):
 
 
 class DropTenant(Command, frozen=True, tag="-tenant"):
-    """Mark a tenant as deleted (meta group). `WipeTenant` then removes its data."""
+    """Mark a tenant as deleted. This command goes to the meta group. `WipeTenant` commands then remove the tenant's data."""
 
     tenant: str
     author: Author = NOBODY
@@ -528,7 +558,10 @@ class WipeTenant(Command, frozen=True, tag="wipe"):
 
 
 class CreateToken(Command, frozen=True, tag="token"):
-    """Create an API token (meta group). An empty `tenant` makes it a cluster token, and `expires_at_ms` 0 means no expiry."""
+    """Create an API token. This command goes to the meta group.
+
+    If `tenant` is empty, the token belongs to the cluster rather than to a tenant. If `expires_at_ms` is 0, it never expires.
+    """
 
     tenant: str
     digest: bytes  # the token's SHA-256; the token itself never enters the log
@@ -540,9 +573,10 @@ class CreateToken(Command, frozen=True, tag="token"):
 
 
 class RotateToken(Command, frozen=True, tag="rotate"):
-    """Replace the token `old` with the token `digest` (meta group). The old token stays valid for `overlap_ms`.
+    """Replace an API token with a new one. This command goes to the meta group.
 
-    If `expires_at_ms` is -1, the new token gets the lifetime that the old one was created with.
+    `old` and `digest` are the SHA-256 digests of the old and the new token. The old token stays valid for `overlap_ms`. If `expires_at_ms`
+    is -1, the new token gets the lifetime that the old token was created with.
     """
 
     tenant: str
@@ -554,7 +588,7 @@ class RotateToken(Command, frozen=True, tag="rotate"):
 
 
 class RevokeToken(Command, frozen=True, tag="revoke"):
-    """Delete an API token (meta group)."""
+    """Delete an API token. This command goes to the meta group."""
 
     tenant: str
     digest: bytes
@@ -562,7 +596,10 @@ class RevokeToken(Command, frozen=True, tag="revoke"):
 
 
 class RecordAudit(Command, frozen=True, tag="note"):
-    """Write an audit row on its own (meta group). It is for a request that makes its change through many commands, or through none."""
+    """Add a row to the audit log without changing anything else. This command goes to the meta group.
+
+    Most commands write their own audit row. This command is for a request that needs many commands, or none, to make its change.
+    """
 
     author: Author
     tenant: str
@@ -570,7 +607,7 @@ class RecordAudit(Command, frozen=True, tag="note"):
 
 
 class NoteTokensUsed(Command, frozen=True, tag="used"):
-    """Record the hour in which these tokens were last used (meta group)."""
+    """Record the hour in which these tokens were last used. This command goes to the meta group."""
 
     tokens: list[tuple[str, bytes]]  # (tenant, digest)
     hour_ms: int

@@ -16,10 +16,13 @@ from wheelsched.model.rows import JobState
 
 
 class JobsChanged(msgspec.Struct, frozen=True, gc=False):
-    """One or more jobs changed for the same cause. `befores` is empty if they were created, and `afters` if they were deleted.
+    """An effect which reports that one or more jobs changed for the same cause.
 
-    Specs and payloads are not included; read them from the rows. Only the compiled fast path fills `tallies`. Each tally sums up the jobs
-    that made one transition: (tenant, queue, status before, status after, priority, lane, count, bytes added).
+    `befores`, `afters`: the jobs' states. `befores` is empty if the jobs were created, and `afters` is empty if they were deleted.
+    `tallies`: totals for the jobs that made the same transition, each as (tenant, queue, status before, status after, priority, lane,
+    count, bytes added). Only the compiled fast path fills this field.
+
+    Specs and payloads are not included; read them from the rows.
     """
 
     cause: str  # a cause from `states.MOVES`, or one that is not a transition, such as "create", "extend" or "purge"
@@ -75,9 +78,10 @@ class MissedRunCreated(msgspec.Struct, frozen=True, gc=False):
 
 
 class OverlapCancelDeferred(msgspec.Struct, frozen=True, gc=False):
-    """A cancellation was deferred, and the leader must now propose `command`.
+    """An effect that asks the leader to propose the cancellation `command` in a later log entry.
 
-    The policy `overlap: replace` cancels a schedule's earlier runs. It defers some of them to limit the work of one command.
+    The policy `overlap: replace` cancels a schedule's earlier runs when a new run starts. Some of those cancellations are deferred in this
+    way, to limit the work done by one command.
     """
 
     command: Cancel

@@ -47,10 +47,11 @@ class TroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class FeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A row of the event feed: either a batch of job events, or one event about a problem in a queue (`trouble`).
+    """A row of the event feed. It holds either a batch of job events, or one event about a problem in a queue (`trouble`).
 
-    Each element of `states` is one event, and holds the job's state after the change. `records` maps an index in `states` to the history
-    row with that event's details. Creates, claims and plain successes have none, because the state says everything.
+    `states`: one item per job event, which is the job's state after the change.
+    `records`: the history row with an event's details, by the event's index in `states`. Creates, claims and plain successes have no
+    history row, because the job's state describes them fully.
     """
 
     states: list[JobState]

@@ -40,7 +40,10 @@ class FlowTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TaskState(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The progress of one task. It outlives the task's job, which is purged according to its own queue's retention."""
+    """The progress of one task of a flow.
+
+    The flow keeps this record even after the task's job is purged, which happens according to the retention of the task's own queue.
+    """
 
     status: int = BLOCKED
     job_id: bytes = b""  # the task's most recent job
@@ -80,7 +83,7 @@ def encode_graph(tasks: Sequence[FlowTask]) -> bytes:
 
 @lru_cache(maxsize=64)
 def decode_graph(graph: bytes) -> Graph:
-    """Decode `JobSpec.graph`. The cache is small because one graph can be 256 KiB."""
+    """Decode a flow's task graph from `JobSpec.graph`. Only a few results are cached, because one graph can be 256 KiB."""
     return Graph(_decode_tasks(graph))
 
 
@@ -119,7 +122,10 @@ def is_flow(state: JobState) -> bool:
 
 
 def awaits_slot(state: JobState) -> bool:
-    """Return whether a job is a flow that waits for its schedule's `max_concurrency`, or that ran before and waits to run again."""
+    """Return whether a job is a flow that is already due, but is waiting for its turn to run.
+
+    That is a flow that its schedule's `max_concurrency` holds back, or a flow that ran before and waits to run again.
+    """
     if state.run is None or state.status != Status.SCHEDULED:
         return False
     return state.run.flow == FLOW_PARKED or (state.run.flow == FLOW_IDLE and state.first_started_at_ms > 0)

@@ -22,12 +22,15 @@ def is_short_lived(fingerprint: bytes) -> bool:
 def is_same_request(fingerprint: bytes, other: bytes) -> bool:
     """Return whether two fingerprints (hashes of a request body) match.
 
-    A trailing `SHORT_LIVED_MARK`, which says that the idempotency key is kept only briefly, is ignored. It is added only from format 2 on,
-    and the cluster may switch formats between a request and its retry.
+    A fingerprint may end in `SHORT_LIVED_MARK`, which says that its idempotency key is kept only briefly. The comparison ignores this mark.
+    Only data format 2 adds it, so a request and its retry differ in the mark if the cluster switched formats in between.
     """
     return fingerprint[:_DIGEST_BYTES] == other[:_DIGEST_BYTES]
 
 
 def kept_until_ms(job: JobState) -> int:
-    """Return until when a finished or discarded job must be kept for its idempotency key, whatever its queue's retention."""
+    """Return the earliest time at which a finished or discarded job may be purged.
+
+    Until then its idempotency key must be remembered, even if its queue's retention is shorter.
+    """
     return job.created_at_ms + KEEP_RETRY_KEYED_MS if is_short_lived(job.fingerprint) else job.keep_until_ms

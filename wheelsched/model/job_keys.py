@@ -39,9 +39,12 @@ SECTION_COUNT: Final = 7
 
 
 class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
-    """The summary of the unfinished jobs that share one job key: which is the newest, and how many are leased.
+    """A summary of the unfinished jobs that share one job key.
 
-    The key's index has several sorted lists of these jobs ("sections"). `counts` has the length of each, and `firsts` its first position.
+    `newest`: the id of the newest job.
+    `leased`: how many of the jobs are leased.
+    `counts`, `firsts`: the length and the first sort key of each "section". A section is one of the sorted lists in which the index keeps
+    the key's jobs, such as the jobs of one priority that wait for a retry.
     """
 
     newest: bytes = b""  # job id
@@ -62,10 +65,13 @@ class JobKeyLinks(msgspec.Struct, array_like=True, gc=False):
 
 
 def entries_of(state: JobState | None) -> dict[int, bytes]:
-    """Return the entries that a job should have in its job key's index, as {section: sort key}. A finished job or None has none.
+    """Return the entries that a job should have in its job key's index, as {section: sort key}.
 
-    A section is a sorted list of the key's jobs. One has all unfinished jobs. For each priority, one has the jobs that wait for a first
-    attempt, and one those that wait for a retry.
+    A section is a sorted list of jobs with the same job key. Every unfinished job is in the section `UNFINISHED`. A waiting job is also in
+    a section for its priority: `FRESH + priority` before its first attempt, or `RETRIES + priority` before a retry. The exception is a job
+    marked `held`, which the watermark does not fire.
+
+    The result is empty if the job has finished or `state` is None.
     """
     if state is None or state.status > Status.CANCEL_REQUESTED:
         return {}

@@ -162,9 +162,10 @@ def parse_schedule_key(key: bytes) -> tuple[str, str]:
 
 
 def run_key(group: int, schedule_id: bytes, fire_at_ms: int, instant_ms: int, job_id: bytes) -> bytes:
-    """Return the key that lists a run under its schedule.
+    """Return the key of a run's entry in its schedule's list of runs.
 
-    Runs sort by `fire_at_ms`, then by their occurrence's time `instant_ms`, because a catch-up fires many missed occurrences at once.
+    Runs sort by `fire_at_ms`, and then by `instant_ms`, the time of their occurrence. The second time is needed because missed occurrences
+    that are caught up together all have the same `fire_at_ms`.
     """
     return _RUN.pack(group, b"r", schedule_id, fire_at_ms, instant_ms, job_id)
 

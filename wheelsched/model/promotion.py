@@ -16,11 +16,13 @@ TERMS_PER_ERA: Final = 1_000_000_000
 
 
 class Seal(msgspec.Struct, array_like=True, frozen=True):
-    """A node's durable promise to take part in a forced promotion, and to accept nothing more from the nodes that do not.
+    """A standby node's durable promise to take part in a forced promotion, in which standby nodes take over the cluster.
 
-    `era`: the number of the promotion, which is higher than that of any earlier one.
+    The node also promises to accept nothing more from any node that does not take part.
+
+    `era`: the number of the promotion, which is higher than that of any earlier promotion.
     `nodes`: the raft ids of the standby nodes that take part, in ascending order.
-    `left_out`: the names of the standby nodes that do not, by raft id.
+    `left_out`: the names of the standby nodes that do not take part, by raft id.
     `old_side`: the names of all other members, by raft id.
     `hold`: no job starts after the promotion until an operator releases the cluster.
     """
@@ -41,10 +43,10 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
         return self.old_side | self.left_out
 
     def may_replace(self, earlier: Seal) -> bool:
-        """Return whether a node that has already made the promise `earlier` may accept this one instead.
+        """Return whether a node may replace its existing promise, `earlier`, with this promise.
 
-        A later promotion (a higher `era`) always may replace it. A seal of the same promotion must not let an excluded node back in, or
-        lift `hold`.
+        A promise for a later promotion (a higher `era`) is always allowed, and a promise for an earlier promotion never is. Within the same
+        promotion, the new promise may only be stricter: it must not add a node, readmit an excluded node or clear `hold`.
         """
         if self.era != earlier.era:
             return self.era > earlier.era

@@ -49,17 +49,17 @@ def timer_flags(queue_number: int, priority: int, kind: int, callback: bool = Fa
 
 
 def ready_index_of_flags(flags: int) -> int:
-    """Return the index of the ready queue for a job, given its timer's flags.
+    """Return which of its queue's in-memory ready queues a job belongs in, as an index, given the flags of the job's timer.
 
-    Each job queue has one ready queue per priority for ordinary jobs, and another per priority for callbacks.
+    A queue has one ready queue per priority for jobs that workers claim, and one more per priority for HTTP callbacks.
     """
     return (flags >> 3 & 3) + (CALLBACK_INDEX_BASE if flags >= CALLBACK else 0)
 
 
 def ready_index_of(state: JobState) -> int:
-    """Return the index of the ready queue for a QUEUED job.
+    """Return which of its queue's in-memory ready queues a QUEUED job belongs in, as an index.
 
-    Each job queue has one ready queue per priority for ordinary jobs, and another per priority for callbacks.
+    A queue has one ready queue per priority for jobs that workers claim, and one more per priority for HTTP callbacks.
     """
     return state.priority + (CALLBACK_INDEX_BASE if state.callback else 0)
 
@@ -226,7 +226,10 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def strict_burst(self) -> float:
-        """How many jobs may start at once if the queue has a strict rate limit (one with a `rate_burst`), or 0 if it has none."""
+        """The most jobs that may start at once under the queue's strict rate limit, or 0 if it has no strict rate limit.
+
+        A rate limit is strict if `rate_burst` is set.
+        """
         if self.rate_burst < 0 or self.rate_per_s <= 0:
             return 0
         return self.rate_burst or max(self.rate_per_s, 1.0)
@@ -419,7 +422,10 @@ def decode_index(row: bytes) -> tuple[int, int, int]:
 
 
 def idempotency_instant_ms(state: JobState) -> int:
-    """Return the time that is part of the idempotency key given to workers: the job's first `fire_at`, even after retries and redrives."""
+    """Return the timestamp to put in the idempotency key that workers receive.
+
+    It is the job's original `fire_at`, so the key stays the same across retries and redrives.
+    """
     return state.key_at_ms or state.fire_at_ms
 
 

@@ -33,9 +33,11 @@ class MissedRunPolicy(IntEnum):
 
 
 class RunPhase(IntEnum):
-    """The stage of a schedule's run: still waiting (NEXT, SET, BUFFERED) or already fired (FREE, COUNTED).
+    """The stage of a schedule's run, which says whether the overlap policy has let it through yet.
 
-    A waiting run is marked `held`: the watermark does not fire it, so that a command can apply the overlap policy first.
+    NEXT, SET and BUFFERED runs are still waiting. They are marked `held`, which keeps the watermark from firing them, so that a command can
+    apply the overlap policy first. FREE and COUNTED runs have been let through. The schedule tracks a COUNTED run until it ends, and does
+    not track a FREE run.
     """
 
     NEXT = 1  # the schedule's one next occurrence; a command that removes it must carry its successor
@@ -141,9 +143,10 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class EarlyDecidedRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A schedule's occurrence that was turned into an ordinary waiting job shortly before it was due ("decided ahead").
+    """A record of a schedule's occurrence that was turned into an ordinary waiting job shortly before it was due ("decided ahead").
 
-    `decided_ms` and `covered_ms` are the earlier values of those fields of `Course`, kept so that the decision can be undone.
+    `decided_ms` and `covered_ms` save the values that the schedule's progress row (`Course`) had before, so that the decision can be
+    undone.
     """
 
     job_id: bytes
@@ -183,9 +186,10 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     ahead: EarlyDecidedRun | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
 
     def note_time(self, now_ms: int) -> bool:
-        """If the run in `ahead`, which was decided before its time, is due by `now_ms`, record it as the last run and clear `ahead`.
+        """Update the schedule's progress for the passage of time up to `now_ms`, and return whether anything changed.
 
-        Return whether anything changed.
+        This affects only `ahead`, a run that was turned into an ordinary waiting job before it was due. If that run is now due, it is
+        recorded as the last run and `ahead` is cleared.
         """
         if self.ahead is None or self.ahead.fire_at_ms > now_ms:
             return False
@@ -193,9 +197,10 @@ class Course(msgspec.Struct, array_like=True, gc=False):
         return True
 
     def as_shown(self, now_ms: int) -> Course:
-        """Return a copy of the progress as clients see it at `now_ms`.
+        """Return a copy of the schedule's progress as clients should see it at `now_ms`.
 
-        Clients do not see that a run was decided before its time (`ahead`): it remains their next occurrence until it is due.
+        A run may be turned into an ordinary waiting job before it is due (`ahead`). The copy hides this optimisation, and shows that run as
+        the next occurrence until it is due.
         """
         shown = msgspec.structs.replace(self)
         shown.note_time(now_ms)
@@ -203,7 +208,10 @@ class Course(msgspec.Struct, array_like=True, gc=False):
         return shown
 
     def rewind(self) -> None:
-        """Make the run in `ahead`, which was decided before its time, the next occurrence again. Do nothing if there is no such run."""
+        """Make the run in `ahead` the schedule's next occurrence again. Do nothing if `ahead` is None.
+
+        `ahead` is a run that was turned into an ordinary waiting job before it was due. Only this row changes, not the run's job.
+        """
         if (ahead := self.ahead) is not None:
             self.next_at_ms, self.next_fire_at_ms, self.next_job = ahead.at_ms, ahead.fire_at_ms, ahead.job_id
             self.decided_ms, self.covered_ms, self.ahead = ahead.decided_ms, ahead.covered_ms, None
@@ -245,10 +253,10 @@ def same_definition(one: Definition, other: Definition) -> bool:
 
 
 def same_timing(one: Definition, other: Definition) -> bool:
-    """Return whether two definitions have the same pattern of occurrences.
+    """Return whether two schedule definitions have the same cron expression or interval, time zone, anchor, start and end.
 
-    Jitter, windows and skipped days are ignored. Otherwise, editing them would lose an occurrence whose time has passed but whose start is
-    still delayed by jitter.
+    Jitter, start windows and skipped days are not compared. A change of timing drops all occurrences before now. If editing those settings
+    counted as such a change, it would drop an occurrence whose time has passed but whose start is still delayed by jitter.
     """
     return all(getattr(one, name) == getattr(other, name) for name in _TIMING)
 

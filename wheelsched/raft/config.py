@@ -27,16 +27,16 @@ class ReadMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """The timeouts, limits and options of a Raft core, with the production defaults.
+    """The timeouts, limits and options of one Raft replica. The defaults are the production values.
 
-    Sizes count payload bytes, and a limit of 0 means no limit.
+    Sizes count payload bytes. A `max_` limit of 0 means no limit, except that `max_inflight` must be at least 1.
 
     `announce_commits`: send followers an empty append after each commit. Otherwise they learn of it from the next append or heartbeat.
     `max_inflight`, `max_inflight_bytes`: the most unacknowledged appends per peer, and their total size.
     `max_msg_bytes`: the most bytes in one append.
     `max_uncommitted`: proposals are dropped while this many bytes are uncommitted.
     `max_apply_batch`: the most committed entries in one `Ready`.
-    `cache_bytes`: how much of the applied log stays in memory. It applies only if the core has a reader for older entries.
+    `cache_bytes`: how much of the applied log stays in memory. It applies only if `Raft` has a `reader` to reload entries from disk.
     """
 
     group: int = 0

@@ -155,7 +155,10 @@ def plan(configuration: Configuration, changes: Sequence[Change], mode: ConfChan
 
 
 def simple(configuration: Configuration, changes: Sequence[Change]) -> Configuration:
-    """Change any learners and at most one voter in a single step, so that old and new majorities overlap (thesis 4.1)."""
+    """Return the configuration after a single-step membership change, one that does not use joint consensus (thesis 4.1).
+
+    Any number of learners may change, but at most one voter, so that old and new majorities overlap. Otherwise raise `ChangeRefused`.
+    """
     if configuration.is_joint:
         raise ChangeRefused("in_joint")
     after = _change(configuration, changes)

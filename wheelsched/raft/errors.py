@@ -12,5 +12,8 @@ class RaftFault(InvariantBroken):
 
 
 def fault(name: str, **facts: object) -> NoReturn:
-    """Raise `RaftFault`. Callers test the condition themselves, because building `facts` is too slow for the hot path."""
+    """Raise `RaftFault` for the broken invariant `name`, with `facts` in its message.
+
+    Unlike an assertion, this takes no condition. The caller tests the condition, so that hot paths build `facts` only on failure.
+    """
     raise RaftFault(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))

@@ -106,7 +106,10 @@ class Leadership:
 
     @property
     def has_committed_own(self) -> bool:
-        """Whether an entry of this term is committed, so that the commit index is as high as any former leader's."""
+        """Whether this leader has committed an entry of its own term.
+
+        Only then is its commit index known to be at least as high as that of every former leader.
+        """
         return self._raft.commit >= self.first_own_index
 
     # ---- requests
@@ -159,7 +162,10 @@ class Leadership:
         self._answer_reads()
 
     def transfer(self, to: int) -> RequestVerdict:
-        """Bring a voter up to date, then tell it to campaign (thesis 3.10). Naming the leader itself cancels a transfer."""
+        """Start to transfer the leadership to the voter `to`: bring its log up to date, then tell it to campaign (thesis 3.10).
+
+        If `to` is this leader, cancel any transfer in progress and return `REFUSED`.
+        """
         if to == self._raft.node_id:
             self._end_transfer()
             return RequestVerdict.REFUSED
@@ -204,7 +210,10 @@ class Leadership:
             self._beat()
 
     def _heard_quorum(self) -> bool:
-        """Return whether a quorum has responded since the last call, in both halves of a joint configuration (thesis 6.2)."""
+        """Return whether a quorum has responded since the last call (thesis 6.2).
+
+        In a joint configuration, that takes a majority of the old voters and a majority of the new voters.
+        """
         raft = self._raft
         active = {node_id: peer.recent_active for node_id, peer in self.peers.items()}
         for node_id, peer in self.peers.items():
@@ -409,10 +418,10 @@ class Leadership:
         return True
 
     def advance_commit(self) -> bool:
-        """Commit up to the highest index that a quorum holds, and return whether the commit index moved.
+        """Advance the commit index to the highest index that a quorum holds, and return whether it moved.
 
-        That entry must be of the current term, because an older entry can be replaced even if a majority holds it (thesis 3.6.2, figure
-        3.7).
+        Nothing is committed if the entry at that index is from an earlier term. Such an entry can still be replaced, even though a majority
+        holds it (thesis 3.6.2, figure 3.7).
         """
         raft = self._raft
         conf = raft.configuration

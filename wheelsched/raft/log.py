@@ -107,10 +107,10 @@ class Log:
         return self._cached_after < index <= self.last_index
 
     def slice(self, first: int, last: int, max_bytes: int = 0) -> tuple[Entry, ...]:
-        """Return the entries from `first` to `last` inclusive. The result may end before `last`, but includes at least `first`.
+        """Return the entries from index `first` to index `last` inclusive, or only the first part of that range.
 
-        It ends early if the payloads would exceed `max_bytes` (0 means no limit). If `first` is no longer in memory, the result is only one
-        chunk of entries read from disk.
+        The result is cut short if its payloads would exceed `max_bytes` (0 means no limit). It is also cut short if `first` is no longer in
+        memory, because only one chunk is then read from disk. Unless the range is empty, the result has at least one entry.
         """
         if first > last:
             return ()
@@ -135,11 +135,13 @@ class Log:
         return entries
 
     def hint_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Find the last entry at which this log could match another log whose entry at `index` has `term`.
+        """Return (index, term) of the last entry at or before `index` whose term is at most `term`.
 
-        Return (index, term) of the last entry up to `index` whose term is at most `term`. The returned term is 0 if this log does not reach
-        back that far. Entries with higher terms cannot match, so leader and follower both skip them. Finding the last common entry then
-        takes at worst one rejected append per term, and usually just one in all (thesis 3.5).
+        The returned term is 0 if this log does not reach back that far.
+
+        This speeds up the search for the last entry that a leader and a follower share (thesis 3.5). If the other log has `term` at
+        `index`, none of its earlier entries has a higher term, so this log's entries with higher terms cannot match. Both sides skip such
+        entries. The search then takes at most one rejected append per term, and usually only one in total.
         """
         if index > self.last_index:
             index = self.last_index
@@ -196,9 +198,10 @@ class Log:
         self._run_terms.append(term)
 
     def _cut(self, first: int) -> None:
-        """Truncate the log from `first` on, and lower the durable and in-flight indexes to match.
+        """Delete the entries from index `first` on, and stop counting those indexes as durable or as being written.
 
-        Otherwise the fsync of a replaced entry would be credited to the new entry at the same index (etcd's append ABA race).
+        Otherwise, when the fsync of a deleted entry completes, the new entry at the same index would wrongly count as durable. etcd calls
+        this the append ABA race.
         """
         if first <= self._cached_after:
             fault("cut_spares_applied_entries", first=first, cached_after=self._cached_after)
@@ -244,9 +247,10 @@ class Log:
             self._drop_cached(index)
 
     def evict(self, up_to: int, max_bytes: int) -> None:
-        """If the entries in memory exceed `max_bytes`, drop the oldest until half of that size is left, but none after index `up_to`.
+        """Free memory by dropping the oldest cached entries, if the cached entries exceed `max_bytes`.
 
-        Do nothing if the log has no `reader` to load them again from disk.
+        Stop once half of `max_bytes` is left, and never drop an entry after index `up_to`. Do nothing if the log has no `reader` to load
+        the entries from disk again.
         """
         if self._reader is None or self.cached_bytes <= max_bytes:
             return

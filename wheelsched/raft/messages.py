@@ -31,7 +31,11 @@ COMMANDS: Final = EntryKind.COMMANDS  # a module constant is faster to look up t
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One log entry. The proposer computes `crc`, which travels to every disk and is checked in transit, in the store and on apply."""
+    """One entry of the Raft log.
+
+    `crc` is an end-to-end checksum. The leader computes it once, and every replica stores it. It is verified in transit, in the store and
+    when the entry is applied.
+    """
 
     index: int
     term: int
@@ -66,7 +70,8 @@ class VoteRequest(Message, tag=1, frozen=True, array_like=True, gc=False):
     """A candidate's request for a vote (RequestVote in the Raft paper).
 
     `force`: the leader ordered this election, so a voter may vote even if it has recently heard from that leader (thesis 6.4.1).
-    `commit`, `commit_term`: the sender's last committed entry. A receiver that holds it commits up to it; see `Raft._learn_commit`.
+    `commit`, `commit_term`: the index and term of the sender's last committed entry. A receiver that has this entry advances its own commit
+    index to it. A learner can thus find out that it has been promoted to voter, even while there is no leader.
     """
 
     last_index: int
@@ -87,7 +92,10 @@ class PreVoteRequest(Message, tag=2, frozen=True, array_like=True, gc=False):
 
 
 class VoteResponse(Message, tag=3, frozen=True, array_like=True, gc=False):
-    """Grants or rejects a vote. A rejection carries the sender's last committed entry, as `VoteRequest` does."""
+    """Grants or rejects a vote.
+
+    A rejection includes the index and term of the sender's last committed entry, so that the candidate can advance its commit index.
+    """
 
     reject: bool = False
     commit: int = 0
@@ -95,7 +103,10 @@ class VoteResponse(Message, tag=3, frozen=True, array_like=True, gc=False):
 
 
 class PreVoteResponse(Message, tag=4, frozen=True, array_like=True, gc=False):
-    """Grants or rejects a pre-vote. A rejection carries the sender's last committed entry, as `VoteRequest` does."""
+    """Grants or rejects a pre-vote.
+
+    A rejection includes the index and term of the sender's last committed entry, so that the requester can advance its commit index.
+    """
 
     reject: bool = False
     commit: int = 0
@@ -142,7 +153,11 @@ class HeartbeatResponse(Message, tag=8, frozen=True, array_like=True, gc=False):
 
 
 class InstallSnapshot(Message, tag=9, frozen=True, array_like=True, gc=False):
-    """Describes a snapshot of the state up to `index`. The driver transfers the data, identified by (sender, term, `snapshot_id`)."""
+    """Tells a peer to install a snapshot of the state up to `index`.
+
+    The message does not contain the snapshot's data. The driver (the code that does the I/O) transfers the data separately, and identifies
+    it by (sender, term, `snapshot_id`).
+    """
 
     index: int
     snap_term: int

@@ -154,9 +154,9 @@ class Progress:
         return True
 
     def lost(self) -> None:
-        """Forget which entries the peer holds (`match`), because the peer reported an empty log. Do nothing while sending a snapshot.
+        """Reset `match` to 0 and go back to probing, because the peer reported that its log is empty.
 
-        The report may be stale, so the next probe still starts just after the old `match`.
+        The report may be stale, so the next probe still starts just after the old `match`. Do nothing while a snapshot is being sent.
         """
         if self.state is not SNAPSHOT:
             self.next, self.match = self.match + 1, 0

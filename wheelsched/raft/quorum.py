@@ -18,10 +18,13 @@ class VoteResult(StrEnum):
 
 
 def committed_index(voters: Sequence[int], outgoing: Sequence[int], acked: Mapping[int, int]) -> int | None:
-    """Return the highest index that a majority of each voter set has acknowledged, or None if there are no voters.
+    """Return the highest index that a majority of `voters` has acknowledged, or None if there are no voters.
 
-    `outgoing` has the old voters of a joint configuration, if any. `acked` has each node's highest acknowledged index; a missing voter
-    counts as 0. Given read numbers instead of indexes, this finds the newest confirmed read. It is O(n log n) for n voters.
+    `outgoing`: the old voters of a joint configuration, if any. A majority of them must have acknowledged the index too.
+    `acked`: each node's highest acknowledged index. A voter that is missing counts as 0.
+
+    The leader also calls this with the sequence numbers of reads in place of indexes, to find the newest read that a quorum has confirmed.
+    It takes O(n log n) time for n voters.
     """
     index = _majority_index(voters, acked)
     if not outgoing:

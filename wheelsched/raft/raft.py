@@ -117,12 +117,18 @@ class Raft:
             self._campaign()
 
     def campaign(self) -> None:
-        """Start an election now, without waiting for the timeout. Do nothing if this node may not campaign, as a leader or a learner."""
+        """Start an election now, without waiting for the timeout.
+
+        Do nothing if this node may not campaign, for example because it is already the leader or is a learner.
+        """
         if self._may_campaign():
             self._campaign()
 
     def propose(self, payloads: Sequence[bytes]) -> RequestVerdict:
-        """Append one entry for each payload, or none at all. The verdict says whether they were appended, not whether they commit."""
+        """Append one log entry per payload. Either all payloads are appended, or none.
+
+        `ACCEPTED` means only that the entries were appended. They may still fail to commit.
+        """
         assert payloads, "nothing proposed"
         return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
 
@@ -134,7 +140,10 @@ class Raft:
         return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
     def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> RequestVerdict:
-        """Propose a membership change; an empty list leaves the joint configuration. Nothing is appended unless it is accepted."""
+        """Propose a membership change. An empty `changes` proposes to leave the joint configuration.
+
+        An entry is appended to the log only if the result is `ACCEPTED`.
+        """
         return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
 
     def read_index(self, ctx: object) -> RequestVerdict:
@@ -167,7 +176,10 @@ class Raft:
             self.leadership.report_snapshot(peer, ok)
 
     def learn_commit(self, index: int, term: int) -> None:
-        """Commit up to an entry that a peer has applied, if this log holds the same entry."""
+        """Advance the commit index to `index`, because a peer has applied the entry with this `index` and `term`.
+
+        Do nothing if this node is the leader, or if its log does not have that entry.
+        """
         self._learn_commit(index, term)
 
     def apply_conf(self, change: ConfChange) -> Configuration:
@@ -359,8 +371,10 @@ class Raft:
     def _keeps_promise(self) -> bool:
         """Return whether this node must ignore vote requests, because a leader may still be relying on its lease (thesis 4.2.3, 6.4.1).
 
-        A lease is safe only if voters help to elect nobody else while it lasts. So the result is True during the grace period after a
-        restart. With `check_quorum`, it is also True while this node leads, or has heard from the leader within an election timeout.
+        A leader's lease is safe only if no voter helps to elect another node while it lasts. So the result is True in these cases:
+
+        - This node has just restarted, and may have forgotten a leader that it heard from shortly before.
+        - `check_quorum` is on, and this node is the leader or has heard from the leader within an election timeout.
         """
         if self._grace:
             return True
@@ -464,10 +478,11 @@ class Raft:
             self._after.append(kind(group, self.node_id, to, self.term, True, self.commit, commit_term))
 
     def _learn_commit(self, commit: int, commit_term: int) -> None:
-        """Advance the commit index to one that a peer reports, if this log holds the same entry.
+        """Advance the commit index to `commit`, as reported by a peer, if this log has an entry with that index and `commit_term`.
 
-        This prevents a deadlock (etcd #12359). A learner that was promoted may have the longest log without knowing that its promotion is
-        committed. It then neither campaigns nor votes for a candidate with a shorter log, so nobody can be elected.
+        This prevents an election deadlock (etcd #12359). Suppose that a learner was promoted to voter, but does not know that its promotion
+        is committed. It does not campaign, because it believes that it is still a learner. If it has the longest log, it also rejects every
+        candidate, and so can keep anybody from being elected.
         """
         if commit <= self.commit or self.leadership is not None or not self.log.has(commit, commit_term):
             return

@@ -37,9 +37,10 @@ class WaitingReads:
         self.newest = number
 
     def settle_index(self, index: int) -> None:
-        """Set the read index of the reads that have none yet, because they arrived before the leader's first commit in its term.
+        """Give the read index `index` to every waiting read that has none yet.
 
-        `index` is the commit index after that commit, so it covers every write that former leaders acknowledged.
+        A read has no index if it arrived before the leader committed an entry of its own term. Call this after that first commit, with the
+        new commit index, which covers every write that former leaders acknowledged.
         """
         self._waiting = deque((number, ctx, index if old is None else old) for number, ctx, old in self._waiting)
 

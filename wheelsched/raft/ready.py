@@ -25,7 +25,11 @@ class Role(StrEnum):
 
 
 class RequestVerdict(StrEnum):
-    """The Raft core's response to a request. Only an `ACCEPTED` request had any effect."""
+    """Whether `Raft` accepted a request, such as a proposal, a read or a leadership transfer.
+
+    A request that is not `ACCEPTED` has no effect. The one exception is a transfer to the leader itself, which is `REFUSED` but cancels any
+    transfer in progress.
+    """
 
     ACCEPTED = "accepted"
     DROPPED = "dropped"  # may succeed later: a transfer is pending, a limit is reached, or the leader is not a member
@@ -46,10 +50,12 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class RestoredState:
-    """The state of a replica as read from disk. All `entries` are durable, and those after `applied` are handed out again.
+    """A replica's state as read from disk, from which `Raft` starts.
 
-    `entries` normally begin right after the log start (`snapshot_index`, `snapshot_term`). They may begin later, but no later than
-    `applied` + 1. `older_terms` then lists (first index, term) for each term of the omitted entries; see `Log`.
+    All `entries` must be durable. Those after `applied` are handed out to be applied again, once they are known to be committed.
+
+    `entries` normally begins right after the snapshot (`snapshot_index`, `snapshot_term`). It may leave out the oldest entries, but only if
+    they have been applied. `older_terms` must then list (first index, term) for each term among the entries left out.
     """
 
     configuration: Configuration
@@ -66,18 +72,18 @@ class RestoredState:
 class Ready(msgspec.Struct, frozen=True, gc=False):
     """One batch of work that `Raft` hands to its driver (the code that does the I/O): what to write, send and apply.
 
-    Several batches may be in flight, and they must be passed to `Raft.persisted` in order.
+    The driver writes `snapshot`, `entries` and `hard_state` atomically, and then passes the batch to `Raft.persisted`. Several batches may
+    be in flight, but they must be passed back in order.
 
-    The driver writes `snapshot`, `entries` and `hard_state` in one atomic batch.
-
-    `hard_state`: present if it changed, and always with entries or a snapshot.
-    `entries`: replace any stored entries from the first one's index on.
-    `snapshot`: replaces the whole log and state. Skip any `committed` entries of earlier batches that it covers, membership changes too.
+    `hard_state`: the term, vote and commit index. It is set if they changed, and whenever there are entries or a snapshot.
+    `entries`: log entries to write. They replace any stored entries at or after the index of the first.
+    `snapshot`: replaces the whole log and state. If earlier batches have `committed` entries that the snapshot covers, do not apply them,
+    even if they are membership changes.
     `now`: messages that may be sent before the write is durable.
     `after`: messages that may be sent only once the write is durable.
     `committed`: entries to apply, in order. They are already durable on this node.
-    `must_sync`: False if no peer will rely on this write. It may then be skipped, because the next write includes it.
-    `ballot`: for the core's own use. It is this node's vote for itself, as (term, role), which counts once it is durable.
+    `must_sync`: False if no peer will rely on this write. The driver may then skip the write, because the next write includes its data.
+    `ballot`: this node's vote for itself, as (term, role). `Raft` counts the vote once the batch is durable. The driver ignores this field.
     """
 
     number: int
@@ -107,11 +113,12 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """An immutable view of a Raft core.
+    """An immutable copy of one Raft replica's current state.
 
     `leader`, `vote`, `transferee`: a node id, or 0 for none.
-    `progress`: by peer id; empty unless this node is the leader.
-    `lease_void`: the leader told a node to campaign in this term, so no lease of this term may be trusted (thesis 6.4.1).
+    `progress`: each peer's replication progress, by node id. It is empty unless this node is the leader.
+    `lease_void`: True if this node must not trust a leader lease. Either it is not the leader, or it has told another node to campaign in
+    this term (thesis 6.4.1).
     """
 
     node_id: int

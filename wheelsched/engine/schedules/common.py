@@ -27,8 +27,9 @@ def load_definition(context: ApplyContext, tenant: str, name: str) -> Definition
 def load_course(context: ApplyContext, definition: Definition) -> Course:
     """Return a schedule's progress row (`Course`), brought up to date.
 
-    A run that was decided before its time (`course.ahead`) fires without a command that could update the row. So if such a run has become
-    due, this function records it as the schedule's last run and clears `ahead`.
+    The row can be out of date if a run was turned into an ordinary waiting job before it was due (`course.ahead`). The watermark fires such
+    a run, so no command updates the row at that moment. If the run has since become due, this function records it as the schedule's last
+    run and clears `ahead`.
     """
     course = context.txn.course(definition.tenant, definition.name)
     if course is None:
@@ -73,9 +74,9 @@ def schedule_not_found(name: str) -> Reply:
 
 
 def is_already_created(context: ApplyContext, schedule_id: bytes, following: NextOccurrence, *, besides: bytes = b"") -> bool:
-    """Return whether the schedule's occurrence `following` already has a job, ignoring the job with the id `besides`.
+    """Return whether a job already exists for the schedule's occurrence `following`. The job with the id `besides` does not count.
 
-    That can happen after a backfill, or if the clock was set back.
+    An upcoming occurrence can already have a job after a backfill, or if the clock was set back.
     """
     is_other = following.at_ms != -1 and occurrence_id(schedule_id, following.at_ms) != besides
     return is_other and has_job(context, schedule_id, following.at_ms)

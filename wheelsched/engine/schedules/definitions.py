@@ -131,7 +131,10 @@ def _store(context: ApplyContext, definition: Definition, course: Course, follow
 
 
 def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
-    """Delete a schedule. Runs that have fired continue, and runs that a user set to a specific time still fire then."""
+    """Delete a schedule.
+
+    Runs that have already fired continue. Runs that a user scheduled for a specific time still fire at that time.
+    """
     definition = load_definition(context, command.tenant, command.name)
     if definition is None:
         return schedule_not_found(command.name)
@@ -190,10 +193,12 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
 
 
 def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> None:
-    """Mark a schedule's occurrences up to now as handled (`course.decided_ms`), so that they are not later treated as missed.
+    """Advance `course.decided_ms` to now, so that the schedule's earlier occurrences are not later treated as missed.
 
-    `waiting_ms` is the time of an occurrence that is still waiting to start, or -1 for none. The mark stops just before it. The mark never
-    moves back, so occurrences that were run or cancelled ahead of time do not come up again.
+    `decided_ms` is the time up to which all occurrences count as handled. It never moves back, so an occurrence that was run or cancelled
+    ahead of its time does not come up again.
+
+    `waiting_ms` is the time of an occurrence that has yet to start, or -1 for none. `decided_ms` is not advanced as far as that time.
     """
     until_ms = context.stamp_ms if waiting_ms == -1 else min(context.stamp_ms, waiting_ms - 1)
     course.decided_ms = max(course.decided_ms, until_ms)

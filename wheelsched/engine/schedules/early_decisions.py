@@ -22,10 +22,12 @@ from wheelsched.model.states import Lane
 
 
 def may_decide_ahead(definition: Definition, state: JobState) -> bool:
-    """Return whether a schedule's next occurrence, whose job is `state`, may be turned into an ordinary waiting job before it is due.
+    """Return whether a schedule's next occurrence may be turned into an ordinary waiting job before it is due. `state` is its job.
 
-    That requires the occurrence to be certain to run: no overlap policy, missed-run policy, deadline or shadow mode may be able to skip it,
-    and it must not be a flow. A job with a start window does not qualify either, because nobody expects it at an exact time.
+    The occurrence must be certain to run. So the schedule must allow overlap, must not skip missed runs and must not be in shadow mode (a
+    dry run). Neither the schedule nor the job may have a start deadline.
+
+    Flows never qualify. Nor do jobs with a start window, because nobody expects them at an exact time.
     """
     return (
         definition.overlap == ALLOW
@@ -39,9 +41,10 @@ def may_decide_ahead(definition: Definition, state: JobState) -> bool:
 
 
 def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply:
-    """Turn a schedule's next occurrence into an ordinary waiting job before it is due, and insert the occurrence after it.
+    """Turn a schedule's next occurrence into an ordinary waiting job before it is due, and create the job for the occurrence after it.
 
-    If the command is rejected, the occurrence is decided at its time as usual.
+    The watermark then fires the job, which saves work at the due time. If this command is rejected, the occurrence is simply processed when
+    it comes due.
     """
     if context.group_state.format < 2:
         return Reply(OUTDATED)
@@ -63,11 +66,10 @@ def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply
 
 
 def _is_up_to_date(context: ApplyContext, course: Course, command: DecideOccurrenceEarly) -> bool:
-    """Return whether a `DecideOccurrenceEarly` command still fits the schedule's progress (`course`), which may have changed since it was
-    proposed.
+    """Return whether a command to decide an occurrence early is still valid. The schedule may have changed since it was proposed.
 
-    The command must name the schedule's next occurrence, that occurrence must not be due yet, and `undo_ahead` must be able to reverse the
-    decision.
+    The command must name the schedule's next occurrence according to `course`, the schedule's progress. That occurrence must not be due
+    yet. It must also be possible to undo the decision later.
     """
     return (
         course.ahead is None
@@ -82,10 +84,10 @@ def _is_up_to_date(context: ApplyContext, course: Course, command: DecideOccurre
 
 
 def undo_ahead(context: ApplyContext, definition: Definition, course: Course) -> bool:
-    """Reverse `decide_ahead`, which turned a schedule's next occurrence into an ordinary waiting job before it was due.
+    """Undo the early decision that turned a schedule's next occurrence into an ordinary waiting job before it was due.
 
-    That job becomes the schedule's next occurrence again, and the job for the occurrence after it is deleted. Return False, and change
-    nothing, if the schedule has no such job that is still waiting for its time.
+    That job becomes the schedule's next occurrence again, and the job for the occurrence after it is deleted. Return True if a decision was
+    undone, or False if the schedule had none to undo.
     """
     if course.ahead is None:
         return False
@@ -97,7 +99,10 @@ def undo_ahead(context: ApplyContext, definition: Definition, course: Course) ->
 
 
 def is_ahead(context: ApplyContext, state: JobState) -> bool:
-    """Return whether a job is a schedule's run that is not due yet, but that `decide_ahead` has already made an ordinary waiting job."""
+    """Return whether a job is a schedule's run that was decided early and is not due yet.
+
+    To decide a run early is to turn it into an ordinary waiting job, which the watermark fires (see `decide_ahead`).
+    """
     run = state.run
     if run is None or not run.schedule_id or run.phase != FREE or state.fire_at_ms <= context.stamp_ms:
         return False
@@ -106,12 +111,13 @@ def is_ahead(context: ApplyContext, state: JobState) -> bool:
 
 
 def detach_ahead(context: ApplyContext, before: JobState, phase: int) -> JobState:
-    """Prepare for a user's change to a run that `decide_ahead` has already made an ordinary waiting job. Return the run's new state.
+    """Put a run that was decided early back under its schedule's control, because a user is about to change it. Return its new state.
 
-    `phase` is `RunPhase.SET` if the run will be moved or run now, and `RunPhase.NEXT` if it will be cancelled.
+    A run that was decided early became an ordinary waiting job before it was due. Pass `RunPhase.SET` as `phase` if the run will be
+    rescheduled or run now, and `RunPhase.NEXT` if it will be cancelled.
 
-    The schedule ends up as if the run had never been decided early. The job for the following occurrence stays. After a cancellation, that
-    job also covers the cancelled run's time interval.
+    After the user's change, the schedule is in the same state as if the run had never been decided early. The job for the following
+    occurrence stays. If the run is cancelled, that job takes over its data interval (the period that it was meant to process).
     """
     definition, course = schedule_of_run(context, before)
     assert definition is not None and course is not None and course.ahead is not None

@@ -112,9 +112,10 @@ def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: 
 
 
 def move(context: ApplyContext, before: JobState, successor: Successor | None) -> Run | None:
-    """Prepare a schedule's run to be moved to another time. The overlap policy is applied when that time comes.
+    """Prepare to reschedule `before`, a run of a schedule. Return the `Run` to store in the job's state.
 
-    Return the job's new `Run`, or None if `successor` (the following occurrence) was computed from an outdated state of the schedule.
+    The overlap policy is applied when the new time comes. If the run was the schedule's next occurrence, a job is created for `successor`,
+    the occurrence after it. Return None if the schedule has changed since the leader computed `successor`.
     """
     run = before.run
     assert run is not None
@@ -129,10 +130,12 @@ def move(context: ApplyContext, before: JobState, successor: Successor | None) -
 
 
 def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
-    """Make a schedule stop tracking its waiting run `before`, which is about to be cancelled or moved. Do nothing for other jobs.
+    """Make a schedule stop tracking its waiting run `before`, which is about to be cancelled or rescheduled.
 
-    If the run was the schedule's next occurrence, create the job for the following one, which the leader has computed as `successor`.
-    Return False, and change nothing, if the schedule has changed since that computation.
+    If the run was the schedule's next occurrence, create the job for `successor`, the occurrence after it. If the schedule has changed
+    since the leader computed `successor`, change nothing and return False.
+
+    Return True in every other case, including for a job that is not a schedule's waiting run.
     """
     run = before.run
     if run is None or run.phase not in (NEXT, BUFFERED):

@@ -12,9 +12,10 @@ from wheelsched.model.schedules import Course, Definition, NextOccurrence, Run, 
 
 
 def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextOccurrence, *, earliest_ms: int = 0) -> None:
-    """Create the job for the schedule's next occurrence, `following`, unless none is left. The job is due no earlier than `earliest_ms`.
+    """Create the job for a schedule's next occurrence, `following`. The job is due no earlier than `earliest_ms`.
 
-    The schedule must not have such a job already.
+    No job is created if the schedule has run out of occurrences (`following.at_ms` is -1). The schedule must not already have a job for its
+    next occurrence.
     """
     assert course.next_at_ms == -1
     context.txn.put_course(definition.tenant, definition.name, course)
@@ -34,11 +35,13 @@ def insert_next(context: ApplyContext, definition: Definition, course: Course, f
 
 
 def insert_successor(context: ApplyContext, definition: Definition, course: Course, before: JobState, following: NextOccurrence) -> None:
-    """Create the job for the occurrence `following`, which comes after the run `before`.
+    """Create the job for a schedule's occurrence `following`, which comes after the run `before`.
 
-    The new job is due no earlier than `before` was, or than now if that is sooner. This matters if their start windows overlap: the time
-    chosen for the new job may have passed while `before` was waiting, which must not make the new job count as late. A delay in processing
-    `before` still counts.
+    The new job's due time has a lower bound: the due time of `before`, or now if that is earlier.
+
+    The bound matters if the start windows of the two runs overlap. The time picked for the new job may then lie before the due time of
+    `before`, and without the bound the new job would count as late from the start. Any delay in processing `before` after it came due does
+    count as lateness.
     """
     earliest_ms = min(before.fire_at_ms, context.stamp_ms) if context.group_state.format >= 2 else 0
     insert_next(context, definition, course, following, earliest_ms=earliest_ms)
@@ -63,10 +66,11 @@ def is_valid_successor(
 
 
 def take_next(context: ApplyContext, course: Course) -> JobState:
-    """Clear the next occurrence in the schedule's progress (`course`), and return the state of its job. The job itself is unchanged.
+    """Clear the next occurrence from a schedule's progress (`course`), and return the state of its job. That job is unchanged.
 
-    The preceding run may still be waiting too, if `decide_ahead` made it an ordinary job early. That decision cannot be undone without the
-    next occurrence, so the preceding run is from now on treated as one that a user scheduled for its time.
+    The run before it may still be waiting too, if it was turned into an ordinary job ahead of its time (`course.ahead`). Undoing that early
+    decision needs the next occurrence, so it is no longer possible. The earlier run is therefore treated from now on as if a user had
+    scheduled it for its time.
     """
     if course.ahead is not None:
         hold_again(context, load_run(context, course.ahead.job_id), SET)

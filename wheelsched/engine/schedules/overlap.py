@@ -74,12 +74,13 @@ def offer_run(
 ) -> JobState | None:
     """Start, buffer or skip a due run according to the overlap policy. Return its state, or None if it was skipped.
 
-    To buffer a run is to make it wait for the earlier run to end. The rules are specified in tests/vectors/README.md, under "Offering".
+    A buffered run waits for the schedule's earlier run to end. The rules are specified in tests/vectors/README.md, under "Offering".
 
-    `before`: the run's job, if it has one already.
+    `before`: the run's job, or None if it has none yet.
     `at_ms`: the time of the occurrence.
-    `nominal`: the intended local time if a clock change skipped it, or empty.
-    `from_ms`: for a backfill, the start of the interval that the run covers.
+    `nominal`: the occurrence's intended local time, if a daylight saving or other clock change skipped that time. Otherwise empty.
+    `cause`: why the run is created, a `RunCause`.
+    `from_ms`: for a backfill, the start of the period that the run is meant to process.
     """
     if definition.shadow and cause != MANUAL:
         skip_occurrence(context, definition, course, before, at_ms, int(SkipReason.SHADOW), record=cause != BACKFILL)
@@ -138,9 +139,12 @@ def reject_manual_run(context: ApplyContext, definition: Definition, course: Cou
 
 
 def admit_manual_run(context: ApplyContext, definition: Definition, course: Course) -> int:
-    """Return the `RunPhase` of a manual run, which says whether it must wait and whether its schedule tracks it.
+    """Apply the overlap policy to a manual run that is due now, and return the run's `RunPhase`.
 
-    Call this only if `reject_manual_run` has allowed the run. Under the policy `replace`, it also ends the earlier runs.
+    The phase is BUFFERED if the run must wait for an earlier run. Otherwise it is FREE if the schedule allows overlap, and COUNTED if the
+    schedule must track the run. Under the policy `replace`, the earlier runs are cancelled or skipped.
+
+    Call this only if `reject_manual_run` has allowed the run.
     """
     if definition.overlap == ALLOW:
         return FREE
@@ -150,9 +154,10 @@ def admit_manual_run(context: ApplyContext, definition: Definition, course: Cour
 
 
 def run_ended(context: ApplyContext, state: JobState) -> None:
-    """Remove a run that has finished, or was postponed before firing, from its schedule's unfinished runs.
+    """Remove a run from its schedule's list of unfinished runs, because it has finished or was postponed before it fired.
 
-    If that was the last of them, start the run that was waiting for it under the policy `buffer_one`, if there is one.
+    Under the overlap policy `buffer_one`, another run may be waiting for that list to become empty. If it is now empty, start the waiting
+    run.
     """
     run = state.run
     assert run is not None
@@ -176,10 +181,10 @@ def run_ended(context: ApplyContext, state: JobState) -> None:
 
 
 def redriven(context: ApplyContext, state: JobState) -> JobState:
-    """Return the state of a dead run that is being redriven (run again), updated for the overlap policy.
+    """Update the overlap tracking for a schedule's run that is being redriven (run again), and return the run's new state.
 
-    The policy treats the run as unfinished only once it fires. A run that is already due is counted now. A run that is due later is
-    marked `held`, so that a `Fire` command must list it and it can be counted then.
+    The overlap policy takes a run into account only from the moment it fires. If the run is already due, it is added to its schedule's
+    unfinished runs now. Otherwise it is marked `held`: the watermark ignores it, and it is added when a `Fire` command fires it by id.
     """
     assert state.run is not None
     if state.fire_at_ms > context.stamp_ms:
@@ -188,10 +193,12 @@ def redriven(context: ApplyContext, state: JobState) -> JobState:
 
 
 def count_again(context: ApplyContext, state: JobState) -> int:
-    """Add a run that bypasses the overlap policy, such as a redriven one, to its schedule's unfinished runs, so that later runs see it.
+    """Add a run to its schedule's list of unfinished runs, without applying the overlap policy to it.
 
-    Return `RunPhase.COUNTED` if the run was added. Return `RunPhase.FREE` if it was not, because the schedule is gone, allows overlap or
-    already tracks too many runs.
+    This is for runs that start regardless of the policy, such as redriven runs. Later runs must still see them as overlapping.
+
+    Return `RunPhase.COUNTED` if the run was added, and `RunPhase.FREE` if not. A run is not added if the schedule was deleted, allows
+    overlap or already tracks too many runs.
     """
     definition, course = schedule_of_run(context, state)
     if definition is None or course is None or definition.overlap == ALLOW or _counts_too_many(context, course):
@@ -206,7 +213,10 @@ def _counts_too_many(context: ApplyContext, course: Course) -> bool:
 
 
 def adopt_runs(context: ApplyContext, course: Course) -> None:
-    """Add a schedule's recent unfinished runs to `course.runs` when its overlap policy changes from `allow`, which does not track them."""
+    """Add a schedule's recent unfinished runs to `course.runs`, the list that the overlap policy checks.
+
+    Call this when the policy changes from `allow` to another, because runs are not tracked under `allow`.
+    """
     for key in context.txn.newest(keys.SCHEDULES, keys.runs_prefix(context.group, course.schedule_id), _ADOPTED_MAX):
         _, job_id = keys.parse_run_key(key)
         state = context.txn.state(job_id)
@@ -248,10 +258,10 @@ def is_too_late(context: ApplyContext, definition: Definition, due_ms: int, allo
 
 
 def _replace_runs(context: ApplyContext, definition: Definition, course: Course) -> None:
-    """Cancel all unfinished runs, for the policy `replace`.
+    """Cancel a schedule's unfinished runs to make way for a new run, as the overlap policy `replace` requires.
 
-    Runs that have not really started are skipped instead: one that fired at this very instant, and one that is still buffered from when the
-    policy was `buffer_one`.
+    A run that has had no chance to start becomes SKIPPED instead. That applies to a run that fired at this log entry's timestamp, and to a
+    run that has been waiting for its turn since the policy was `buffer_one`.
     """
     going, course.runs = course.runs, []
     if course.buffered:
@@ -273,7 +283,10 @@ def _replace_runs(context: ApplyContext, definition: Definition, course: Course)
 
 
 def _cancel_later(context: ApplyContext, command: Cancel) -> None:
-    """Defer a cancellation to a later entry. It is stored in a row, so that the next leader can propose it after a failover."""
+    """Ask the leader to propose this `Cancel` in a later log entry.
+
+    The command is also stored in a row, so that a new leader can propose it after a failover.
+    """
     if context.group_state.format >= 2:
         context.txn.put(keys.SCHEDULES, keys.pending_cancel_key(context.group, command.job_id), msgspec.msgpack.encode(command))
     context.effects.append(OverlapCancelDeferred(command))

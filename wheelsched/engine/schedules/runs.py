@@ -27,10 +27,12 @@ def uncovered_from_ms(course: Course, at_ms: int) -> int:
 
 
 def assign_interval(course: Course, run: Run) -> Run:
-    """Return `run` with its data interval (the period that it is meant to process): from the previous interval's end to its occurrence.
+    """Return a copy of `run` with its data interval set. That is the period that the run is meant to process.
 
-    This advances `course.covered_ms`, where the next interval starts, to the end of this one. A backfilled run keeps the interval that it
-    already has, and advances `covered_ms` only if that leaves no gap.
+    The interval starts where the previous run's ended, and ends at this run's occurrence. `course.covered_ms`, where the next interval will
+    start, advances to that end.
+
+    A backfilled run keeps the interval that it already has. It advances `covered_ms` only if no uncovered period lies before its interval.
     """
     from_ms = uncovered_from_ms(course, run.scheduled_for_ms)
     if run.cause != BACKFILL:
@@ -109,9 +111,10 @@ def start_held(context: ApplyContext, before: JobState, run: Run, phase: int) ->
 
 
 def hold_again(context: ApplyContext, before: JobState, phase: int) -> JobState:
-    """Put a run that `decide_ahead` made an ordinary waiting job back under its schedule's control. Return the run's new state.
+    """Mark a schedule's run as `held`, so that the watermark no longer fires it. Return the run's new state.
 
-    The job is marked `held`, so the watermark no longer fires it. `phase` is its new `RunPhase`.
+    This is for a run that was turned into an ordinary waiting job before it was due, and that its schedule must now control again. `phase`
+    is the run's new `RunPhase`.
     """
     assert before.run is not None
     after = replace(before, held=True, run=replace(before.run, phase=phase))

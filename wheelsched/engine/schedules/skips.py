@@ -29,10 +29,12 @@ _WHY: Final = {
 def skip_occurrence(
     context: ApplyContext, definition: Definition, course: Course, before: JobState | None, at_ms: int, reason: int, *, record: bool = True
 ) -> None:
-    """Skip one occurrence of a schedule. `before` is its job, or None if it has none.
+    """Skip one occurrence of a schedule. `before` is the occurrence's job, or None if it has none.
 
-    A job becomes SKIPPED. An occurrence without a job is recorded in a `SkipRow`, unless `record` is False. In shadow mode, in which a
-    schedule only records what it would have run, the job is deleted and the occurrence is treated as having none.
+    If there is a job, it becomes SKIPPED. If there is none, the skip is recorded in a `SkipRow`, unless `record` is False.
+
+    The exception is `SkipReason.SHADOW`, for a schedule that only records what it would have run. The job is then deleted, and the
+    occurrence is handled as if it had no job.
     """
     if before is not None and reason != SkipReason.SHADOW:
         skip_job(context, before, reason)
@@ -62,8 +64,10 @@ def record_skipped(
 ) -> None:
     """Record `count` skipped occurrences that have no job, from `first_ms` to `last_ms`, in a `SkipRow`.
 
-    The previous row is extended if it has the same reason and no run lies in between. With `alone`, a separate row is written, and later
-    skips still extend the previous one. That is for a run that a user moved, which is skipped out of order.
+    The schedule's latest `SkipRow` is extended if it has the same reason and no run lies in between. Otherwise a new row is written.
+
+    `alone` forces a separate row, which later skips do not extend. Use it for a run that a user rescheduled, because such a run is skipped
+    out of order.
     """
     if not alone and course.skip_count and course.skip_reason == reason and course.last_at_ms < course.skip_from_ms <= first_ms:
         row = SkipRow(course.skip_from_ms, last_ms, course.skip_count + count, reason)
