@@ -60,7 +60,8 @@ class AttemptService:
     def release_later(self, jobs: Sequence[ClaimedJob]) -> None:
         """Release claimed jobs that never reached the worker, in the background and without using up an attempt.
 
-        Unlike `give_back`, this also works for jobs in groups that other nodes lead.
+        Each release goes to the leader of the job's group, which may be another node. `give_back` works only for groups that this node
+        leads.
         """
         for job in jobs:
             state = job.state

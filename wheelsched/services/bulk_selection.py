@@ -40,7 +40,7 @@ LOOK_UP: Final[Rpc[_Named]] = Rpc("bulk_look_up", tuple[str, list[int], list[byt
 
 
 class BulkJobSelector:
-    """Finds and counts the jobs of a bulk change across all groups."""
+    """Finds and counts the jobs that a bulk change, such as cancelling every job that matches a filter, applies to in all groups."""
 
     def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, leaders: LeaderRouter) -> None:
         self._store = store
@@ -77,7 +77,10 @@ class BulkJobSelector:
         return [keys.parse_place(sort_key)[2] for sort_key in sort_keys], cursor
 
     async def count(self, wanted: JobFilter, marks: list[Mark], cursor: bytes | None) -> tuple[int, bool]:
-        """Return the number of selected jobs, up to `COUNT_MAX`, and whether that number is exact."""
+        """Count the jobs after `cursor` that a bulk change applies to. Return (the count, at most `COUNT_MAX`; whether it is exact).
+
+        A job counts if it matches `wanted` now and also did at `marks`, the log positions at which the change began.
+        """
         total, is_exact = 0, True
         for group, mark in enumerate(marks):
             count, is_all = await self._leaders.ask(group, COUNT, wanted, group, mark, cursor, COUNT_MAX - total)
@@ -145,8 +148,9 @@ class BulkJobSelector:
 def _could_be(statuses: frozenset[Status], state: JobState, watermark_ms: int, fencing: int) -> bool:
     """Return whether a job may have had one of `statuses` when a bulk change began.
 
-    `watermark_ms` and `fencing` are the group's watermark and latest fencing token at that time. Becoming due and being claimed write no
-    history row, so they are inferred from these two.
+    `watermark_ms` and `fencing` are the group's watermark and latest fencing token at that time. A job's history does not record when it
+    became due or was claimed. So its due time is compared with `watermark_ms`, and its fencing token with `fencing`, to tell whether either
+    happened after the change began.
     """
     if state.status == Status.SUCCEEDED and state.fencing > fencing:
         return False  # a success writes no history row either, and this job was claimed after the mark

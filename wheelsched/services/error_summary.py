@@ -21,7 +21,11 @@ def error_summary(error: bytes) -> str:
 
 
 def error_pattern(error: bytes) -> str:
-    """Return an error's summary with numbers and ids replaced by `#`. It is truncated afterwards, because their lengths vary."""
+    """Return the first line of an error with numbers and ids replaced by `#`, so that similar errors compare equal.
+
+    The line is cut to its final length after the replacement. Numbers vary in length, so cutting first would end similar errors at
+    different words.
+    """
     line = _HEXADECIMAL.sub(lambda run: run[0] if run[0].isalpha() else "#", _first_line(error)[: 2 * _SUMMARY_LENGTH_MAX])
     return _NUMBER.sub("#", line)[:_SUMMARY_LENGTH_MAX]
 

@@ -48,7 +48,7 @@ _unpack: Final = msgspec.msgpack.Decoder(dict[str, int]).decode
 
 
 class ForecastService:
-    """Merges the forecasts of all groups' leaders."""
+    """Counts the jobs that will be due in each coming minute, by merging the counts from the leaders of all groups."""
 
     def __init__(self, store: Store, timetable: OccurrenceCalculator, leaders: LeaderRouter) -> None:
         self._store = store
@@ -94,7 +94,10 @@ async def forecast(store: Store, timetable: OccurrenceCalculator, groups: Sequen
 
 
 async def _count_rows(store: Store, group: int, tenant: str, from_ms: int, to_ms: int, counts: Due) -> None:
-    """Add the existing jobs to `counts`. Only index keys are used, and the end of each minute is found by binary search."""
+    """Add a tenant's stored jobs in one group that are due in [from_ms, to_ms) to `counts`, by minute and queue.
+
+    No job is decoded. The index keys are sorted by due time, so a binary search finds where each minute ends.
+    """
     work = 0
     for prefix, _ in scan_rows(store, keys.COUNTS, keys.counts_prefix(group, tenant), size=_SLICE):
         _, queue = keys.parse_counts_key(prefix)

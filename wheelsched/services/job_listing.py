@@ -44,14 +44,17 @@ _Range = tuple[str, bytes, bytes, bytes]  # (column family, prefix, start sort k
 
 @dataclass(slots=True)
 class SortKeyRange:
-    """A half-open range of job sort keys: start <= key < end."""
+    """A half-open range of job sort keys: start <= key < end. A sort key is a job's position in listings, and begins with its due time."""
 
     start: bytes
     end: bytes
 
     @classmethod
     def of(cls, wanted: JobFilter, cursor: bytes | None = None) -> SortKeyRange:
-        """Return the range of sort keys that a listing has yet to read: the filter's time range, without the part up to `cursor`."""
+        """Return the range of sort keys that a listing has yet to read.
+
+        This is the filter's range of due times, minus the part that earlier pages covered, which ends at `cursor`.
+        """
         start, end = keys.time_prefix(wanted.from_ms), keys.time_prefix(wanted.to_ms)
         if cursor is None:
             return cls(start, end)
@@ -72,7 +75,7 @@ class JobScanner:
         self._watermark_ms = watermark_ms
 
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
-        """Return the sort keys of the first `count` candidates after `cursor`, in the filter's order."""
+        """Return the sort keys of the first `count` jobs after `cursor` that may match the filter, in the filter's sort order."""
         span = SortKeyRange.of(wanted, cursor)
         best: list[bytes] = []
         known: set[bytes] = set()
@@ -92,12 +95,12 @@ class JobScanner:
     async def walk(
         self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, *, one_in: int = 32
     ) -> AsyncGenerator[list[Row], None]:
-        """Yield, in batches and in no particular order, the jobs that may match the filter and whose sort keys are in `span`.
+        """Yield the jobs that may match the filter and whose sort keys are in `span`, in batches and in no particular order.
 
         Each item is (sort key, row), and the row is None unless the job is finished. The caller may narrow `span` between batches.
 
-        If the filter has labels, most rows without them are left out, but about one in `one_in` is yielded anyway. A caller that stops
-        after a number of items thereby also limits how many rows are read.
+        If the filter has labels, most jobs that lack them are skipped, but about one in `one_in` is yielded anyway. This lets a caller
+        limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
         """
         if wanted.job_key:
             for rows in self._of_key(wanted, groups, span):
@@ -188,10 +191,11 @@ class JobScanner:
             await asyncio.sleep(0)  # each range may begin with thousands of deleted rows
 
     async def _is_cheaper_by_time(self, wanted: JobFilter, queues: Sequence[QueueState]) -> bool:
-        """Return whether it is cheaper to find the unfinished jobs of `queues` by scanning all jobs by due time than through queue indexes.
+        """Return whether scanning all unfinished jobs by due time is the cheaper way to find those of `queues`.
 
-        The indexes need a seek for each queue in each group. The scan of the `jobs` column family reads only two ranges per group, and its
-        rows include the labels, but it must skip the jobs of all other queues and tenants.
+        The alternative is to read each queue's index, which costs one seek per queue and group. Scanning all jobs (the `jobs` column
+        family) reads only two key ranges per group, and gets the jobs' labels with no extra read. But it must skip the jobs of all other
+        queues and tenants.
         """
         if len(queues) <= len(Lane) and not wanted.labels:
             return False
@@ -212,9 +216,9 @@ class JobScanner:
                         yield keys.DONE, prefix + letter, span.start, span.end
 
     async def _holding(self, wanted: JobFilter, cells: Sequence[slice]) -> list[QueueState]:
-        """Return the queues that match the filter and have jobs of certain statuses on this node.
+        """Return the queues that match the filter and have a job on this node in one of the statuses that `cells` selects.
 
-        `cells` names the statuses, as slices of a queue's list of job counts by status and priority.
+        A queue counts its jobs by status and priority in a flat list, `QueueState.cells`. The `cells` argument has slices of that list.
         """
         known = self._dispatcher.queues
         queues = list(filter(None, [known.get(wanted.tenant, wanted.queue)]) if wanted.queue else known.of_tenant(wanted.tenant))

@@ -75,17 +75,18 @@ class JobService:
     # Reading one job.
 
     async def read(self, tenant: str, job_id: bytes) -> JobRecord | None:
-        """Return a job with every acknowledged write applied, or None if it is missing, discarded or another tenant's.
+        """Return a job as of the latest acknowledged write (a linearizable read).
 
-        Raises `NotLeader` if this node does not lead the job's group.
+        Return None if the job does not exist, was discarded or belongs to another tenant. Raise `NotLeader` if this node does not lead the
+        job's group.
         """
         await self._replicas.read_barrier(group_of(job_id, self._group_count))
         return self.read_here(tenant, job_id)
 
     def read_here(self, tenant: str, job_id: bytes) -> JobRecord | None:
-        """Return a job from this node's rows, without first confirming with a majority that this node still leads, as `read` does.
+        """Return a job from this node's rows, or None if the tenant has no such job.
 
-        The caller must know that this node leads the job's group.
+        Unlike `read`, this does not confirm with a majority that this node still leads the job's group. The caller must already know that.
         """
         state = self.state_here(tenant, job_id)
         record = None if state is None else self.record_of(state)
@@ -201,8 +202,9 @@ class JobService:
     async def change(self, command: Cancel | RunNow | Update) -> Reply:
         """Cancel, update or immediately run a job, and return the state machine's reply. This node must lead the job's group.
 
-        If the job is a schedule's next occurrence, the change may remove it, and the schedule then needs the occurrence after it. The state
-        machine cannot compute that, so it rejects the command as `OUTDATED`. This method then adds that occurrence and proposes again.
+        A schedule's next occurrence is stored as a job. If a command removes that job, the schedule needs the time of the following
+        occurrence, which the state machine cannot compute. It rejects the command as `OUTDATED`, and this method then computes the time,
+        adds it to the command and proposes the command again.
         """
         group = group_of(command.job_id, self._group_count)
         reply = await self._leaders.propose_led(group, command)
@@ -214,9 +216,9 @@ class JobService:
         raise schedule_busy()
 
     def _successor(self, group: int, state: JobState | None) -> Successor | None:
-        """Compute the occurrence that follows a schedule's pending one, for a command that may remove the pending one.
+        """Compute a schedule's occurrence after next. A command that may remove the next occurrence needs it as a replacement.
 
-        `state` is a job that the schedule created. Return None if the job has no schedule, or the schedule has no pending occurrence.
+        `state` is a job that the schedule created. Return None if the job has no schedule, or the schedule has no next occurrence.
         """
         if state is None or state.run is None:
             return None
@@ -308,7 +310,7 @@ class JobService:
 
 
 def schedule_busy() -> Unavailable:
-    """Return the error for a command that was rejected `TRIES_MAX` times because its schedule kept changing concurrently."""
+    """Return the error to raise if a schedule keeps changing concurrently, so that all `TRIES_MAX` tries of a command were rejected."""
     return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 

@@ -34,7 +34,7 @@ QUEUE_LEFTOVERS: Final[Rpc[list[int]]] = Rpc("queue_leftovers", tuple[str, str, 
 
 
 class QueueDeleter:
-    """Deletes an unused queue's settings, and the rows that its former jobs have left in the other groups."""
+    """Deletes an unused queue: its settings in the meta group, and the rows that its former jobs have left in the other groups."""
 
     def __init__(self, store: Store, queues: QueueService, leaders: LeaderRouter) -> None:
         self._store = store
@@ -82,7 +82,10 @@ class QueueDeleter:
         return ""
 
     async def _wipe(self, tenant: str, queue: str) -> None:
-        """Delete the queue's remaining rows in the data groups. Retention only visits queues that exist, so it would never find them."""
+        """Delete the rows that a queue's former jobs have left behind, such as their idempotency keys, in every group.
+
+        The periodic purge of expired data visits only queues that exist, so it would never remove these rows once the queue is deleted.
+        """
         for _ in range(_WIPES_MAX):
             parts = await self._leaders.ask_all(QUEUE_LEFTOVERS, lambda groups: (tenant, queue, groups))
             commands = [(group, PurgeQueueRemnants(tenant, queue)) for groups in parts for group in groups]

@@ -66,10 +66,12 @@ class QueueService:
     # Registering queues.
 
     def load(self) -> None:
-        """Read which of this node's queues are registered in the meta group, and forget those that have been deleted from it.
+        """Reload which queues are registered in the meta group, the Raft group for cluster-wide data. Forget the queues deleted from it.
 
-        Call this at start-up, and after a snapshot has replaced that group. A queue can have jobs without being registered, if a crash lost
-        the registration before the log was synced. Its next job then registers it again.
+        Call this at start-up, and after a snapshot has replaced the meta group.
+
+        A queue can have jobs without being registered, if a crash lost the registration before the log was synced. The next job that is
+        created in the queue registers it again.
         """
         for queue in list(self._dispatcher.queues):
             if self._store.get(keys.META, keys.queue_row_key(queue.tenant, queue.name)) is not None:
@@ -122,7 +124,7 @@ class QueueService:
                     self.note(command.tenant, name)
 
     def claimed_from(self, tenant: str, names: Iterable[str]) -> list[QueueState]:
-        """Record a claim on the named queues, registering any that are new, and return their states."""
+        """Record that a worker asked the named queues for jobs, and return the queues' states. Register any queue that is new."""
         found = []
         for name in dict.fromkeys(names):
             self.note(tenant, name)
@@ -136,10 +138,10 @@ class QueueService:
         return QueueSettings() if queue is None else queue.settings
 
     def is_private(self, tenant: str, name: str, spec: JobSpec | None = None) -> bool:
-        """Return whether a job's data must be hidden from tokens without the `operate` scope, because its queue `name` is private.
+        """Return whether a job in the queue `name` is private, so that its data must be hidden from tokens without the `operate` scope.
 
-        If `spec` is that of a flow, a private queue of any task also counts, because the flow passes its payload to its tasks and quotes
-        their errors.
+        A job is private if its queue is. A flow (a job made of several tasks, which `spec` lists) is also private if the queue of any task
+        is, because the flow passes its payload to its tasks and quotes their errors.
         """
         tasks = decode_graph(spec.graph).tasks if spec is not None and spec.graph else ()
         return self.settings(tenant, name).private or any(self.settings(tenant, task.queue).private for task in tasks)
@@ -151,10 +153,10 @@ class QueueService:
         return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
 
     async def find_trouble(self, tenant: str, parts: Sequence[list[QueueLoad]]) -> list[Trouble]:
-        """Return the problems of a tenant's queues, in no particular order.
+        """Diagnose a tenant's queues, and return their problems, such as having no worker, in no particular order.
 
-        `parts` has one list per node, from `loads_here`, with each queue's backlog and worker activity there. They are summed by queue
-        first.
+        `parts` has one list per node, with each queue's backlog and worker activity on that node. The figures of all nodes are summed for
+        each queue before it is diagnosed.
         """
         by_name = {load.name: load for load in parts[0]}
         async for loads in in_slices([load for part in parts[1:] for load in part], 10 * _LOADS_AT_ONCE):
@@ -193,9 +195,9 @@ class QueueService:
         return load
 
     def _last_error(self, queue: QueueState) -> str:
-        """Return the error pattern of the queue's most recent dead job, reading it on first use.
+        """Return the error of the queue's most recent dead job, with numbers and ids masked. It is read on first use and then cached.
 
-        A flow's error is omitted, because it quotes the error of a task whose queue may be private.
+        Return an empty string if that job is a flow, because a flow's error quotes the error of a task whose queue may be private.
         """
         activity = queue.activity
         job_id, activity.last_dead_id = activity.last_dead_id, b""

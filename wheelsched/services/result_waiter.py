@@ -31,9 +31,10 @@ class ResultWaiter:
         leaders.serve(WAIT_FOR_END, self._wait_here)
 
     async def wait(self, tenant: str, job_id: bytes, wait_ms: int) -> None:
-        """Return when the job is final or gone, when its group's leader changes, or after `wait_ms`. The caller then reads the job.
+        """Wait up to `wait_ms` for a job to finish or be removed.
 
-        Raises `Unavailable` or `OutcomeUnknown` if the leader cannot be reached or is lost during the wait.
+        The wait also ends if the job's group changes leader, so the caller must read the job afterwards to learn its status.
+        Raise `Unavailable` or `OutcomeUnknown` if the leader cannot be reached or is lost during the wait.
         """
         leader = self._leaders.leader_of(self._group_of(job_id))
         if leader is None:

@@ -112,8 +112,8 @@ class ScheduleService:
     def preview(self, definition: Definition, *, after_ms: int, count: int) -> Preview:
         """Validate a submitted schedule definition and return its next `count` runs after `after_ms`.
 
-        If the time zone's file is missing, raise `InvalidSchedule`. If the stored schedule already uses that zone, the request is not at
-        fault, so raise `Unavailable` instead.
+        Raise `InvalidSchedule` if the definition is invalid, or if this node has no data for its time zone. If an existing schedule of this
+        name already uses that zone, the missing data is the node's fault and not the request's, so raise `Unavailable` instead.
         """
         try:
             return self._preview(definition, after_ms=after_ms, count=count)
@@ -139,8 +139,8 @@ class ScheduleService:
     def _spike_warning(self, definition: Definition, at_ms: int) -> tuple[str, ...]:
         """Return a warning if many jobs are due in the same minute as the schedule's run at `at_ms`, or else an empty tuple.
 
-        Only the schedule's own group is counted, and the count is multiplied by the number of groups. That is close enough, because jobs
-        are spread evenly over the groups, to within one log entry.
+        The total is estimated by counting the jobs in the schedule's own group and multiplying by the number of groups. That is close
+        enough, because jobs are spread evenly: the groups' counts differ by about one log entry's worth of jobs at most.
         """
         at_ms += definition.offset_ms
         group = self._group(definition.tenant, definition.name)
@@ -238,7 +238,8 @@ class ScheduleService:
     def _as_shown(self, definition: Definition, course: Course) -> Course:
         """Return a schedule's progress (`course`) as the API should show it now.
 
-        The scheduler may decide on a run before it is due (`course.ahead`). Until that time comes, the run is still shown as upcoming.
+        The scheduler may process an occurrence before it is due, and records that in `course.ahead`. Clients still see that occurrence as
+        the next one until it is due.
         """
         if course.ahead is None:
             return course
@@ -262,10 +263,10 @@ class ScheduleService:
         return ScheduleRecord(definition, course, preview, last_run, in_words(timing), runs)
 
     def _from_next(self, definition: Definition, course: Course, preview: Preview) -> Preview:
-        """Return the upcoming runs of a stored schedule, starting with its pending occurrence (`course.next_at_ms`).
+        """Return the upcoming runs of a stored schedule, starting with the next occurrence that it has recorded (`course.next_at_ms`).
 
-        Computing them from the current time could give a different first run: an upcoming occurrence may have been removed, or the pending
-        one may be due right now. `preview` supplies only the warnings.
+        Computing the runs from the current time could give a different first run: an upcoming occurrence may have been removed, or the
+        recorded one may be due right now. Only the warnings are taken from `preview`.
         """
         rest = self._preview(definition, after_ms=course.next_at_ms, count=limits.NEXT_RUNS - 1)
         zone = self._timetable.zone(definition)
@@ -352,10 +353,13 @@ class ScheduleService:
     ) -> Reply:
         """Start a manual run of a schedule at `run_at_ms`, or after `delay_ms` if `run_at_ms` is -1.
 
-        The reply may be a rejection: not-found, concurrency-limit, idempotency-key-reused or quota-exceeded.
-        `key` is the idempotency key, or empty. `fingerprint` identifies the request, to detect the reuse of a key for a different one.
-        `interval` is the (from, to) period that the run covers.
-        `minute_max` is the group's share of the tenant's `max_due_per_minute`, or 0 for no limit.
+        Return the state machine's reply, which may be a rejection: not-found, concurrency-limit, idempotency-key-reused or quota-exceeded.
+
+        Args:
+            key: The idempotency key, or empty for none.
+            fingerprint: Identifies the request, to detect that `key` is being reused for a different request.
+            interval: The (from, to) period that the run covers.
+            minute_max: The group's share of the tenant's `max_due_per_minute` quota, or 0 for no limit.
         """
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
         command = StartRun(
@@ -419,10 +423,10 @@ class ScheduleService:
 
     @staticmethod
     def _slice(timing: Timing, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
-        """Return a backfill's next batch of occurrences, after `done_ms` and before `until_ms`.
+        """Return the next batch of occurrences for a backfill to create: those after `done_ms` and before `until_ms`.
 
-        Each is (time, start of its interval, intended local time). An occurrence's interval starts at the previous occurrence. The local
-        time is empty unless a DST change moved the run.
+        Each is (its time, the previous occurrence's time, its intended local time). The first two bound the period that the run covers. The
+        intended local time is empty unless a daylight saving change moved the run.
         """
         runs = [at_ms for at_ms in timing.upcoming(done_ms, _BACKFILL_SLICE) if at_ms < until_ms]
         if not runs:

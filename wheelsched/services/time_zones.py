@@ -86,7 +86,7 @@ class TimeZoneService:
                 log.warning("zones_unreadable", error=str(error), remedy="repair the time zone data; the previous data is still in use")
 
     async def reload_everywhere(self) -> ZonesReloaded:
-        """Let every node read its time-zone data again and move the waiting occurrences of zones that changed."""
+        """Reload the time-zone data on every node, and recompute the next occurrence of each schedule whose zone's rules have changed."""
         nodes = [self._leaders.own_id, *self._leaders.peers()]
         found = await asyncio.gather(*(self._leaders.ask_node(node, RELOAD_ZONES) for node in nodes))
         zones = sorted({zone for each in found for zone in each.zones})
@@ -118,7 +118,10 @@ class TimeZoneService:
         log.info("zones_loaded", version=zones.version)
 
     async def _follow(self) -> ZonesReloaded:
-        """Recompute each schedule's next occurrence if its zone's rules have changed, in the led groups that have not been checked yet."""
+        """Recompute the next occurrence of each schedule whose time zone's rules have changed.
+
+        This covers the groups that this node leads and has not yet checked against the current time-zone data.
+        """
         changed: dict[str, None] = {}
         moved = 0
         for group, forced in list(self._unseen.items()):

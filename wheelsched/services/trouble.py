@@ -102,7 +102,10 @@ class QueueLoad(msgspec.Struct, array_like=True, gc=False):
 
 
 def trouble_of(load: QueueLoad, settings: QueueSettings, now_ms: int) -> list[Trouble]:
-    """Return a queue's problems, at most two: why its queued jobs are not starting, if that needs attention, and that jobs are dying."""
+    """Return a queue's current problems, of which there are at most two.
+
+    One is reported if queued jobs are not starting for a reason that needs attention. The other is reported if jobs have recently died.
+    """
     found = []
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause

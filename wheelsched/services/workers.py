@@ -72,9 +72,10 @@ class WorkerRegistry:
                 self._claims.pop(effect.tenant, None)
 
     async def page(self, tenant: str, queues: tuple[str, ...] | None, *, after: str, limit: int) -> tuple[list[SeenWorker], bool]:
-        """Return up to `limit` workers with names after `after`, and whether there are more. Nodes that do not respond are left out.
+        """Return up to `limit` workers whose names sort after `after`, and whether there are more.
 
-        `queues` are the patterns that the caller's token is restricted to. Nothing that happened in other queues is counted.
+        If the caller's token is restricted to certain queues, `queues` has their name patterns, and activity in other queues is ignored.
+        Nodes that do not respond are left out.
         """
         pages = await self._leaders.ask_everyone(LIST_WORKERS, tenant, queues, after, limit + 1, timeout_ms=2_000)
         workers: dict[str, SeenWorker] = {}

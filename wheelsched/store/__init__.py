@@ -93,10 +93,13 @@ class Store(Protocol):
     def write_behind(
         self, group: int, puts: Mapping[str, Mapping[bytes, bytes | None]], fresh: Iterable[tuple[str, Iterable[bytes]]] = ()
     ) -> None:
-        """Buffer the rows that one log entry of a group changed. They are visible at once, but `sync` need not make them durable.
+        """Write the rows that one log entry of a group changed, through an in-memory buffer.
 
-        A crash may lose the group's latest calls, but never a part of one call.
-        `fresh` lists, by family, the keys in `puts` that have never had a row. If one is deleted while buffered, it is never written.
+        The rows are visible at once, but may stay in the buffer even after a `sync`. A crash may therefore lose the group's latest calls.
+        Each call is kept or lost as a whole.
+
+        `fresh` lists, by family, the keys in `puts` that have never had a row. If such a row is deleted while it is still buffered, nothing
+        is written to the database for it.
         """
         ...
 

@@ -112,7 +112,11 @@ class DataDirectory:
         sync_directory(self.path)  # makes the rename durable
 
     def check_identity(self, row: bytes | None, expected: DirectoryIdentity) -> DirectoryIdentity:
-        """Return the stored identity. Raise if it is unreadable, of an unknown format, or for another cluster, group count or node."""
+        """Decode the directory's identity row, which says whose data it holds, check it against `expected`, and return it.
+
+        Raise `StoreCorrupt` if the row is missing or unreadable. Raise `StoreRefused` if the data format is unknown, or if the cluster
+        name, group count or node id differs.
+        """
         if row is None:
             raise StoreCorrupt(
                 f"the database in {self.path} has lost its identity row; restore a backup, or remove the directory"

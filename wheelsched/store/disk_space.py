@@ -32,7 +32,8 @@ def measure_disk(path: Path) -> tuple[int, int]:
 class DiskSpace:
     """The free and used disk space as of the last `check`, and whether the node may still write.
 
-    `writable` turns true again only at 1.1 times the threshold at which it turned false, so that it does not flap.
+    `writable` turns false when the free space falls below a threshold. It turns true again only at 1.1 times that threshold, so that it
+    does not flap.
     """
 
     def __init__(self, path: Path, db_path: Path, settings: StoreSettings, measure: Callable[[Path], tuple[int, int]]) -> None:

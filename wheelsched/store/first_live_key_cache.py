@@ -33,15 +33,17 @@ class _Bound:
 class FirstLiveKeyCache:
     """Remembers the first live key under each key prefix, so that scans can start there instead of stepping over deleted rows.
 
-    It is used for the `jobs` family per group and lane (precise or flexible timing), and for `index` per group, tenant and queue. `trim`
-    moves a prefix's bound forward to its first live key. Callers must follow three rules:
+    That key is the prefix's *bound*. The `jobs` column family has a bound per group and lane (precise or flexible timing), and `index` has
+    one per group, tenant and queue. After many deletions, `trim` moves a bound forward and returns the skipped key range for deletion.
+
+    Callers must follow three rules:
 
     1. Report each put under a prefix with `note_put` before the next `trim`.
     2. Call `trim` only while no batch is waiting to be written.
-    3. Write the ranges that `trim` returns before any other batch.
+    3. Write the range deletions that `trim` returns before any other batch.
 
-    An unreported put may lie below the bound, where scans miss it until a restart. It is never deleted, because a range covers only the
-    keys that `trim` has just found empty.
+    If a put is not reported, its row may lie below the bound, where scans miss it until a restart. The row is not deleted, though, because
+    `trim` returns only ranges that it has just found empty.
     """
 
     def __init__(self, store: Store, *, trim_deletions: int = TRIM_DELETIONS, prefixes_max: int = PREFIXES_MAX) -> None:
@@ -57,13 +59,13 @@ class FirstLiveKeyCache:
         return bound.lower if bound else prefix
 
     def note_put(self, family: str, prefix: bytes, key: bytes) -> None:
-        """Lower the bound, if necessary, to include a row that is about to be written. O(1)."""
+        """Record that `key` is about to be written, so that scans of `prefix` do not start after it. O(1)."""
         bound = self._bounds.get((family, prefix))
         if bound and key < bound.lower:
             bound.lower = key
 
     def note_deleted(self, family: str, prefix: bytes, count: int = 1) -> None:
-        """Count rows that were deleted anywhere under `prefix`. Once there are enough, `trim` will move the prefix's bound. O(1)."""
+        """Record that `count` rows under `prefix` were deleted. After enough deletions, `trim` looks up its first live key again. O(1)."""
         bound_key = (family, prefix)
         bound = self._bounds.get(bound_key)
         if bound is None:
@@ -74,10 +76,10 @@ class FirstLiveKeyCache:
             self._due[bound_key] = None
 
     def trim(self, prefixes_max: int = 1) -> list[tuple[str, bytes, bytes]]:
-        """Move the bounds of up to `prefixes_max` prefixes with many deletions forward to their first live rows.
+        """Look up the first live key again for up to `prefixes_max` prefixes that have had many deletions, so that scans start there.
 
-        Return the empty ranges that the bounds moved over, which the caller must delete before writing any other batch. Call this only
-        while no batch is waiting to be written. It takes about 2 ms per prefix.
+        Return the empty key ranges between the old and new starting keys. The caller must delete these before writing any other batch.
+        Call this only while no batch is waiting to be written. It takes about 2 ms per prefix.
         """
         ranges = []
         for bound_key in list(self._due)[:prefixes_max]:
@@ -97,17 +99,17 @@ class FirstLiveKeyCache:
         return ranges
 
     def forget(self, group_prefix: bytes) -> None:
-        """Drop the bounds of a group whose rows were replaced or removed as a whole. O(prefixes)."""
+        """Forget the cached keys of a group whose rows were replaced or removed as a whole. O(prefixes)."""
         for bound_key in [bound_key for bound_key in self._bounds if bound_key[1].startswith(group_prefix)]:
             del self._bounds[bound_key]
             self._due.pop(bound_key, None)
 
     def _evict_if_full(self) -> None:
-        """If the table of bounds is full, forget the bound of the least recently trimmed prefix. Its scans become slower, but stay correct.
+        """If the cache is full, evict the least recently trimmed prefix. Scans of that prefix become slower, but stay correct.
 
-        A prefix that already has 1% of the deletions needed for a trim gets a second chance. This protects the few prefixes of the `jobs`
-        family, where the deletions of all queues add up. The thousands of per-queue `index` prefixes would otherwise evict them before they
-        were ever trimmed.
+        A prefix gets a second chance if it already has 1% of the deletions that trigger a trim. This protects the few prefixes of the
+        `jobs` column family, which collect the deletions of all queues. Otherwise the thousands of per-queue prefixes of the `index` family
+        would evict them before they were ever trimmed.
         """
         if len(self._bounds) < self._prefixes_max:
             return

@@ -17,7 +17,10 @@ SYNCS_REMEMBERED = 256
 
 
 class Syncer:
-    """Runs the blocking `flush` (an fsync) on a thread for the callers of `sync`. After one failure, no sync succeeds again."""
+    """Runs fsyncs on a background thread, and lets concurrent callers of `sync` share one (group commit).
+
+    `flush` is the blocking function that does the fsync. After one failure, no sync succeeds again.
+    """
 
     def __init__(self, flush: Callable[[], None], failure: FailStop, on_sync_s: Callable[[float], None] | None = None) -> None:
         """Start the thread. `on_sync_s` is called on that thread with the duration of each flush."""
@@ -33,7 +36,7 @@ class Syncer:
         self._thread.start()
 
     async def sync(self) -> None:
-        """Return when a flush that began after this call has ended. Raises `StoreFailed`."""
+        """Wait for an fsync that starts after this call to finish. Raise `StoreFailed` if it fails or the store is closed."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         if self._stopping:
             raise StoreFailed("the store is closed")

@@ -15,13 +15,17 @@ _LINE_LENGTH_MAX: Final = 500
 
 
 class ObjectStoreError(Exception):
-    """The cause of an `Unavailable` from an `ObjectStore`. Its message is for operators: it may name buckets and paths."""
+    """The details of an object storage failure, attached as the cause of the `Unavailable` that `ObjectStore` raises.
+
+    The message is for operators only, because it may name buckets and paths.
+    """
 
 
 def environment_problem(url: str, environment: Mapping[str, str]) -> str:
-    """Return what is wrong with the environment variables for `url`, or an empty string. The text never quotes a value.
+    """Check the S3 credentials and endpoints in the environment. Return what is wrong, or an empty string if nothing is.
 
-    obstore accepts these values and then panics while it signs a request.
+    Only an `s3:` URL is checked, and the text never quotes a variable's value. The check is needed because obstore, the storage client
+    library, accepts malformed values and then panics while it signs a request.
     """
     if not url.startswith("s3:"):
         return ""

@@ -74,10 +74,11 @@ class PartFile(io.BufferedRandom):
 
 
 class ObjectStore:
-    """The objects under one URL, addressed by slash-separated names.
+    """A client for the objects under one URL, in a cloud bucket or a local folder. Objects have slash-separated names.
 
     `setting` is the name of the setting that holds the URL, for error messages.
-    `is_patient` retries a failing request for minutes, because long work is costly to repeat. Turn it off if a client is waiting.
+    If `is_patient` is true, a failing request is retried for minutes, which suits long work that would be costly to start again. Pass False
+    if a client is waiting for the result.
     """
 
     def __init__(self, url: str, setting: str, *, is_patient: bool = True) -> None:

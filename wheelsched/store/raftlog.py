@@ -92,7 +92,10 @@ class RaftLog:
         return self._groups[group].hard
 
     def term(self, group: int, index: int) -> int:
-        """Return the term at an index from `first_index - 1` to `last_index`. Both ends are cached; other indexes cost one read."""
+        """Return the term of the entry at `index`, which must be between `first_index - 1` and `last_index` inclusive.
+
+        The terms at those two indexes are cached. Any other index costs one read.
+        """
         state = self._groups[group]
         if index == state.start_index:
             return state.start_term
@@ -157,7 +160,10 @@ class RaftLog:
     # ---- adding to a batch
 
     def append(self, puts: Puts, group: int, entries: Sequence[Entry], hard: HardState) -> None:
-        """Add entries and the accompanying hard state to a batch. They replace any existing entries from the first one's index on."""
+        """Add log entries and the hard state (term, vote and commit index) to the batch `puts`.
+
+        Any existing entries at or after the first new entry's index are replaced.
+        """
         state = self._groups[group]
         first, before = entries[0].index, state.last_index
         if not state.applied_index < first <= before + 1:
@@ -204,13 +210,17 @@ class RaftLog:
     # ---- snapshots
 
     def add_installing(self, puts: Puts, group: int, description: bytes) -> None:
-        """Add a marker to `puts` that a snapshot is being installed. The group's rows are then invalid until `install` is written."""
+        """Add a marker to the batch `puts` that says a snapshot is being installed in the group.
+
+        The group's rows are invalid from then until the batch from `install`, which removes the marker, has been written.
+        """
         _put_with_crc(puts.setdefault(RAFT_META, {}), b"P", group, description)
 
     def install(self, puts: Puts, ranges: Ranges, group: int, group_state: GroupState, hard: HardState, configuration: bytes) -> None:
-        """Restart the log after a snapshot, in the batch that writes the last of the snapshot's rows.
+        """Finish installing a snapshot: add the changes that restart the group's log after the snapshot to `puts` and `ranges`.
 
-        `group_state` gives the snapshot's index and term. All entries are deleted; the leader sends those that follow the snapshot.
+        Use the batch that writes the last of the snapshot's rows. `group_state` gives the snapshot's index and term. All existing entries
+        are deleted; the leader sends those that follow the snapshot.
         """
         state = self._groups[group]
         index, term = group_state.applied_index, group_state.applied_term
@@ -229,11 +239,14 @@ class RaftLog:
     # ---- leaving a group
 
     def leave(self, puts: Puts, ranges: Ranges, group: int, hard: HardState, configuration: bytes, description: bytes | None) -> None:
-        """Reset the log to empty, in the batch that deletes the group's rows.
+        """Empty a group's log because this node drops its replica, by adding the changes to `puts` and `ranges`.
 
-        The term and vote are kept, because the node may rejoin and must not vote twice in one term.
-        `configuration` is an encoded configuration without members.
-        `description` records how the node left, for `left` to return. It is None if the node remains a member and waits for a snapshot.
+        Use the batch that deletes the group's rows. The term and vote are kept, because the node may rejoin and must not vote twice in one
+        term.
+
+        `configuration` is an encoded Raft membership that has no members.
+        `description` records how the node left, and can be read back with `left`. Pass None if the node remains a member and waits for a
+        snapshot.
         """
         before = self._groups[group].hard
         is_kept = hard.term > before.term or (hard.term == before.term and (not before.vote or hard.vote == before.vote))
@@ -251,7 +264,10 @@ class RaftLog:
     # ---- compaction
 
     def compact(self, group: int, up_to_index: int) -> tuple[Ranges, Puts]:
-        """Return the ranges and puts for one `store.write` that deletes entries through `up_to_index`, which must have been applied."""
+        """Prepare the deletion of the log entries up to and including `up_to_index`, all of which must have been applied.
+
+        Return (ranges, puts), which the caller must write together in one `store.write`.
+        """
         state = self._groups[group]
         invariant(up_to_index <= state.applied_index, "compacts_applied_only", group=group, index=up_to_index)
         if up_to_index <= state.start_index:
@@ -294,7 +310,8 @@ class RaftLog:
     def _estimate_bytes(self, group: int, first: int, last: int) -> int:
         """Estimate the total size of the entries from `first` to `last` by reading a sample of them.
 
-        This restores the log's size after a restart. The size is needed because the entries kept for an absent member have a size limit.
+        The log's size is not stored, so it is estimated after a restart. It is needed to limit how much of the log is kept for a member
+        that is absent.
         """
         count = last + 1 - first
         if count <= 0:

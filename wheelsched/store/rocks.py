@@ -177,7 +177,8 @@ class RocksStore(WriteBuffer):
     def _scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows:
         """Return at most `limit` rows with start <= key < end, in descending order.
 
-        If the range has fewer rows, the iterator continues below `start` to the next live row, because rocksdict cannot set a lower bound.
+        This can be slow if the range has fewer than `limit` rows. rocksdict cannot set a lower bound, so the iterator then steps over the
+        deleted rows below `start` until it finds a live one.
         """
         column = self._columns[family]
         rows: Rows = []
@@ -427,7 +428,7 @@ class RocksCursor:
 
 
 class _Closed(dict[str, Any]):
-    """Stands in for the column families of a closed store."""
+    """Replaces the dictionary of column families once the store is closed. Every lookup raises `StoreFailed`."""
 
     def __missing__(self, family: str) -> NoReturn:
         raise StoreFailed(f"the store is closed; {family} cannot be used")

@@ -24,5 +24,5 @@ def scan_slices(store: Store, family: str, start: bytes, end: bytes | None = Non
 
 
 def scan_rows(store: Store, family: str, start: bytes, end: bytes | None = None, *, size: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the rows of `scan_slices` one at a time."""
+    """Yield the rows with start <= key < end, reading `size` at a time. Without `end`, yield the rows whose keys begin with `start`."""
     return chain.from_iterable(scan_slices(store, family, start, end, size=size))

@@ -57,9 +57,10 @@ class DeletedKeyRanges:
         return len(self._starts)
 
     def scan(self, read: Callable[[bytes, bytes, int], Rows], start: bytes, end: bytes, limit: int) -> Rows:
-        """Return what `read(start, end, limit)` would, but call `read` only for the key ranges that are not known to be empty.
+        """Return the same rows as `read(start, end, limit)`, but skip the key ranges that are known to be empty.
 
-        An empty stretch found at the start or end of such a range is remembered if the read was slow, or if it adjoins a known one.
+        `read` is called for each gap between those ranges. If it finds no rows at the start or the end of a gap, that part is empty too.
+        Such a part is remembered if the read was slow, or if it adjoins a known empty range.
         """
         rows: Rows = []
         while len(rows) < limit:
@@ -107,10 +108,10 @@ class DeletedKeyRanges:
 
 
 def attempt_keys_in(start: bytes, end: bytes) -> list[bytes] | None:
-    """Return every possible key in [start, end) if that range covers only a few history rows of one job, and otherwise None.
+    """List every possible key in [start, end), if the range covers only a few rows of one job's history. Otherwise return None.
 
-    The caller can then delete the keys one by one. With a range deletion, every purge of a retried job would leave a RocksDB range
-    tombstone. The keys are computed and not looked up, because the rows lie at a random place on disk.
+    The caller can then delete these keys one by one instead of as a range, which would leave a RocksDB range tombstone for every retried
+    job that is purged. The keys are computed instead of looked up, because a lookup would be a random disk read.
     """
     size = _ATTEMPT_KEY_BYTES
     job = start[: size - 4]

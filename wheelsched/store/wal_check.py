@@ -47,9 +47,11 @@ class _Manifest:
 
 
 def check_wal(db_path: Path, synced_sequence: int) -> list[Path]:
-    """Raise `WalLost` unless the WAL files hold every write up to `synced_sequence`. Nothing is modified.
+    """Raise `WalLost` unless RocksDB's write-ahead log (WAL) files hold every write up to `synced_sequence`. Nothing is modified.
 
-    Return the files that follow a gap in the unsynced tail, which a power cut can leave. They must not be replayed."""
+    A power cut can leave a gap among the later writes, which were never synced. Return the WAL files that come after such a gap. They must
+    not be replayed.
+    """
     manifest = _read_manifest(db_path)
     if manifest is None:
         return []  # RocksDB reports a missing MANIFEST itself

@@ -22,7 +22,10 @@ _MARK = struct.Struct(">QI")  # sequence number, crc of it
 
 
 class WalSyncMarker:
-    """The file with the last synced sequence number of a database. Updating it costs one 12-byte write (1 to 2 µs) per fsync."""
+    """A small file that records the sequence number up to which RocksDB's write-ahead log has been synced.
+
+    A database that opens with a lower number has lost synced data. Updating the file costs one 12-byte write (1 to 2 µs) per fsync.
+    """
 
     def __init__(self, db_path: Path) -> None:
         self._file = os.open(db_path / MARK_NAME, os.O_RDWR | os.O_CREAT, 0o644)

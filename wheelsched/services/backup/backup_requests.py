@@ -55,7 +55,10 @@ class BackupRunStatus:
 
 
 def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
-    """Register the RPC that serves this node's groups to backups, and return a function that reads any group from its leader."""
+    """Set up the reading of groups for backups. Return a function that reads the next part of any group's snapshot from its leader.
+
+    This also registers the RPC with which this node answers such reads for the groups that it leads.
+    """
     views = OpenSnapshots(store)
 
     async def read_here(group: int, reader: bytes, sequence: int) -> SnapshotPage:
@@ -67,9 +70,9 @@ def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
 
 
 class BackupService:
-    """The service that takes backups on this node and remembers the recent ones.
+    """Takes the backups that are requested from this node, and remembers the recent ones.
 
-    `read` fetches a batch of a group's chunks from its leader.
+    `read` fetches the next chunks of a group's snapshot from the group's leader.
     `cluster_id` returns the cluster's id, which is empty on a single node.
     """
 
@@ -102,7 +105,9 @@ class BackupService:
         self._draining = True
 
     async def take(self, path: str) -> BackupRunStatus:
-        """Write a backup to `path`, which is a new or empty directory on this machine, or a URL without objects.
+        """Take a backup and write it to `path`.
+
+        `path` is a new or empty directory on this machine, or an object storage URL under which nothing is stored yet.
 
         A failed backup leaves nothing in a directory. In object storage it may leave files, but no manifest.
         Raise `InvalidRequest` if the path cannot be used, and `Unavailable` if the backup cannot be taken now.

@@ -62,7 +62,10 @@ class _View:
 
 
 class OpenSnapshots:
-    """The snapshots that backups are reading from this node. Each shows its group as of the first read."""
+    """Holds the snapshots of groups that backups are currently reading from this node.
+
+    A backup reads a snapshot in several requests, and all of them see the group as it was at the first request.
+    """
 
     def __init__(self, store: Store, *, view_s: float = VIEW_S) -> None:
         self._store = store
@@ -122,7 +125,7 @@ class OpenSnapshots:
 
 @dataclass(slots=True)
 class BackupProgress:
-    """The progress of a backup. If a group has to be read again, its rows and bytes are subtracted first."""
+    """The groups, rows and bytes that a backup has copied so far. If a group's copy restarts, the abandoned copy no longer counts."""
 
     groups: int
     groups_done: int = 0

@@ -40,7 +40,10 @@ def check_target_groups(manifest: Manifest, group_count: int) -> None:
 
 
 def check_splittable(folder: Path, manifest: Manifest, group_count: int) -> None:
-    """Raise `BackupUnusable` if restoring with `group_count` groups would split a group whose rows are still in format 0."""
+    """Raise `BackupUnusable` if the backup would have to be split into more groups, but its data is too old for that.
+
+    `group_count` is the number of groups to restore to. A group whose rows are in format 0, the oldest data format, cannot be split.
+    """
     if group_count == manifest.group_count:
         return
     for entry in manifest.groups:
@@ -80,10 +83,12 @@ def fill_group(
     on_rows: Callable[[int], None] = lambda _: None,
     splitter: GroupSplitter | None = None,
 ) -> None:
-    """Write a group's rows from a backup into a store that has none of them, and then the rows that start its Raft log.
+    """Restore one group from its backup file: write its rows, and then the metadata that starts its Raft log.
 
-    `hold` is the backup's id if the cluster is to start no jobs until an operator releases it, and otherwise empty. It matters only for the
-    meta group. With a `splitter`, the rows go to the new groups that it chooses, each of which starts from the old group's state.
+    `store` must not have any rows of the group yet.
+    `hold` keeps the restored cluster from starting jobs until an operator releases it. Pass the backup's id to turn that on. It is used
+    only for the meta group, which holds the cluster-wide data.
+    `splitter`, if given, divides the rows among several new groups. Each of those starts from the old group's state.
 
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
@@ -109,8 +114,9 @@ def fill_group(
 def _deleted_tenants(store: Store, folder: Path) -> list[str]:
     """Return the tenants that were deleted while the backup was being taken, but still have rows in it.
 
-    A backup copies the meta group last. So such a tenant is missing from the restored meta group, or a newer tenant there has its name. The
-    caller marks these tenants as deleted, so that the restored cluster removes their rows.
+    The meta group, which lists the tenants, is backed up last. A tenant that was deleted after its jobs were copied is therefore missing
+    from that list, or a newer tenant has taken its name. The caller marks these tenants as deleted, so that the restored cluster removes
+    their rows.
 
     The files of all groups are read, even those that this node does not hold, because every node must get the same result.
     """

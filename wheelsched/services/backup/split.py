@@ -81,7 +81,7 @@ class GroupSplitter:
                     yield keys.group_prefix(group) + key[2:], new_value
 
     def counts_rows(self) -> dict[bytes, bytes | None]:
-        """Return each new group's job counts by queue. Call this after the last chunk."""
+        """Return the rows that store each new group's job counts by queue. Call this after passing the last chunk to `split`."""
         return {key: encode_row(counts) for key, counts in self._counts.items()}
 
     def _place(self, family: str, key: bytes, value: bytes) -> Iterable[tuple[int, bytes]]:
@@ -122,8 +122,9 @@ class GroupSplitter:
 
         Each event goes to its job's new group, so that a job's events stay in order.
 
-        Every new row keeps the feed position of the original, which is that of its last event. So an event can only move to a later
-        position: a sink (an event webhook) that had received part of the row may get an event twice, but never misses one.
+        A row is stored at the feed position of its last event, and every new row keeps the original row's position. Splitting can therefore
+        move an event later in the feed, but never earlier. So a webhook that had received part of the row may get an event twice, but never
+        misses one.
         """
         row = events.decode(value)
         if row.trouble is not None:

@@ -144,7 +144,8 @@ class ArchivingPurger(JobPurger):
     async def _write_and_purge(self) -> None:
         """Write the buffered jobs to the archive, then purge them.
 
-        If the object store is unreachable, raise `Unavailable`. If the disk is also low, purge the jobs without archiving them instead.
+        If the object store is unreachable, raise `Unavailable` and keep the jobs. The exception is when the local disk is also nearly full:
+        the jobs are then purged without being archived.
         """
         if not self._is_dropping or self._store.writable:
             try:

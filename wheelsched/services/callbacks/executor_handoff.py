@@ -26,7 +26,7 @@ _PROBE_MESSAGE_LENGTH_MAX: Final = 100
 
 
 class CallbackResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of one callback request. `endpoint` is what the result implies about the target's health."""
+    """The result of one HTTP callback. `endpoint` says what the result shows about the health of the server that was called."""
 
     job_id: bytes
     attempt: int
@@ -53,7 +53,10 @@ class CommandProposer(Protocol):
 
 
 class CallbackService:
-    """Serves one executor's claims, heartbeats and results, and tracks the callbacks that it has in flight."""
+    """Handles the claims, heartbeats and results of one executor, the child process that sends HTTP callbacks.
+
+    The service also tracks which callbacks the executor has in flight.
+    """
 
     def __init__(
         self, proposer: CommandProposer, callbacks: CallbackQueue, metrics: Metrics, propose_later: Callable[[Expire], None]
@@ -94,9 +97,10 @@ class CallbackService:
         return replies
 
     def _end_forgotten(self) -> None:
-        """Stop counting a callback as in flight if the executor has sent no heartbeat for it in `SILENT_S_MAX`.
+        """Stop counting a callback as in flight if the executor has sent no heartbeat for it in `SILENT_S_MAX` seconds.
 
-        The executor may have given up on reporting its result, and the callback would then occupy a request slot for ever.
+        The executor may have given up on reporting the result. The number of callbacks in flight is limited, so without this cleanup the
+        callback would count against that limit for ever.
         """
         now_s = time.monotonic()
         if now_s - self._checked_at_s >= CHECK_INTERVAL_S:
@@ -138,7 +142,7 @@ class CallbackService:
         return replies
 
     def _end(self, end: CallbackResult) -> bool:
-        """Update the circuit breaker and metrics with a result, and return whether it counts as an attempt."""
+        """Update the circuit breaker and metrics with a callback's result. Return whether the call uses up one of the job's attempts."""
         self._metrics.callback_addresses_refused += end.kind == ADDRESS_REFUSED
         key = (end.job_id, end.fencing)
         counts = (

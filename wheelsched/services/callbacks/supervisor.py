@@ -26,12 +26,12 @@ log = structlog.get_logger()
 
 
 class ExecutorSupervisor:
-    """Keeps one executor process running.
+    """Keeps one executor, the child process that sends HTTP callbacks, running.
 
     Args:
         settings: Sent to the process as the first line of its standard input.
         on_end: Called after every exit, before the next start.
-        request_count: Returns how many requests the node has received from the executor, which reveals a freeze.
+        request_count: Returns how many requests the node has received from the executor. If this stops growing, the process is frozen.
         on_restart: Called after every unexpected exit.
     """
 
@@ -98,7 +98,7 @@ class ExecutorSupervisor:
                     process.kill()
 
     async def _wait_or_kill(self, process: asyncio.subprocess.Process) -> int:
-        """Return the process's exit code. Kill it if it stops making requests."""
+        """Wait for the executor process to exit, and return its exit code. Kill it if it stops sending requests to the node."""
         seen, silent_checks = self._request_count(), 0
         while silent_checks < SILENT_CHECKS_MAX:
             with suppress(TimeoutError):

@@ -19,9 +19,10 @@ from wheelsched.scheduler.circuit_breaker import BreakerState
 
 
 class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state of one callback target.
+    """The health of one callback target, which is a server that callbacks are sent to.
 
-    `target` is `scheme://host:port`, and `failures` counts consecutive failures. `next_probe_at_ms` is -1 unless the breaker is open.
+    `target` is `scheme://host:port`, and `failures` counts consecutive failures.
+    `next_probe_at_ms` is when the next trial request is due while the target's circuit breaker is open, and otherwise -1.
     """
 
     target: str

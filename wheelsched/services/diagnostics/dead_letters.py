@@ -50,7 +50,7 @@ DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], 
 
 
 class DeadLetterGrouper:
-    """Collects and merges the error groups from all leaders."""
+    """Groups dead jobs by queue and error, ignoring numbers and ids in the error. It merges the results of all leaders."""
 
     def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter) -> None:
         self._dispatcher = dispatcher

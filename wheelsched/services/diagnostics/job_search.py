@@ -70,7 +70,7 @@ FIND_BY_KEY: Final[Rpc[FoundJobs]] = Rpc("find_by_key", tuple[JobQuery, list[int
 
 
 class JobSearch:
-    """Searches for jobs by the end of their id and by their job key, with a fixed limit on the work of each request."""
+    """Searches for jobs by the last digits of their id, and by the job key that a client gave them. Each request does limited work."""
 
     def __init__(self, store: Store, queues: QueueRegistry, jobs: JobService, leaders: LeaderRouter) -> None:
         self._store = store
@@ -95,7 +95,10 @@ class JobSearch:
         return found
 
     async def _by_id_here(self, query: JobQuery, group: int, digits: str, cursor: bytes | None) -> FoundJobs:
-        """Scan a group's ids downwards from `cursor` for those that end with `digits`. Time-ordered ids thus come newest first."""
+        """Find the jobs in one group whose ids end with the hexadecimal `digits`.
+
+        The ids are scanned in descending order, starting below `cursor`. If they are time-ordered, the newest jobs therefore come first.
+        """
         prefix, tail = keys.group_prefix(group), bytes.fromhex(digits[len(digits) % 2 :])
         end = keys.prefix_end(prefix) if cursor is None else prefix + cursor
         wanted, found = JobFilter(query.tenant, is_basic=True), FoundJobs()

@@ -84,7 +84,10 @@ class OverviewView:
 
 
 class OverviewService:
-    """Builds overviews on request. In the background it records job history and watches the cluster's condition."""
+    """Builds a tenant's overview: its job counts, their recent history, and the current problems of its queues and the cluster.
+
+    In the background, the service samples the job counts for that history and checks the cluster for problems.
+    """
 
     def __init__(
         self,
@@ -130,7 +133,11 @@ class OverviewService:
         )
 
     async def queue_history(self, tenant: str, queue: str) -> tuple[int, list[list[int | None]]] | None:
-        """Return the start time and the series of one queue's last hour, as in `OverviewView`. Return None if no node knows the queue."""
+        """Return a queue's statistics for the last hour as (start time, time series), or None if no node knows the queue.
+
+        There is one series for each name in `queue_stats.SERIES`, with a value every 10 seconds. A value is None if no node was running
+        yet.
+        """
         step = self._clock.wall_ms() // STEP_MS
         parts = [part for part in (await self._leaders.ask_everyone(QUEUE_HISTORY, tenant, queue, step)).values() if part]
         return ((step - STEP_COUNT + 1) * STEP_MS, [_summed(series) for series in zip(*parts, strict=True)]) if parts else None
@@ -185,10 +192,10 @@ class OverviewService:
                 await asyncio.sleep(0)
 
     async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
-        """Return a tenant's numbers of scheduled, queued, running, retrying and dead jobs. Add the queued and running to its history.
+        """Return a tenant's numbers of scheduled, queued, running, retrying and dead jobs.
 
-        The history has one value per 10-second step. Every step from `from_step` to now is filled, because a virtual clock may have jumped
-        over several; nothing happened during those.
+        This also records the queued and running counts in the tenant's history, which has one value per 10-second step. Every step from
+        `from_step` to now gets these counts. A virtual clock may have jumped over several steps, and nothing changed during the jump.
         """
         sums = [0] * 5
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), 200):
@@ -247,7 +254,7 @@ class OverviewService:
 
 
 def _sample(queue: QueueState, step: int) -> tuple[int, int, int, int, int]:
-    """Record a queue's current state in its history, and return its job counts (`QueueState.sums`)."""
+    """Record a queue's current job counts in its history. Return its numbers of scheduled, queued, running, retrying and dead jobs."""
     sums = queue.sums()
     queue.activity.history.sample(step, max(sums[1], 0), max(sums[2], 0))
     return sums

@@ -32,7 +32,10 @@ RECENT_JOBS: Final[Rpc[_Part]] = Rpc("recent_jobs", tuple[JobFilter, list[int], 
 
 
 class RecentJobs:
-    """Lists the jobs that changed most recently. For one page, each leader reads at most `SCANNED_MAX` events."""
+    """Lists the jobs that changed most recently, by reading the event feed backwards.
+
+    For one page, each leader reads at most `SCANNED_MAX` events.
+    """
 
     def __init__(self, store: Store, jobs: JobService, leaders: LeaderRouter) -> None:
         self._store = store
@@ -85,7 +88,11 @@ class RecentJobs:
                     yield _SORT_KEY.pack(at_ms, group, number), state
 
     def _rows(self, tenant: str, group: int, before: tuple[int, int, int]) -> Iterator[tuple[int, int, int, bytes]]:
-        """Yield a group's feed rows that may have events before `before`, newest first, as (time, group, last event's number, row)."""
+        """Yield the stored rows of a group's event feed, newest first, skipping those that have no event older than `before`.
+
+        `before` is the (time, group, event number) at which the previous page stopped. A row holds one or more events, and is yielded as
+        (time, group, number of its last event, encoded row).
+        """
         prefix = events.key_of(group, events.EVENTS, tenant)
         before_ms, before_group, before_number = before
         end = prefix + events.POSITION.pack(min(before_ms, _NEWEST[0]) + (group < before_group), 0)

@@ -15,7 +15,7 @@ _TAKEN_MAX: Final = 16
 
 
 class SendResult(NamedTuple):
-    """The result of sending one batch of events to a sink.
+    """The result of sending one batch of events to a sink (an event webhook).
 
     `error` is empty after a 2xx response. `http_status` is 0 if there was no response, and `retry_after_s` is 0 if no delay was requested.
     """
@@ -26,9 +26,10 @@ class SendResult(NamedTuple):
 
 
 class SinkBatchQueue:
-    """Holds batches of events for sinks until an executor has sent them and reported the result.
+    """Holds batches of events for sinks (event webhooks) until an executor process has sent them and reported the result.
 
-    It needs no size limit of its own: a sender first takes one of the limited slots for outgoing requests, which callbacks also use.
+    The queue needs no size limit of its own. Each batch holds one of the node's limited slots for outgoing HTTP requests while it is here.
+    Callbacks use the same slots.
     """
 
     def __init__(self) -> None:
@@ -54,7 +55,7 @@ class SinkBatchQueue:
                 table.pop(number, None)
 
     async def take(self, taker: object, wait_s: float) -> dict[int, OutgoingCall]:
-        """Return waiting requests by number and assign them to the executor `taker`. If there are none, wait up to `wait_s`."""
+        """Hand waiting HTTP requests to the executor process `taker`, keyed by request number. If there are none, wait up to `wait_s`."""
         if not self._waiting:
             self._has_waiting.clear()
             with suppress(TimeoutError):

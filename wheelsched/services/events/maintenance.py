@@ -27,7 +27,8 @@ _STOPS_MAX: Final = 240
 class FeedMaintenance:
     """Periodically emits events for queue problems and deletes expired events.
 
-    With a real clock, start `run`. With a virtual clock, call `run_once` at each of the times that `stops` returns.
+    With a real clock, run `run` as a task. With a virtual clock, ask `stops(to_ms)` for the times at which checks are due before `to_ms`,
+    and call `run_once` at each of them.
     """
 
     def __init__(

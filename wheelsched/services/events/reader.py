@@ -43,8 +43,9 @@ _SKEW_MS: Final = 1_000
 
 
 class FeedSlice(msgspec.Struct, array_like=True):
-    """The result of one read: events, oldest first, and the next position of each group that was read.
+    """The result of one read of the event feed.
 
+    `events` is sorted oldest first. `reached` has, for each group that was read, the position from which to continue.
     `has_more` is true if more events can be read immediately.
     """
 
@@ -58,7 +59,10 @@ HEADS: Final[Rpc[dict[int, Position]]] = Rpc("feed_heads", tuple[list[int]], dic
 
 
 class FeedReader:
-    """Reads a tenant's events from given positions, either across all groups or from this node's rows."""
+    """Reads a tenant's event feed, either from the leaders of all groups or from this node's own rows.
+
+    Each group has its own feed. A read starts from one position per group, which is a (time, event number) pair.
+    """
 
     def __init__(self, store: Store, replicas: MultiRaft, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
@@ -90,9 +94,10 @@ class FeedReader:
         return [known.get(group, (self._clock.wall_ms() - _SKEW_MS, 0)) for group in self._groups]
 
     async def read(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
-        """Return the events after `positions`, at most `limit` and at most `SLICE_EVENTS`.
+        """Return a tenant's next events that match `wanted`, starting after each group's position in `positions`.
 
-        Raises `CursorExpired` if events after a position have been deleted, and `Unavailable` if no leader is reachable.
+        At most `limit` events are returned, and never more than `SLICE_EVENTS`.
+        Raise `CursorExpired` if events after a position have already been deleted, and `Unavailable` if no leader is reachable.
         """
         limit, loop = min(limit, SLICE_EVENTS), asyncio.get_running_loop()
         until_s, has_waited = loop.time() + PATIENCE_S, False
@@ -183,7 +188,10 @@ class FeedReader:
 
 
 def _merged(parts: Sequence[FeedSlice], limit: int) -> FeedSlice:
-    """Merge slices and keep the oldest `limit` events. Each group's position is moved back to before its first dropped event."""
+    """Merge the results of several reads of the event feed, keeping only the oldest `limit` events.
+
+    If some of a group's events are dropped, that group's position is moved back so that the next read returns them.
+    """
     ordered = sorted((event for part in parts for event in part.events), key=lambda event: (event.at_ms, event.group, event.number))
     reached = {group: position for part in parts for group, position in part.reached.items()}
     for event in reversed(ordered[limit:]):

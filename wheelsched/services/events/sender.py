@@ -90,7 +90,10 @@ class Sink:
     slot_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def replace(self, row: SinkRow) -> None:
-        """Apply new settings. Forget the pause and size limit that the receiver asked for, and wake the streams that wait."""
+        """Replace the sink's settings with `row`, and wake the deliveries that are waiting to retry.
+
+        Any pause (`Retry-After`) or smaller batch size that the receiving server asked for no longer applies.
+        """
         self.changed.set()
         self.row, self.changed = row, asyncio.Event()
         self.paused_until_s = self.smaller_until_s = 0.0
@@ -98,10 +101,10 @@ class Sink:
 
 @dataclass(slots=True, eq=False)
 class SinkStream:
-    """The delivery state of one group's events to one sink.
+    """The state of a stream: the delivery of one group's events to one sink (an event webhook).
 
-    After a batch fails, `error` says why and `failed_count` is its number of events, until a retry succeeds. `task` is the task that sends
-    the batches, and is None while there is nothing to send.
+    After a batch fails, `error` says why and `failed_count` is the number of events in it. Both are cleared when a retry succeeds.
+    `task` is the task that sends the batches, and is None while there is nothing to send.
     """
 
     sink: Sink
@@ -146,7 +149,7 @@ class SinkSender:
         self.outbox = SinkBatchQueue()
 
     async def catch_up(self, stream: SinkStream) -> None:
-        """Send batches, retrying with backoff, until the stream has no undelivered events."""
+        """Deliver a group's pending events to a sink in batches, until none are left. Failed batches are retried with backoff."""
         sink, bound_s = stream.sink, BACKOFF_S_FIRST
         while stream.error or self.oldest_waiting_ms(stream) is not None:
             changed = sink.changed
@@ -173,7 +176,10 @@ class SinkSender:
             self._on_moved(stream, True)
 
     async def _send_next(self, stream: SinkStream) -> bool:
-        """Send the stream's next batch, and return whether it was full, in which case more can be sent at once."""
+        """Send the next batch of a group's events to a sink. Return True if another batch can be sent at once.
+
+        That is the case if this batch was full, or if the sink rejected it as too large. Any other failure is recorded in `stream.error`.
+        """
         sink = stream.sink
         if sink.row.wanted != EventFilter() and not stream.error:
             # A sink with a filter skips most events, so look for a match before taking a slot.
@@ -195,10 +201,11 @@ class SinkSender:
 
     @asynccontextmanager
     async def _slot(self, sink: Sink) -> AsyncIterator[None]:
-        """Wait for one of the limited slots for outgoing HTTP requests, which callbacks also use, and hold it for a request to `sink`.
+        """Hold a slot for one HTTP request to `sink`, waiting until one is free. Sinks and callbacks share a limited number of slots.
 
-        A sink that is not known to be healthy might hang, and many such requests would use up the slots. Each such sink may have one
-        request in flight, to test whether it responds. Any further requests count against a limit shared by all such sinks of the tenant.
+        A sink that is not known to be healthy might hang, and many hanging requests would use up the slots. So such a sink gets only one
+        request of its own, which tests whether it responds. Its further requests count against a limit that all such sinks of the tenant
+        share.
         """
         async with sink.slot_lock:  # be fair between sinks, however many groups each has waiting
             await _wait_while_paused(sink)

@@ -34,7 +34,12 @@ _STARTED_AT_ONCE, _SAVED_AT_ONCE, _SCAN = 50, 250, 1_000
 
 
 class SinkHealth(msgspec.Struct, array_like=True):
-    """A sink's backlog, missed events and current error. A time is 0 if it does not apply."""
+    """How well deliveries to a sink (an event webhook) are keeping up.
+
+    `oldest_waiting_ms` is the time of the oldest event that has yet to be processed, or 0 if there is none.
+    `missed_until_ms` is the time up to which events were deleted before they could be delivered, or 0 if none were.
+    `error` says why delivery is currently failing, and is otherwise empty.
+    """
 
     oldest_waiting_ms: int = 0
     missed_until_ms: int = 0
@@ -50,7 +55,11 @@ HEALTH: Final[Rpc[dict[str, SinkHealth]]] = Rpc("sink_health", tuple[str, list[s
 
 
 class SinkService:
-    """Keeps one delivery stream for each sink and led group, starts it when there are events, and saves its progress."""
+    """Manages the delivery of events to sinks (event webhooks), for the groups that this node leads.
+
+    Each group's events go to each sink in a separate stream. The service starts a stream when it has events to send, and saves its
+    progress.
+    """
 
     def __init__(
         self, store: Store, feed: FeedReader, dispatcher: Dispatcher, leaders: LeaderRouter, signing: SigningKeys, rng: Rng, *, cluster: str
@@ -172,7 +181,7 @@ class SinkService:
     # Streams.
 
     async def run(self) -> None:
-        """Start streams and save their progress, until cancelled."""
+        """Start delivering to sinks (event webhooks) that have pending events, and save the progress of deliveries, until cancelled."""
         await self._are_there.wait()
         async with asyncio.TaskGroup() as tasks:
             while True:

@@ -46,7 +46,10 @@ def has_format_0(store: Store) -> bool:
 
 
 def convert_directory(old: RocksStore, path: Path, settings: StoreSettings, *, format_max: int) -> None:
-    """Convert the directory at `path`, which `old` has open, and close `old`. Raise a `StoreError` if that is not possible."""
+    """Convert the data directory at `path` from format 0, the oldest storage format. Raise a `StoreError` if that is not possible.
+
+    `old` is the store that has the directory open, and this function closes it. `format_max` is the newest format that the settings allow.
+    """
     started_s = time.monotonic()
     try:
         _check_possible(old, path, format_max)

@@ -67,10 +67,11 @@ def answering_sources(store: Store, others: OnRequest) -> OnRequest:
 
 
 def choose_sources(own_id: int, positions: Mapping[int, Mapping[int, Position]]) -> dict[int, int] | None:
-    """Choose the replica to keep for each group: the one with the most complete log. Return its node's raft id, by group.
+    """Choose which replica of each group to keep: the one with the most complete log. Return {group: raft id of that replica's node}.
 
-    `positions[raft id][group]` is the (term, index) of that replica's last log entry. Only the node chosen for the meta group may decide,
-    so return None if that is not `own_id`.
+    `positions[raft id][group]` is the (term, index) of a replica's last log entry.
+
+    Only one node may make this decision: the node whose replica of the meta group is kept. Return None if that is not this node (`own_id`).
     """
     sources = {}
     for group in {group for of_node in positions.values() for group in of_node}:

@@ -45,7 +45,10 @@ LIST_AUDIT: Final[Rpc[AuditPage]] = Rpc("list_audit", tuple[AuditFilter, list[in
 
 
 class AuditLog:
-    """Lists audit records, and writes them for actions that do not map to one command. Otherwise the command writes its own record."""
+    """Reads the audit log, which records who changed what, and writes the records that no command writes.
+
+    Usually the command that makes a change also writes its audit record. Use `note` for an action that takes many commands, or none.
+    """
 
     def __init__(self, store: Store, leaders: LeaderRouter) -> None:
         self._store = store

@@ -67,11 +67,11 @@ _OF_CLUSTER: Final = (Level.CLUSTER, Level.NODE)
 
 
 class AccessRequirement(Protocol):
-    """What a route requires of its caller.
+    """What a route requires of its caller's token.
 
-    If `scope` is None, no token is needed. A token with `lesser_scope` also reaches the handler, which allows it only some requests.
-    A token may be restricted to certain queues. `heeds_queues` means that the route's handler enforces that restriction; all other routes
-    reject such tokens.
+    `scope` is the scope that the token needs, or None if no token is needed.
+    `lesser_scope` is an alternative scope that gives partial access. The route's handler decides which requests such a token may make.
+    `heeds_queues` is true if the handler enforces a token's restriction to certain queues. If it is false, restricted tokens are rejected.
     """
 
     @property
@@ -92,8 +92,8 @@ class Principal:
 
     `tenant` is empty for a cluster token, which belongs to no tenant. `scopes` has the token's scopes and those that they imply.
 
-    `admitted` remembers the routes for which this caller has already been authorised. It maps `id(route)` to the result of
-    `AccessControl.admit`, and is used only for requests that name no tenant.
+    `admitted` caches successful authorisations: it maps `id(route)` to the (caller, tenant) that `AccessControl.admit` returned. A request
+    that names a tenant in a header bypasses this cache.
     """
 
     name: str
@@ -112,9 +112,9 @@ ANYBODY: Final = Principal("", "", _ALL)
 
 
 class AccessControl:
-    """Checks requests against an in-memory copy of the tokens and tenants.
+    """Authenticates and authorises requests, using an in-memory copy of the tokens and tenants.
 
-    `polls` maps each waiting claim to its caller, so that the claim can be ended when the token becomes invalid.
+    `polls` maps the timeout of each long poll in progress to its caller, so that the poll can be ended if the token becomes invalid.
     """
 
     def __init__(
@@ -235,10 +235,12 @@ class AccessControl:
                 raise no_tenant(tenant)
 
     async def catch_up(self) -> None:
-        """Wait until this node has applied every change to the meta group that was acknowledged before this call.
+        """Wait until this node has applied every change to the meta group, such as a new token, that was acknowledged before this call.
 
-        Raises `Unavailable` if that cannot be confirmed. Only one check runs at a time, and all callers that arrive during it share the
-        next one. That limits the cost, because anyone can trigger a check by sending an invalid token.
+        Raise `Unavailable` if that cannot be confirmed.
+
+        Anyone can trigger this call by sending an invalid token, so its cost is limited: only one check runs at a time, and all callers
+        that arrive during a check share the next one.
         """
         wanted = self._begun + 1
         async with self._catching_up:
@@ -349,10 +351,10 @@ class AccessControl:
                 self.report_uses()
 
     def end_polls(self, scopes: Iterable[asyncio.Timeout]) -> None:
-        """End workers' long polls at once, by making their timeouts (`scopes`, which are keys of `polls`) expire now.
+        """End long polls at once, by making their timeouts expire now.
 
-        Each is removed from `polls` so that it is interrupted only once, since releasing its undelivered jobs may take several loop
-        iterations.
+        `scopes` has the polls' timeouts, which must be keys of `self.polls`. Each is removed from there so that its poll is not interrupted
+        a second time. An interrupted poll may still need several event loop iterations to release the jobs that it did not deliver.
         """
         now_s = asyncio.get_running_loop().time()
         for scope in tuple(scopes):
@@ -377,7 +379,10 @@ class AccessControl:
 
 
 def _check(route: AccessRequirement, caller: Principal) -> None:
-    """Raise `Forbidden` if the token's kind, scopes or queue restriction rule out this route, for any tenant."""
+    """Raise `Forbidden` if the caller's token may not use this route, whichever tenant the request is for.
+
+    This checks the token's kind (tenant or cluster), its scopes, and whether it is restricted to certain queues.
+    """
     if caller.tenant and route.level in _OF_CLUSTER:
         raise Forbidden(f"this request needs a cluster token, but the token belongs to tenant {caller.tenant}")
     if route.scope and not caller.scopes & route.lesser_scope:

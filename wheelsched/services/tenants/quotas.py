@@ -52,7 +52,8 @@ class _Bucket:
     def take(self, rate: int, count: int, now_s: float) -> float:
         """Take `count` tokens and return 0, or return the seconds to wait if the bucket is empty.
 
-        One token is enough to admit a batch of any size; later callers wait until the debt is repaid.
+        The call succeeds for any `count` as long as one token is left. The level may then go negative, and later callers wait until the
+        bucket has refilled.
         """
         self.level = min(float(rate), self.level + rate * (now_s - self.filled_at_s))
         self.filled_at_s = now_s
@@ -108,7 +109,10 @@ class Quotas:
         leaders.serve(TAKE_CREATES, self._take_here)
 
     async def run(self) -> None:
-        """Keep a task group open, until cancelled, for refreshing tenants' job totals. A refresh can outlive the request that starts it."""
+        """Host the background tasks that refresh tenants' job totals, until cancelled.
+
+        A refresh runs in this method's task group because it can outlive the request that starts it.
+        """
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 await asyncio.Event().wait()
@@ -136,14 +140,14 @@ class Quotas:
             self._dispatcher.claims.serve(queue)
 
     async def forget_counts(self) -> None:
-        """Drop the cached totals. They expire in real time, so they are stale after a virtual clock has advanced."""
+        """Drop all tenants' cached job totals. Call this after advancing a virtual clock, because the cache expires only in real time."""
         self._counts.clear()
         self._recently_admitted.clear()
 
     # New jobs.
 
     def has_limits(self, tenant: str) -> bool:
-        """Return whether `admit` can reject the tenant's creates."""
+        """Return whether the tenant has a quota that `admit` enforces: `creates_per_s`, `max_pending` or `max_stored_bytes`."""
         row = self._limits_of(tenant)
         return row is not None and max(row.creates_per_s, row.max_pending, row.max_stored_bytes) >= 0
 
@@ -184,9 +188,10 @@ class Quotas:
         await self.check_stored(tenant)
 
     def minute_max(self, tenant: str) -> int:
-        """Return one group's share of `max_due_per_minute`, or 0 if there is no limit.
+        """Return how many of a tenant's jobs may be due in the same minute in one group, or 0 if there is no limit.
 
-        The share is 10% above an even split, because jobs are spread over the groups at random.
+        This is the tenant's `max_due_per_minute` divided by the number of groups, plus 10%. The margin is needed because jobs are spread
+        over the groups at random, so some groups get more than others.
         """
         row = self._limits_of(tenant)
         return 0 if row is None or row.max_due_per_minute < 0 else math.ceil(row.max_due_per_minute * 11 / (10 * self._group_count))
@@ -256,9 +261,10 @@ class Quotas:
         return waits_s
 
     def _take_share(self, tenant: str, count: int) -> float:
-        """Apply the `creates_per_s` limit locally, without the leader. Return 0 if `count` jobs are admitted, or else the seconds to wait.
+        """Apply the tenant's `creates_per_s` limit on this node alone, without asking the cluster-wide rate limiter.
 
-        Each job is charged once per node of the cluster, so that this node admits only its even share of the rate.
+        Return 0 if `count` jobs are admitted, or else the seconds to wait. In a cluster of N nodes, each job costs N tokens here, so that
+        this node admits only 1/N of the rate.
         """
         return self._take_from(tenant, count * (len(self._leaders.peers()) + 1))
 

@@ -34,7 +34,8 @@ Token = tuple[str, bytes, TokenRow]  # (tenant or "" for a cluster token, digest
 class TenantService:
     """The operations on tenants and tokens. Once a change is acknowledged, every node's next response reflects it.
 
-    In the token methods, an empty `tenant` means cluster scope: it creates a cluster token, and finds the tokens of any tenant.
+    The token methods accept an empty `tenant`. Creating a token then makes a cluster token, which belongs to no tenant, and looking up
+    tokens searches all tenants.
     """
 
     def __init__(
@@ -153,7 +154,7 @@ class TenantService:
                     await self.wipe()
 
     async def wipe(self) -> None:
-        """Make one removal pass over all groups for each deleted tenant."""
+        """Remove the data of deleted tenants, in one pass over all groups. A tenant may need several passes, so call this repeatedly."""
         deleted = [(tenant, row.deleted_at_ms) for tenant, row in self._access.tenants().items() if row.deleted_at_ms]
         self._passes = {each: self._passes.get(each, 0) + 1 for each in deleted}
         for (tenant, at_ms), passes in list(self._passes.items()):
