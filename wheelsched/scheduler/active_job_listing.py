@@ -24,9 +24,10 @@ _AT_ONCE = 2_000
 
 
 class ActiveJobLister:
-    """Lists the jobs that the watermark has passed but that are not QUEUED, in the groups that this node leads.
+    """Lists the *active* jobs of the groups that this node leads, from memory.
 
-    These *active* jobs are running, waiting to retry, or *held*: waiting for a `Fire` command that lists them by id.
+    A job is active if the watermark has passed its due time but it is not QUEUED. It is then running, waiting to retry, or *held*: waiting
+    for a `Fire` command that lists it by id.
     """
 
     def __init__(
@@ -39,21 +40,28 @@ class ActiveJobLister:
         self._group_count = group_count
 
     def knows(self, groups: Iterable[int]) -> bool:
-        """Return whether all active jobs of these groups are in memory. They are not while a new leader is still loading a group."""
+        """Return whether these groups' running and retrying jobs, and those waiting to be fired by id, are all in memory.
+
+        This is False while a new leader is still loading any of the groups.
+        """
         return not self._loader.is_behind or not any(map(self._loader.is_rebuilding, groups))
 
     def is_active(self, sort_key: bytes) -> bool:
-        """Return whether the job with this index sort key is known to be leased, waiting to retry, or held. This is O(1)."""
+        """Return whether a job is known to be leased, waiting to retry, or waiting for a `Fire` command that lists it by id.
+
+        `sort_key` is the job's sort key in the queue index. This is O(1).
+        """
         _, serial, job_id = keys.parse_place(sort_key)
         group = group_of(job_id, self._group_count)
         return self._leases.get(job_id) is not None or self._timers.details_of(group, serial) is not None
 
     async def find(self, groups: Collection[int], tenant: str, queue: str, statuses: Collection[Status]) -> AsyncIterator[list[bytes]]:
-        """Yield the active jobs that have one of `statuses`, as batches of their sort keys in the queue index (`keys.place`).
+        """Yield batches of the jobs that have one of `statuses`, as their sort keys in the queue index (`keys.place`).
 
-        The keys are in no particular order, and may include jobs that have changed since the call. Only jobs whose `fire_at` the watermark
-        has reached are listed. SCHEDULED selects held jobs, which wait for a `Fire` that lists them by id. An empty `queue` selects all
-        queues. The cost is O(leased + retrying + held).
+        Only jobs that the watermark has reached and that are not QUEUED are listed. So SCHEDULED selects only *held* jobs, which wait for a
+        `Fire` command that lists them by id. An empty `queue` selects all queues.
+
+        The keys are in no particular order, and may include jobs that have changed since the call. The cost is O(leased + retrying + held).
         """
         # Copy both lists without awaiting in between, so that a job that moves from one to the other is not missed.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]

@@ -49,9 +49,12 @@ class BacklogInspector:
         return min((due_ms for due_ms, _, _ in self._read_heads(queue)[0]), default=None)
 
     async def heads(self, queue: QueueState) -> list[Head]:
-        """Return (due time, lane, whether it is a callback) for the first job in each of a queue's ready queues.
+        """Return (due time, lane, whether it is a callback) for the job at the front of each of a queue's ready queues.
 
-        Records of jobs that are no longer QUEUED are dropped on the way. A bulk cancel can leave thousands of them, so this yields to the
+        A queue has a separate ready queue for each lane (precise or flexible), priority and kind of job. The oldest callback that is
+        waiting for its endpoint is included too.
+
+        Entries whose jobs are no longer QUEUED are dropped on the way. A bulk cancel can leave thousands of those, so this yields to the
         event loop between batches.
         """
         while True:
@@ -62,9 +65,9 @@ class BacklogInspector:
                 return heads
 
     def _read_heads(self, queue: QueueState) -> tuple[list[Head], int]:
-        """Do one pass of `heads`, and return the first jobs found so far and the number of stale records dropped.
+        """Find the job at the front of each of a queue's ready queues, dropping the entries whose jobs are no longer QUEUED.
 
-        The pass stops once it has dropped `_READS_AT_ONCE` records.
+        Return the jobs that were found and the number of entries dropped. The search stops early after dropping `_READS_AT_ONCE` entries.
         """
         heads: list[Head] = []
         dropped = 0

@@ -99,7 +99,7 @@ class CallbackQueue:
         self.any_seen = asyncio.Event()  # set once this node has seen a callback job in a group that it leads
 
     def now_ms(self) -> int:
-        """Return the monotonic time that circuit breakers and pacing use."""
+        """Return the current monotonic time, as used by circuit breakers and by the rate limit on calls to unresponsive endpoints."""
         # This is real time even under a virtual clock, because HTTP responses arrive in real time.
         return int(self._loop.time() * 1000)
 
@@ -110,10 +110,10 @@ class CallbackQueue:
             await self._sweep()
 
     async def _end_pauses(self, began: asyncio.Event, pause_ms: int, end: Callable[[], None]) -> None:
-        """End a recurring pause in handing out callbacks `pause_ms` after each time that it begins. Run until cancelled.
+        """Resume handing out callbacks after each pause, until cancelled.
 
-        Setting `began` signals a new pause. After `pause_ms`, wait for any precise jobs that are due to start, call `end` to lift the
-        pause, and requeue the callbacks whose targets have capacity again.
+        Other code starts a pause by setting `began`. This loop then sleeps for `pause_ms` and lets any due precise jobs start. Finally it
+        calls `end` to lift the pause, and requeues the callbacks whose endpoints have capacity again.
         """
         while await began.wait():
             await asyncio.sleep(pause_ms / 1000)
@@ -135,7 +135,10 @@ class CallbackQueue:
     # Waiting claims.
 
     def wants(self, tenant: str) -> bool:
-        """Return whether the executor is waiting for jobs and the tenant may begin another call."""
+        """Return whether a callback of this tenant would be accepted now.
+
+        That requires the executor (the process that makes HTTP calls) to be waiting for jobs, and the tenant to have a call slot left.
+        """
         return bool(self._waiters) and self.targets.tenant_capacity(tenant) > 0
 
     def on_capacity(self, queue: QueueState) -> None:
@@ -211,11 +214,11 @@ class CallbackQueue:
     def _review_last_take(self) -> None:
         """Adjust how the next claim picks callbacks, so that jobs for an unavailable endpoint do not hold up the others.
 
-        The previous claim may have *parked* jobs: set them aside because their target could take no call. If it parked most of the jobs
-        that it took from a tenant, every second claim takes from that tenant's queues round robin instead of earliest first. If it parked
-        many, the tenant is also skipped until no other job is about to start.
+        A claim *parks* a job if its endpoint can take no call: the job waits outside its ready queue. If most of a tenant's jobs in the
+        previous claim were parked, every second claim visits that tenant's queues round robin instead of earliest first. If many were
+        parked, the tenant is also skipped until no other job is about to start.
 
-        This runs before the next claim instead of when the previous one completes, because several claims can be in flight at once.
+        This runs at the start of a claim instead of at the end of the previous one, because several claims can be in flight at once.
         """
         for tenant, surplus in self._parked_surplus.items():
             if surplus > 0 and tenant not in self._in_turn:
@@ -276,9 +279,9 @@ class CallbackQueue:
     # Admission. `claims.py` calls these methods for each reserved callback, once its row has been read.
 
     def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
-        """Take one of the node's call slots for a callback job, and return True.
+        """Try to take one of the node's slots for concurrent HTTP calls for a callback job, and return whether that succeeded.
 
-        If the job's target can take no more calls now, park the job (keep it out of its ready queue until the target can) and return False.
+        If the job's endpoint can take no more calls now, the job waits outside its ready queue until the endpoint has capacity.
         """
         if job.job_id in self._chosen:
             return True  # a duplicate record; the state machine rejects one of the two claims
@@ -296,9 +299,9 @@ class CallbackQueue:
         return True
 
     def on_stale(self) -> None:
-        """Requeue more of the callbacks that wait for their targets. Call this after dropping ready records whose jobs had changed.
+        """Requeue more waiting callbacks. Call this after dropping ready queue entries whose jobs had changed.
 
-        A target may have been keeping capacity for a dropped job. That call will never be made, so another job can have the capacity.
+        Each endpoint sets capacity aside for its requeued jobs. A dropped job will never use that capacity, so another job can have it.
         """
         self.targets.on_stale()
         self._unpark_soon()
@@ -329,10 +332,10 @@ class CallbackQueue:
         retry_after_ms: int = -1,
         error: str = "",
     ) -> tuple[bool, int]:
-        """Free the slot of a call that has ended or will not be made, and update its target's circuit breakers.
+        """Free the slot of a call that has ended or will not be made, and update its endpoint's circuit breakers.
 
-        Return whether the attempt counts against the job's attempt limit, which a failed probe of an open breaker does not, and the call's
-        duration in milliseconds. Ending the same call again has no effect.
+        Return (whether the attempt counts against the job's attempt limit, the call's duration in milliseconds). The attempt does not count
+        if the call failed while probing whether a failing endpoint had recovered. Ending the same call again has no effect.
         """
         call = self._calls.pop((job_id, fencing), None)
         if call is None:
@@ -350,7 +353,10 @@ class CallbackQueue:
         return counts
 
     def _look_at(self, target: Target) -> None:
-        """Requeue one of a target's waiting jobs as a probe, now that its circuit breaker has been open for long enough."""
+        """Requeue one of the jobs waiting for an endpoint, to test whether the endpoint has recovered.
+
+        This is called once the endpoint's circuit breaker has been open for long enough.
+        """
         self.targets.touch(target)
         self._unpark()
 
@@ -382,13 +388,16 @@ def _url_of(job: ReservedJob) -> str:
 
 
 def _ready_in(queue: QueueState, lane: int) -> tuple[int, int, int]:
-    """Return the number of ready callback records in a queue's lane, by priority."""
+    """Return how many callbacks a queue has ready in one lane (precise or flexible), by priority."""
     critical, default, bulk = (len(queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority)) for priority in range(PRIORITY_COUNT))
     return critical, default, bulk
 
 
 def _take_first(choices: Sequence[_QueueCandidate], lane: int, priority: int, count: int, *, in_turn: bool) -> int:
-    """Reserve up to `count` callbacks of one priority, earliest first across the queues or round robin if `in_turn`. Return how many."""
+    """Reserve up to `count` callbacks of one lane and priority from the queues in `choices`, and return how many were reserved.
+
+    The earliest jobs are taken first. If `in_turn` is True, the queues take turns instead.
+    """
     heads: list[tuple[tuple[int, int], int]] = []
     for number, choice in enumerate(choices):
         head = choice.queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority).head()

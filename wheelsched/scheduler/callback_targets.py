@@ -72,7 +72,7 @@ _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
 class Host:
-    """One `scheme://host:port` that a tenant's callbacks go to, with its circuit breaker and its routes.
+    """A host (`scheme://host:port`) that receives a tenant's callbacks, with its circuit breaker and its routes.
 
     A *route* (`Target`) is one URL, or a pattern for URLs that differ only in ids.
 
@@ -91,10 +91,11 @@ class Host:
         self.last_error = ""
 
     def route_of(self, url: str) -> tuple[str, str]:
-        """Return (route key, pattern) for a URL. The pattern is the URL's path without ids and query.
+        """Return (the key in `routes` under which calls to a URL are tracked, the URL's pattern). The entry may not exist yet.
 
-        The key says which entry of `routes` the URL belongs to, though that entry may not exist yet. It is the URL itself, or the pattern
-        once many URLs share that, or a catch-all once the host has `ROUTES_MAX` routes.
+        The pattern is the URL's path without ids and query. The key is normally the URL itself. If many URLs have the same pattern, the
+        later ones share the pattern as their key. Once the host has `ROUTES_MAX` routes, URLs that match none of them share a catch-all
+        key.
         """
         if (route := self.routes.get(url)) is not None:
             return url, route.pattern
@@ -106,9 +107,9 @@ class Host:
         return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
 
     def allows_trial(self, target: Target) -> bool:
-        """Return whether `target`, one of this host's URLs, may make a single trial call although the host's circuit breaker allows none.
+        """Return whether one of this host's URLs (`target`) may get a single trial call while the host's circuit breaker blocks calls.
 
-        The host's failures may all come from one broken URL, which should not hold up the others.
+        The host's failures may all come from one broken URL, and that should not hold up its other URLs.
         """
         if target.in_flight or target.key in self.failed:
             return False
@@ -120,10 +121,13 @@ class Host:
 
 
 class Target:
-    """A callback URL, or URLs of one host that differ only in ids, with a circuit breaker and the jobs waiting for it. Also called a route.
+    """A callback endpoint, with its circuit breaker and the jobs that are waiting to call it. It is also called a *route*.
 
-    `name` is the host's name. `failed_urls` are the URLs of the route's latest consecutive failures. `answers` is False while the target
-    counts as unresponsive.
+    An endpoint is a single URL, or several URLs of one host that differ only in ids.
+
+    `name`: the name of the host.
+    `failed_urls`: the URLs of the latest consecutive failed calls.
+    `answers`: False while the endpoint counts as unresponsive, because it has not responded yet or has failed repeatedly.
     """
 
     __slots__ = (
@@ -181,10 +185,10 @@ class CallbackSlot:
 
 
 class CallbackTargetLimiter:
-    """Decides whether a callback may be made now, using circuit breakers and a fair division of the node's call slots.
+    """Decides whether a callback may be made now, using circuit breakers and a fair division of the node's slots for HTTP calls.
 
-    It tracks the targets that were called recently, have calls in flight, or have *parked* jobs, which wait outside their ready queues
-    until the target has capacity.
+    A *target* is a URL, or URLs of one host that differ only in ids. If a job's target has no capacity, the job is *parked*: it waits
+    outside its ready queue. A target is tracked while it has parked jobs or calls in flight, and for a while after its last call.
     """
 
     def __init__(self, slot_count: int, now_ms: Callable[[], int]) -> None:
@@ -220,9 +224,9 @@ class CallbackTargetLimiter:
         return [host for (owner, _), host in self._hosts.items() if owner == tenant]
 
     def get(self, tenant: str, name: str, url: str | None = None) -> Host | Target | None:
-        """Return whichever has the worse circuit breaker state: the host `name` or its route for `url`.
+        """Return the host `name` or its endpoint for `url`, whichever has its circuit breaker in the worse state.
 
-        Without a URL, compare the host with all its routes. Return None if the host is unknown.
+        If `url` is None, all the host's endpoints are considered. Return None if the host is unknown.
         """
         host = self._hosts.get((tenant, name))
         if host is None:
@@ -291,9 +295,9 @@ class CallbackTargetLimiter:
 
     @property
     def is_pacing(self) -> bool:
-        """Whether any of the current interval's quota of calls to unresponsive targets has been used.
+        """Whether a rate-limited call to an unresponsive endpoint has begun in the current interval.
 
-        Such calls are rate limited. `PACE_MS` after this becomes True, the caller must call `next_step` to renew the quota.
+        Each interval has a quota of such calls. `PACE_MS` after this becomes True, the caller must call `next_step` to renew the quota.
         """
         return bool(self._paced)
 
@@ -325,9 +329,10 @@ class CallbackTargetLimiter:
                 del by_tenant[target.tenant]
 
     def _capacity(self, target: Target, promised: int = 0) -> int:
-        """Return how many calls to a target may begin. If its breakers allow calls but it can get no slot, add it to a wait list.
+        """Return how many more calls to an endpoint may begin, given its circuit breakers and the free call slots.
 
-        `promised` is the part of the host's capacity that is set aside for requeued jobs of the host's other routes.
+        If only a lack of slots prevents a call, the endpoint is added to a wait list. `promised` is the part of the host's capacity that is
+        set aside for the requeued jobs of the host's other endpoints.
         """
         host, now_ms = target.host, self._now_ms()
         capacity = target.breaker.capacity(target.in_flight, now_ms)
@@ -397,10 +402,10 @@ class CallbackTargetLimiter:
         return counts
 
     def _split(self, shared: Target) -> None:
-        """Isolate the failing URLs of a route that several URLs share, after the route's circuit breaker has opened.
+        """Isolate the failing URLs in a group of URLs that share one circuit breaker, after that breaker has opened.
 
-        Each URL that failed at least `SPLIT_AFTER` times gets its own route with an open breaker. The shared breaker then closes, so that
-        the other URLs can be called again.
+        Each URL that failed at least `SPLIT_AFTER` times becomes a separate `Target` with its own open breaker. The shared breaker then
+        closes, so that the other URLs can be called again.
         """
         host = shared.host
         urls = [url for url, count in Counter(shared.failed_urls).items() if count >= SPLIT_AFTER and url not in host.routes]
@@ -415,7 +420,10 @@ class CallbackTargetLimiter:
         self._unsorted.append(shared)
 
     def _judge(self, target: Target, endpoint: CallHealthSignal) -> None:
-        """Update whether a target counts as responsive, and move its calls in flight to the matching counters."""
+        """Mark a target as responsive or unresponsive after a call has ended.
+
+        Call slots held by unresponsive targets are counted separately, so its calls in flight are recounted if its status changes.
+        """
         answers = target.answers
         if endpoint in (CallHealthSignal.SUCCESS, CallHealthSignal.ALIVE):
             answers = True
@@ -429,7 +437,7 @@ class CallbackTargetLimiter:
             self._hold(target, under_way)
 
     def touch(self, target: Target) -> None:
-        """Mark a target as possibly having capacity, so that the next `unpark` checks it."""
+        """Note that an endpoint may have capacity again, so that the next `unpark` tries to requeue the jobs that are waiting for it."""
         self._touched[target] = None
 
     def reset(self, tenant: str, name: str) -> Host | None:
@@ -460,7 +468,7 @@ class CallbackTargetLimiter:
     # Parked jobs.
 
     def park(self, tenant: str, origin: Origin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
-        """Keep a job's record out of its ready queue `ref` until its target has capacity and `unpark` puts it back."""
+        """Set a callback job aside because its endpoint has no capacity. `unpark` later returns its `record` to the ready queue `ref`."""
         target = self._route(tenant, origin, url)
         target.parked.add(ref, record)
         self._parked[target] = None
@@ -526,8 +534,8 @@ class CallbackTargetLimiter:
     def _unpark_probe(target: Target, queues: dict[QueueState, None]) -> int:
         """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
 
-        Successive probes come from different ready queues in turn. So a job that itself makes the receiver fail is not used for every
-        probe.
+        Successive probes come from different ready queues in turn. Otherwise a job that itself makes the receiver fail could be used for
+        every probe.
         """
         for ref in list(target.parked):
             if ref.queue.may_take():
@@ -540,9 +548,10 @@ class CallbackTargetLimiter:
 
     @staticmethod
     def _unpark_lane(target: Target, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
-        """Requeue up to `capacity` of a target's parked jobs in one lane, by priority weight and then earliest first. Return how many.
+        """Requeue up to `capacity` of the jobs that are waiting for a target in one lane (precise or flexible). Return how many.
 
-        Jobs whose own queue has no capacity stay parked, because they would use up the target's capacity without starting.
+        The capacity is divided among the priorities by weight, and the earliest jobs of a priority go first. A job keeps waiting if its own
+        queue has no capacity, because it would use up the target's capacity without starting.
         """
         parked = target.parked
         refs = [ref for ref in parked if ref.lane == lane and ref.queue.may_take()]
@@ -563,9 +572,9 @@ class CallbackTargetLimiter:
         return count
 
     def forget_parked(self, partitions: tuple[int, int] = (0, PARTITION_COUNT - 1)) -> None:
-        """Drop the jobs that are waiting for their targets and lie in `partitions` (first, last).
+        """Forget the callbacks that are waiting for their endpoints, in the inclusive range `partitions`.
 
-        Pass the partitions of a group that this node no longer leads. The default drops all jobs, before they are reloaded from disk.
+        Pass a group's partitions when this node stops leading it. The default covers all jobs, for use before they are reloaded from disk.
         """
         for target in list(self._parked):
             target.parked.forget_partitions(*partitions)
@@ -576,12 +585,12 @@ class CallbackTargetLimiter:
         self._find_oldest(len(self._parked))
 
     def oldest_parked(self, queue: QueueState, due_at_ms: Callable[[int, tuple[int, int]], int | None]) -> tuple[int, int] | None:
-        """Return (due time, lane) of the queue's oldest job that is waiting for its target, or None if none is known.
+        """Return (due time, lane) of the queue's oldest callback that is waiting for its endpoint, or None if none is known.
 
-        The result can be out of date, because a background search finds that job, and visits only `SWEPT` targets per second.
+        The result can be out of date, because it comes from a background search that visits only `SWEPT` endpoints per second.
 
-        `due_at_ms(lane, (fire_at, serial))` must return when a job became due, or None if it is no longer QUEUED. The record of such a job
-        is dropped.
+        `due_at_ms(lane, (fire_at, serial))` must return when a job became due, or None if the job is no longer QUEUED. Jobs for which it
+        returns None are dropped.
         """
         for _ in range(DROPPED):
             found = self._oldest.get(queue)
@@ -599,10 +608,10 @@ class CallbackTargetLimiter:
         return None
 
     def on_stale(self) -> None:
-        """Free the capacity that targets keep for the jobs that `unpark` has requeued, so that the next `unpark` can requeue others.
+        """Free the capacity that endpoints have set aside for their requeued jobs, so that `unpark` can requeue other jobs.
 
-        Call this after dropping ready records whose jobs had changed, since those calls will never be made. A record does not name its
-        target, so all targets are reset.
+        Call this after dropping ready queue entries whose jobs had changed, since those calls will never be made. An entry does not say
+        which endpoint it was for, so this frees the capacity of all endpoints.
         """
         self._returning.clear()
         for target in self._expected:
@@ -615,9 +624,10 @@ class CallbackTargetLimiter:
         return queue in self._oldest
 
     def _find_oldest(self, count: int) -> list[Target]:
-        """Visit the next `count` targets that have waiting jobs, noting each queue's oldest such job. Return the visited targets.
+        """Continue the search for each queue's oldest callback that is waiting for its endpoint. Return the endpoints visited.
 
-        Once all targets have been visited, the findings replace those that `oldest_parked` reports, and a new round begins.
+        One call visits the next `count` endpoints that have waiting jobs. Once all have been visited, `oldest_parked` starts to report the
+        results, and a new search begins.
         """
         if self._left_in_round <= 0:
             self._left_in_round = len(self._parked)

@@ -20,8 +20,8 @@ FAILING_AFTER_MS: Final = 24 * 3_600_000
 class BreakerState(IntEnum):
     """The state of a circuit breaker, from best to worst.
 
-    PROBING is the half-open state, which allows one call. FAILING follows a day of failures: calls are made again and their attempts count,
-    so that the jobs eventually finish.
+    PROBING is the half-open state, which allows one call. FAILING is entered after a day of failures. The breaker then lets calls through
+    again, and each failure uses up one of its job's attempts, so that the jobs eventually finish.
     """
 
     CLOSED = 0
@@ -31,7 +31,7 @@ class BreakerState(IntEnum):
 
 
 class CallHealthSignal(IntEnum):
-    """What the outcome of a call shows about the health of its target."""
+    """What the outcome of an HTTP callback shows about the health of the endpoint that was called."""
 
     UNKNOWN = 0  # the call was deliberately not made, or its outcome was never reported
     SUCCESS = 1
@@ -80,7 +80,10 @@ class CircuitBreaker:
         return self.epoch
 
     def end(self, epoch: int, endpoint: CallHealthSignal, now_ms: int, retry_after_ms: int = -1) -> bool:
-        """Record a call's outcome. Return False if it was a failed probe, whose attempt does not count against the job."""
+        """Record a call's outcome, and return whether the attempt counts against the job's attempt limit.
+
+        Every attempt counts except a failed probe of a half-open breaker. `epoch` is the number that `begin` returned for the call.
+        """
         if epoch != self.epoch:
             return True
         if self.state is BreakerState.PROBING:

@@ -33,9 +33,9 @@ Inboxes = Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]]  # the comm
 
 
 class ClaimOnCreate:
-    """Adds a `ClaimCreated` for each waiting worker to the log entry that is about to create its jobs.
+    """Leases new jobs to waiting workers in the same log entry that creates the jobs, if they are due at once.
 
-    `on_started(queue, states)` is called with the jobs that were leased.
+    It adds one `ClaimCreated` command per worker to the entry. `on_started(queue, states)` is called with the jobs that were leased.
     """
 
     def __init__(
@@ -77,7 +77,10 @@ class ClaimOnCreate:
         return not (queue.remote_demand and remote is not None and remote.has_starved(queue))
 
     def _claim(self, group: int, queue: QueueState, creates: list[Create]) -> None:
-        """Divide the jobs among the queue's waiters in their order of arrival, provided that the waiters can take all of them."""
+        """Propose claims that divide the new jobs among the queue's waiting workers, in the workers' order of arrival.
+
+        Do nothing unless those workers can take all of the jobs.
+        """
         shares: list[tuple[Waiter, list[Create]]] = []
         for waiter in queue.waiters:
             if not waiter.future.done():
@@ -99,7 +102,7 @@ class ClaimOnCreate:
             future.add_done_callback(partial(self._hand_over, queue, waiter, share))
 
     def _hand_over(self, queue: QueueState, waiter: Waiter, creates: list[Create], future: asyncio.Future[list[Reply]]) -> None:
-        """Give the waiter the jobs that its claim has leased. Release them if it has hung up."""
+        """Give a waiting worker the jobs that were leased for it. If the worker has disconnected, release the jobs."""
         queue.reserved -= len(creates)
         jobs: list[ClaimedJob] = []
         if future.exception() is None:

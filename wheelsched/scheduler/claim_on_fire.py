@@ -23,8 +23,10 @@ _BYTES_MAX: Final = 16 * TIMER_BYTES
 def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: QueueRegistry) -> list[QueueState]:
     """Add due jobs to their ready queues before their `Fire` is proposed, so that one log entry can both fire and claim them.
 
-    Only copies of the timer records are added; the originals still wait for the `Fire`. A queue gets copies only if no limit is in force
-    and its waiting workers can take all the jobs. Return those queues, which the caller must pass to `Claims.serve` at once.
+    The ready queues get copies of the jobs' timers, and the originals still wait for the `Fire`. A queue is skipped if it has a limit in
+    force, or if its waiting workers cannot take all its due jobs.
+
+    Return the queues that received jobs. The caller must pass each of them to `Claims.serve` at once.
     """
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []
@@ -44,9 +46,10 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
 
 
 def still_waiting(records: bytes, job_cache: JobCache) -> bytes:
-    """Return the timer `records` that a `Fire` has just fired, without those whose jobs have changed, for example by an early claim.
+    """Return the packed timers in `records` whose jobs have not changed since the timers were set.
 
-    An *early claim* is one in the same log entry as the `Fire`. Large batches never get one, so they are returned unchanged.
+    Call this on the timers that a `Fire` has just fired, because the same log entry may already have claimed some of the jobs. That never
+    happens to a large batch, so a large batch is returned unchanged.
     """
     if len(records) > _BYTES_MAX:
         return records

@@ -51,11 +51,14 @@ class RemoteClaimHook(Protocol):
         ...
 
     def on_surplus(self, queue: QueueState) -> None:
-        """Offer the ready jobs that no worker on this node is waiting for to the nodes whose workers are (`QueueState.remote_demand`)."""
+        """Offer a queue's ready jobs to other nodes, because no worker on this node is waiting for them.
+
+        Only nodes that have waiting workers get an offer. `QueueState.remote_demand` counts those nodes.
+        """
         ...
 
     def has_starved(self, queue: QueueState) -> bool:
-        """Return whether a node has waited so long for a job of this queue that it goes ahead of the local waiters."""
+        """Return whether another node has waited so long for a job of this queue that it must be served before this node's workers."""
         ...
 
     def serve_starved(self, queue: QueueState) -> None:
@@ -75,9 +78,9 @@ class CallbackAdmissionHook(Protocol):
         ...
 
     def try_acquire_slot(self, queue: QueueState, job: ReservedJob) -> bool:
-        """Take a call slot for a callback job and return True, or set the job aside until its target has capacity and return False.
+        """Try to take one of the node's slots for concurrent HTTP calls for a callback job, and return whether that succeeded.
 
-        Each True must be followed by `on_unclaimed` or `on_claimed`.
+        If it did, the caller must later call `on_claimed` or `on_unclaimed`. If not, the job waits until its endpoint has capacity.
         """
         ...
 
@@ -121,7 +124,7 @@ class Claims:
         self.callback_hook: CallbackAdmissionHook | None = None  # set before anything is claimed
 
     def open(self) -> None:
-        """Start handing out jobs. After a call to `withhold`, this takes effect only once `admit` is called."""
+        """Start handing out jobs. If `withhold` has blocked claims, they stay blocked until `admit` is called."""
         self._is_opened = True
         self._open = not self._is_withheld
 
@@ -135,14 +138,14 @@ class Claims:
         return self._open
 
     def withhold(self) -> None:
-        """Stop handing out jobs until `admit` is called, regardless of `open`.
+        """Block all claims until `admit` is called, even if `open` is called in the meantime.
 
-        A starting cluster node uses this while its queue limits may be out of date.
+        A cluster node does this at start-up, while its queue limits may be out of date.
         """
         self._is_withheld, self._open = True, False
 
     def admit(self, queues: Iterable[QueueState]) -> None:
-        """Undo `withhold`. If `open` has been called, give the ready jobs of `queues` to waiting workers."""
+        """Lift the block that `withhold` put on claims. If claims are open, give the ready jobs of `queues` to waiting workers."""
         self._is_withheld, self._open = False, self._is_opened
         for queue in queues:
             if queue.ready_count or queue.has_callbacks:
@@ -187,7 +190,8 @@ class Claims:
     ) -> tuple[QueueState, Reservation] | list[ClaimedJob] | None:
         """Wait as a long poll until there are jobs or `deadline` (event loop time) passes.
 
-        Return a queue and the jobs reserved in it, or jobs that are already leased, or None if there are no jobs.
+        Return one of three things: a queue with reserved jobs that the caller must still claim, a list of jobs that are already leased, or
+        None if there are no jobs.
         """
         if deadline <= self._loop.time():
             return None
@@ -230,11 +234,12 @@ class Claims:
                 self._time_out(waiter)
 
     def serve(self, queue: QueueState) -> None:
-        """Give a queue's ready jobs to local waiters in order of arrival, then offer the rest to other nodes.
+        """Give a queue's ready jobs to the workers waiting on this node, in order of arrival, then offer the rest to other nodes.
 
-        Call this when jobs become ready or capacity is freed. Local waiters come first because they need no network round trip. So no job
-        waits while any worker does, but fast local workers can keep remote ones waiting. To bound that, a node that has waited for a second
-        gets the next job (`RemoteClaimHook.serve_starved`).
+        Call this when jobs become ready or capacity is freed, so that no job waits while a worker does.
+
+        Local workers come first because they need no network round trip. Fast local workers could therefore starve remote ones. To prevent
+        that, a node that has waited for a second gets the next job (`RemoteClaimHook.serve_starved`).
         """
         if queue.tenant_cap is not None:
             self._serve_in_turn(queue.tenant_cap, queue)
@@ -242,9 +247,9 @@ class Claims:
             self._serve(queue)
 
     def _serve_in_turn(self, cap: TenantCap, queue: QueueState) -> None:
-        """Hand out a queue's jobs under its tenant's concurrency limit, after those of the queues that were already waiting for that limit.
+        """Hand out the jobs of a queue whose tenant has a concurrency limit (`cap`).
 
-        Otherwise one busy queue could keep all the capacity.
+        The tenant's queues that were already waiting for that limit are served first. Otherwise one busy queue could keep all the capacity.
         """
         cap.recount(queue)
         if not self._open:
@@ -285,7 +290,8 @@ class Claims:
     def serve_soon(self, queue: QueueState) -> None:
         """Give a queue's ready jobs to waiting workers at the end of this loop iteration.
 
-        Jobs that are due at the same time become ready group by group. Deferring lets a waiter get the earliest job of all groups.
+        Jobs that are due at the same time become ready one Raft group at a time. Waiting for the other groups lets a worker get the
+        earliest job of them all.
         """
         if not self._fresh:
             self._loop.call_soon(self._serve_fresh)
@@ -312,17 +318,17 @@ class Claims:
         return await self._claim([(queue, reservation)], lease_ms=lease_ms, worker=worker)
 
     async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]:
-        """Claim the reserved callbacks whose targets have capacity, with their queues' lease lengths.
+        """Lease the reserved callback jobs whose endpoints can take a call now, and return them.
 
-        This raises the same errors as `claim`.
+        Each lease has its queue's default length. This raises the same errors as `claim`.
         """
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
     def end_promise(self, waiter: Waiter, jobs: list[ClaimedJob]) -> bool:
         """Give a long poll the `jobs` that were claimed on its behalf, and return whether it accepted them.
 
-        The poll was *promised* jobs, and so was kept out of its queues while that claim was in flight. If `jobs` is empty, it goes back to
-        waiting, unless it has timed out or the node is stopping.
+        While that claim was in flight, the poll was marked as *promised* and could not receive other jobs. If `jobs` is empty, the poll
+        goes back to waiting, unless it has timed out or the node is stopping.
         """
         waiter.is_promised = False
         if waiter.future.done():
@@ -415,9 +421,9 @@ class Claims:
         return handed
 
     def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_ClaimPart]) -> tuple[list[_Proposal], Exception | None]:
-        """Propose the claims, and end the reservations of any that are rejected at once.
+        """Propose `Claim` commands. If a proposal is rejected at once, end the reservations of its jobs.
 
-        Return the pending proposals, and the error to raise if the caller ends up with no jobs.
+        Return (the pending proposals, the error of a rejected proposal or None). The caller raises that error if it ends up with no jobs.
         """
         if not parts:
             return [], None
@@ -440,7 +446,7 @@ class Claims:
 
     @staticmethod
     async def _wait_for_proposals(inflight: list[_Proposal]) -> None:
-        """Wait until all proposals have completed, or until `STRAGGLERS_S` has passed and at least one has."""
+        """Wait up to `STRAGGLERS_S` for all proposals to complete. If none has completed by then, keep waiting for the first."""
         futures = [future for future, _ in inflight]
         if len(futures) == 1:
             with suppress(Exception):  # the caller inspects the future's exception
@@ -460,11 +466,11 @@ class Claims:
             self.serve(part.queue)
 
     def _end_unclaimed(self, parts: list[_ClaimPart], error: BaseException) -> None:
-        """End the reservations of a claim that failed with `error`, and either requeue or drop its jobs' records.
+        """End the reservations of the jobs whose claim failed with `error`, and requeue the jobs if that is safe.
 
-        After `NotLeader` they are dropped, because the new leader loads the jobs itself. After `OutcomeUnknown` they are dropped too,
-        because the jobs are either leased or with the next leader. Any other error means that the claim never reached the log, so the jobs
-        return to their ready queues.
+        After `NotLeader` they are not requeued, because the new leader loads them itself. After `OutcomeUnknown` they are not requeued
+        either, because they are now leased or belong to the next leader. Any other error means that the claim never reached the log, so the
+        jobs return to their ready queues.
         """
         self._end_reservations(parts)
         is_gone = isinstance(error, (NotLeader, OutcomeUnknown))
@@ -478,7 +484,10 @@ class Claims:
                     self.callback_hook.on_unclaimed(job.job_id)
 
     def _serve_all(self, reserved: list[tuple[QueueState, Reservation]]) -> None:
-        """Offer the jobs of these queues to waiting workers after a claim, since reservations that did not become leases freed capacity."""
+        """Offer the ready jobs of these queues to waiting workers, after a claim has ended.
+
+        Reserved jobs count against a queue's limits. So if the claim did not lease all of its jobs, other jobs may now be able to start.
+        """
         for queue, _ in reserved:
             self.serve(queue)
 
@@ -516,7 +525,7 @@ class Claims:
                 self.callback_hook.on_claimed(state)
 
     def _find(self, queue: QueueState, reservation: Reservation) -> dict[int, list[ReservedJob]]:
-        """Look up the reserved jobs, and return by group those that may be claimed now. The reservations of the others end."""
+        """Look up the reserved jobs, and return those that may be claimed now, by Raft group. End the reservations of all other jobs."""
         by_group, runs, stale = find(self._store, self._replicas.job_cache, reservation, self._group_count)
         if stale or runs or reservation.are_callbacks:
             return self._filter(queue, reservation, by_group, runs, stale)
@@ -525,12 +534,15 @@ class Claims:
     def _filter(
         self, queue: QueueState, reservation: Reservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
     ) -> dict[int, list[ReservedJob]]:
-        """Return, by group, the reserved jobs that pass their circuit breakers and the concurrency limits of their schedules or job keys.
+        """Return the reserved jobs that may be claimed now, by Raft group.
 
-        The others are parked until there is capacity. A worker's claim takes the next jobs of the queue in their place.
+        A job is refused if its endpoint can take no call, or if its schedule or job key is at its concurrency limit. It then waits outside
+        its ready queue until there is capacity. If the claim is a worker's, the next jobs of the queue are reserved in its place.
 
-        `by_group` has the jobs with no schedule or key limit, and `runs` those that may have one. `stale` is the number of records that
-        matched no job, whose reservations end here.
+        Args:
+            by_group: The reserved jobs that belong to no schedule or job key.
+            runs: The reserved jobs that may be subject to the limit of a schedule or job key.
+            stale: How many reserved entries no longer match a job. Their reservations end here.
         """
         self._drop_stale(queue, reservation, stale)
         if reservation.are_callbacks:
@@ -560,7 +572,10 @@ class Claims:
                 self.callback_hook.on_stale()
 
     def _pass_caps(self, queue: QueueState, runs: list[ReservedJob], by_group: dict[int, list[ReservedJob]], *, are_callbacks: bool) -> int:
-        """Add to `by_group` the jobs in `runs` that their schedule's or key's concurrency limit admits. Return how many were refused."""
+        """Check each job in `runs` against the concurrency limit of its schedule or job key, and return how many were refused.
+
+        The jobs that pass are added to `by_group`.
+        """
         parked: list[tuple[Cap, bytes]] = []
         for job in runs:
             state = self._replicas.job_cache.by_id[job.job_id].state
@@ -600,9 +615,9 @@ class Claims:
             self.release([job.state for job in jobs])
 
     def release(self, states: Sequence[JobState]) -> ReplyBatch | None:
-        """Propose the release of undelivered jobs, without counting the attempt.
+        """Propose to release leased jobs that never reached a worker, without counting the attempt.
 
-        Return None if nothing was proposed. Any such jobs then return to their queues when their leases expire.
+        Return the pending replies, or None if nothing was proposed. A job that is not released returns to its queue when its lease expires.
         """
         if not states:
             return None

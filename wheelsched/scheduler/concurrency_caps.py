@@ -18,10 +18,10 @@ from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
 class Cap(ABC):
-    """The concurrency limit of one schedule or job key. All the jobs under it are in one group.
+    """The concurrency limit of one schedule or job key. All the jobs under it are in the same Raft group.
 
-    A job that the limit admits is *reserved* until its claim completes. Any other is *parked*: kept out of its ready queue until there is
-    room.
+    If the limit has room for a job, the job is *reserved*: it counts against the limit while its claim is in flight. Otherwise the job is
+    *parked*: it waits outside its ready queue until there is room.
     """
 
     __slots__ = ("group", "name", "reserved")
@@ -62,9 +62,10 @@ class Cap(ABC):
         return 0 if leased is None else self.limit - leased - self.reserved
 
     def reserve(self, queue: QueueState, state: JobState, record: bytes) -> bool:
-        """Count a job against the limit and return True. If the limit is reached, set the job aside until there is room, and return False.
+        """Count a job that is about to be claimed against the limit, and return True.
 
-        Jobs are reserved even without a limit, because a limit that is set later must count the claims in flight.
+        If the limit is reached, set the job aside until there is room, and return False. A job is counted even if no limit is set, because
+        a limit that is set later must include the claims in flight.
         """
         if self.capacity() <= 0:
             self.park(queue, state, record)
@@ -166,7 +167,8 @@ class ConcurrencyCaps:
     def ensure(self, queue: QueueState, state: JobState) -> Cap | None:
         """Return the concurrency limit of a job's schedule or key, creating it if necessary. Return None if the job has neither.
 
-        The caller must then park or reserve a job, or call `unpark`. Otherwise an unused limit would stay in memory.
+        The caller must then use the limit, by parking or reserving a job or by calling `unpark`. A limit is removed from memory only after
+        it has been used, so an unused one would leak.
         """
         name = cap_name(state)
         if name is None or name in self._caps:
@@ -182,13 +184,19 @@ class ConcurrencyCaps:
         return cap
 
     def reserve(self, cap: Cap, queue: QueueState, state: JobState, record: bytes) -> bool:
-        """Return whether `cap` lets a job be claimed now; if not, the job waits for room. Each True must be followed by `unreserve`."""
+        """Count a job against the concurrency limit `cap`, and return whether the job may be claimed now.
+
+        If it may, call `unreserve` when the claim has ended. If not, the job is set aside until the limit has room.
+        """
         is_reserved = cap.reserve(queue, state, record)
         self._forget_idle(cap)
         return is_reserved
 
     def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueState]:
-        """Undo `reserve` after the job's claim was applied or failed. Requeue waiting jobs if there is room, and return their queues."""
+        """Release the place that `reserve` took for a job under the limit `cap`, because the job's claim was applied or has failed.
+
+        Requeue waiting jobs if there is now room, and return their queues.
+        """
         cap.unreserve(job_id)
         return self.unpark(cap)
 
@@ -220,9 +228,9 @@ class ConcurrencyCaps:
         return cap is not None and cap.has_parked
 
     def forget_parked(self, group: int | None = None) -> None:
-        """Forget the jobs that are waiting for a limit, in a group that this node no longer leads.
+        """Forget the jobs of one group that are waiting for a concurrency limit, because this node no longer leads the group.
 
-        If `group` is None, do so for all groups, before the ready queues are rebuilt.
+        If `group` is None, forget those of all groups. Do that before the ready queues are rebuilt.
         """
         for cap in [cap for cap in self._caps.values() if group in (None, cap.group)]:
             cap.forget_parked()
@@ -235,7 +243,10 @@ class ConcurrencyCaps:
 
 
 def cap_name(state: JobState) -> Hashable:
-    """Return what identifies a job's concurrency limit: (tenant, queue, job key) or (tenant, schedule), or None if it has neither."""
+    """Return the key that identifies a job's concurrency limit: (tenant, queue, job key) or (tenant, schedule).
+
+    Return None if the job has no job key and belongs to no schedule.
+    """
     if state.run is None:
         return None
     if state.job_key:

@@ -86,7 +86,10 @@ class ConsistencyCheck:
                 await self.sweep(pause_s=PAUSE_S)
 
     async def sweep(self, *, pause_s: float = 0.0) -> int:
-        """Check every group that this node leads once, and return how many missing jobs were restored. Sleep `pause_s` between slices."""
+        """Compare disk and memory once for every group that this node leads, and return how many missing jobs were restored to memory.
+
+        Jobs are checked in batches, with a pause of `pause_s` between them.
+        """
         repairs = 0
         for lane in (Lane.PRECISE, Lane.FLEXIBLE):
             for group in list(self._led):
@@ -112,7 +115,7 @@ class ConsistencyCheck:
         return repairs  # the group was lost, or is being reloaded
 
     def _settled_ms(self, group: int) -> int:
-        """Return the time before which every due job must have reached its ready queue."""
+        """Return a cutoff time for a group. Every job that became due before it should have reached its ready queue by now."""
         # The grace period is measured from the wheel's hand, because the watermark of an idle group does not advance.
         return min(self._replicas.watermark_ms(group) + 1, self._timers.hand_ms - GRACE_MS)
 

@@ -241,9 +241,10 @@ class Dispatcher:
     # Start-up and changes of leadership.
 
     async def load(self) -> None:
-        """Load the due precise jobs and all upcoming timers of this node's groups from disk, then start accepting claims.
+        """Load the most urgent jobs of this node's groups from disk, then start accepting claims.
 
-        `run` loads the rest: the flexible jobs that are already due, and any group that this node comes to lead later.
+        This loads the precise jobs that are already due, and the timers of all upcoming jobs. Flexible jobs that are already due are left
+        to `run`, as are the groups that this node comes to lead later.
         """
         await self.loader.rebuild_lane(Lane.PRECISE)
         await self.loader.load_ahead()
@@ -295,7 +296,10 @@ class Dispatcher:
         return queues
 
     def read_settings(self) -> None:
-        """Read the settings of all queues, and whether the cluster is on hold, from the meta group, which stores cluster-wide state."""
+        """Read all queues' settings from the meta group, which stores cluster-wide state.
+
+        Also read whether the cluster is *on hold*: restored from a backup, and running no jobs until it is released.
+        """
         self._refresh_hold()
         prefix = keys.group_prefix(keys.META_GROUP) + b"q"
         for key, row in scan_rows(self._store, keys.META, prefix, size=1_000):
@@ -461,7 +465,10 @@ class Dispatcher:
         self._ready(group, lane, records, is_fired=True)
 
     def _hold_again(self, group: int, named: Sequence[TimerDetails]) -> None:
-        """Set new timers for the jobs that a `Fire` command listed by id but did not fire, so that they are tried again."""
+        """Set new timers for the jobs that a `Fire` command was meant to fire by id but did not, so that a later `Fire` tries again.
+
+        `named` has all the jobs that the command listed.
+        """
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, details.job_id) for details in named])
         for details, row in zip(named, rows, strict=True):
             state = None if row is None else decode_state(row)
@@ -498,7 +505,7 @@ class Dispatcher:
         return self.leases.count_runs(tenant, schedule)
 
     def _on_rebuilt(self, group: int) -> None:
-        """Handle the end of a group's loading: requeue the runs of schedules that are below their `max_concurrency`.
+        """Requeue the waiting runs of schedules that are below their `max_concurrency`, now that a group has finished loading.
 
         Those runs had to wait during the loading, because it was not known how many others were running.
         """
@@ -507,18 +514,19 @@ class Dispatcher:
             self.claims.serve(queue)
 
     def _on_stale(self) -> None:
-        """Requeue more of the jobs that wait for a limit. Call this after dropping ready records whose jobs had changed.
+        """Requeue more of the jobs that wait for a limit. Call this after dropping ready queue entries whose jobs had changed.
 
-        A dropped job may have been requeued because its limit had room. It will never start, so nothing else would wake the next job.
+        A waiting job is normally requeued when another job under its limit ends. A dropped job never starts and so never ends, which would
+        leave the next job waiting although the limit has room.
         """
         self.callbacks.on_stale()
         for queue in self.caps.unpark_runs():
             self.claims.serve(queue)
 
     def find_lease(self, job_id: bytes) -> Lease | None:
-        """Return the lease of a running job in a led group, reading it from disk if the loader has not reached it.
+        """Return the lease of a running job in a group that this node leads, or None if there is no lease.
 
-        Return None if there is no lease.
+        If the group is still being loaded, the lease is read from disk if necessary.
         """
         return self.leases.get(job_id) or self.loader.find_lease(group_of(job_id, self._group_count), job_id)
 
@@ -551,7 +559,7 @@ class Dispatcher:
         )
 
     def depth(self, queue: QueueState) -> dict[Status, tuple[int, int, int]]:
-        """Return a queue's job counts by status, as users see it, and by priority.
+        """Return a queue's job counts by user-visible status. Each value has one count per priority.
 
         QUEUED is not a stored status, so its count comes from the ready queues. The other waiting jobs are SCHEDULED or RETRYING.
         """
@@ -571,7 +579,10 @@ class Dispatcher:
     # Stepping under a virtual clock.
 
     def next_event_ms(self) -> int | None:
-        """Return the wall time of the next timer, deadline or job to load, or None if there is none or the cluster is on hold."""
+        """Return the wall time at which the scheduler next has work: a timer, a deadline, or a job to load from disk.
+
+        Return None if there is no such work, or if the cluster is on hold after a restore.
+        """
         if self.on_hold:
             return None
         nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms())

@@ -30,12 +30,13 @@ _PAUSE_S_MAX: Final = 0.02
 
 
 class EarlyOccurrenceLoop:
-    """The loop that decides early whether to run or skip schedule occurrences, if many of them are due in the same second.
+    """The loop that decides ahead of time whether to run or skip schedule occurrences, if many of them are due in the same second.
 
-    Each decision takes a command. Proposing those in small batches (*slices*) beforehand lets all the runs start on time.
+    Each decision is a command in the log, and a burst of those at the due time would make the runs late. So they are proposed beforehand,
+    in small batches (*slices*).
 
     Args:
-        yield_to_due_jobs: Waits until a slice of background work will not delay a precise job.
+        yield_to_due_jobs: Waits until a batch of background work will not delay a precise job.
         is_automatic: If False, as under a virtual clock, only `run_once` decides anything.
     """
 
@@ -79,7 +80,7 @@ class EarlyOccurrenceLoop:
             await self._decide_slice(None)
 
     def _plan(self) -> None:
-        """Find the upcoming seconds in which many occurrences are due, and divide those occurrences into batches to decide early.
+        """Plan the batches of schedule occurrences to run or skip ahead of time, for each upcoming second in which many are due.
 
         A group whose previous batch is still being committed is left out until the next call.
         """
@@ -103,10 +104,10 @@ class EarlyOccurrenceLoop:
         return self._replicas.group_state(group).format >= 2
 
     async def _pause(self, spent_ms: int) -> None:
-        """Let other work run between two batches of early decisions. `spent_ms` is how long the last batch took.
+        """Let other work run between two batches of schedule occurrences. `spent_ms` is how long the last batch took.
 
-        Sleep briefly and wait for a gap between due jobs, but only while the remaining batches can still finish before their occurrences
-        are due. Deciding them at their due time would delay other jobs just as much, and make the runs late too.
+        This sleeps briefly and then waits for a gap between due jobs. The pause is cut short so that the remaining batches finish before
+        their occurrences are due. Leaving them until then would delay other jobs just as much, and make the runs late too.
         """
         left_ms = self._slices[0].due_s * 1_000 - self._clock.wall_ms() if self._slices else 0
         spare_s = (_TIME_SHARE * left_ms / max(len(self._slices), 1) - spent_ms) / 1_000
@@ -118,7 +119,7 @@ class EarlyOccurrenceLoop:
                     await self._yield_to_due_jobs()
 
     async def _decide_slice(self, patience_s: float | None) -> None:
-        """Propose the next planned slice, and wait up to `patience_s` for its commands to be applied."""
+        """Propose the commands that run or skip the next planned batch of occurrences. Wait up to `patience_s` for them to be applied."""
         second = self._slices.popleft()
         self._inflight.take_completed()
         if second.group in self._inflight or second.due_s * 1_000 <= self._clock.wall_ms():

@@ -67,7 +67,10 @@ class EntryBudget:
         self._flows = flows
 
     def commands_max(self, group: int, inbox: Sequence[Proposal | BatchedProposal]) -> int:
-        """Return how many commands from `inbox` the group's next log entry may take without exceeding `WORK_MAX`. This is at least one."""
+        """Return how many of a group's pending commands (`inbox`) may go into its next log entry.
+
+        The limit keeps the estimated work of applying the entry within `WORK_MAX`, but always allows at least one command.
+        """
         has_flows = self._flows.any_in(group)
         if len(inbox) == 1 and not has_flows:
             return ENTRY_COMMANDS_MAX  # one command, or one batch of plain creates or ends
@@ -91,8 +94,8 @@ class EntryBudget:
     def _work(self, group: int, command: Any, counted: set[bytes]) -> float:
         """Return the estimated cost of applying one command, in units of one job created or cancelled.
 
-        `counted` holds the flows and job keys already charged to this entry. A flow is charged once, because each of its tasks starts at
-        most once however many others end.
+        `counted` has the flows and job keys whose cost is already included in this log entry. A flow's cost is included only once: however
+        many commands in the entry end its tasks, each of its other tasks can start at most once.
         """
         if (weigh := _BY_COMMAND.get(type(command))) is not None:
             return weigh(command)

@@ -33,10 +33,12 @@ if not TYPE_CHECKING and _ROWS is not None:
 def find(
     store: Store, job_cache: JobCache, reservation: Records, group_count: int
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
-    """Look up the jobs whose records a claim has taken from a ready queue, reading from disk any that are not in the job cache.
+    """Look up the jobs that a claim has taken from ready queues, reading from disk any that are not in the job cache.
 
-    Return three things: the jobs that can be claimed directly, by group; the jobs that must first be checked against the concurrency limit
-    of a schedule or job key; and the number of records that match no job any more.
+    Returns:
+        - The jobs that can be claimed directly, by Raft group.
+        - The jobs that must first be checked against the concurrency limit of a schedule or job key.
+        - The number of entries in `reservation` that no longer match a job.
     """
     # Log entries trim the cache, but jobs that are looked up and then parked cause no entry, so trim it here. Do it first: a job evicted
     # after the read would be mistaken for a stale record.
@@ -63,7 +65,10 @@ class BatchedJobChangeHandler(JobChangeHandler):
         JobChangeHandler.on_change(self, group, change, ready, packed, touched)
 
     def _created(self, group: int, states: list[JobState], ready: Ready, packed: tuple[list[bytes], list[bytes]]) -> None:
-        """Track a batch of new jobs. The result equals `_job_changed` for each, but shared work is done once."""
+        """Add a batch of new jobs to the queue counts, and to the timers or the lists of ready jobs.
+
+        The result is the same as handling the jobs one at a time, but shared work is done once.
+        """
         assert _ROWS is not None
         watermark_ms = self._watermark_ms(group)
         precise_ms, flexible_ms = (marks[group] for marks in self._timers.loaded_ms)
@@ -94,7 +99,10 @@ class BatchedJobChangeHandler(JobChangeHandler):
             self.enter(group, None, state, self._queues.ensure(state.tenant, state.queue), watermark_ms, ready)
 
     def _moved(self, group: int, change: JobsChanged, touched: dict[QueueState, None]) -> None:
-        """Track a batch of jobs that were claimed or have succeeded. The result equals `_job_changed` for each."""
+        """Update the queue counts and leases for a batch of jobs that were claimed or have succeeded.
+
+        The result is the same as handling the jobs one at a time.
+        """
         is_claim = change.cause == "claim"
         for tenant, name, before_status, after_status, priority, lane, count, grown_bytes in change.tallies:
             queue = self._queues.ensure(tenant, name)

@@ -44,12 +44,14 @@ class _Pending(NamedTuple):
 class FireLoop:
     """The loop that fires the due jobs of all groups that this node leads.
 
+    Most jobs fire when the watermark passes them. A *held* job fires only if a `Fire` command lists its id.
+
     Args:
         on_swept: Called with the due timers just before their `Fire` is proposed.
         on_ready: Called with (group, lane, packed records) of jobs that have become QUEUED.
         on_step_back: Awaited when the wall clock was set back. It must reload the timing wheels.
-        on_named: Called with the held jobs that a completed `Fire` named. It must set new timers for any that are still held, because a
-            `Fire` stamped before a job's due time does nothing.
+        on_named: Called with the held jobs that a completed `Fire` listed. It must set new timers for any that did not fire. That
+            happens if the `Fire` has a timestamp before the job's due time.
         occurrences: Receives the due occurrences of schedules.
     """
 
@@ -88,7 +90,7 @@ class FireLoop:
         self.swept_at_mono_ms = clock.mono_ms()
 
     def wake(self, due_ms: int) -> None:
-        """Wake the loop if a new timer is due before the time that the loop is sleeping until."""
+        """Wake the loop if it would otherwise sleep past `due_ms`, the due time of a new timer."""
         if due_ms < self._next_ms:
             self.wakeup.wake()
 
@@ -106,7 +108,7 @@ class FireLoop:
         self._flows.clear()
 
     def forget_group(self, group: int) -> None:
-        """Drop the due jobs that are waiting for a `Fire`, and the proposal in flight, of a group that this node no longer leads."""
+        """Forget a group that this node no longer leads. Drop its due jobs that are waiting for a `Fire`, and its proposal in flight."""
         self._pending.pop(group, None)
         self._unnamed.pop(group, None)
         self._flows.pop(group, None)
@@ -128,9 +130,10 @@ class FireLoop:
                 return
 
     async def yield_to_due_jobs(self) -> None:
-        """Wait, for a limited time, until no precise job is about to fall due or is on its way to a worker.
+        """Wait until background work can run without delaying a precise job, or until a time limit passes.
 
-        Call this before each slice of background work. Starting a job takes about a dozen loop iterations, and a slice could delay each.
+        Call this before each batch of background work. It waits while a precise job is about to fall due or is on its way to a worker.
+        Starting a job takes about a dozen event loop iterations, and a batch of background work could delay every one of them.
         """
         left_ms = 0 if isinstance(self._clock, VirtualClock) else self._yield_limit_ms
         while (wait_ms := min(self._yield_wait_ms(), left_ms)) > 0:
@@ -139,9 +142,9 @@ class FireLoop:
         self._yield_limit_ms = YIELD_MS if left_ms else YIELD_CROWDED_MS
 
     def _yield_wait_ms(self) -> int:
-        """Return how long background work should wait for a precise job that is about to fall due, or just did, to reach its worker.
+        """Return how long background work should wait so that a precise job can reach its worker first.
 
-        The result is zero or negative if there is no need to wait.
+        Only a job that is about to fall due, or has just fallen due, counts. If there is none, the result is zero or negative.
         """
         now_ms, next_ms = self._clock.wall_ms(), self._timers.next_precise_ms()
         at_ms = next_ms if next_ms is not None and next_ms <= now_ms + SLICE_MS else min(self._timers.precise_swept_ms, now_ms)
@@ -157,9 +160,9 @@ class FireLoop:
         return sum(len(batch.records) // TIMER_BYTES for batches in self._pending.values() for batch in batches)
 
     async def run_once(self, *, patience_s: float | None = None) -> bool:
-        """Sweep the due timers and fire them. Return True if more are due than one pass could handle.
+        """Take the due timers from the timing wheels and fire their jobs. Return True if more are due than one pass could handle.
 
-        Wait until the commands are applied, but at most `patience_s`, so that an unresponsive group delays only its own jobs.
+        Wait up to `patience_s` for the commands to be applied. With that limit, an unresponsive group delays only its own jobs.
         """
         async with self._lock:
             self._hold_again()
@@ -196,9 +199,10 @@ class FireLoop:
             return more or any(group not in self._inflight for group in self._flows)
 
     def _name_flows(self) -> None:
-        """Select the due flows that the next `Fire` commands will start, up to about `FLOW_TASKS_MAX` starting tasks in total.
+        """Select the due flows that the next `Fire` commands will start.
 
-        The remaining flows wait for a later pass, so that other due jobs are delayed by one such batch at most.
+        The selected flows start about `FLOW_TASKS_MAX` tasks at most. The remaining flows wait for a later pass, so that other due jobs are
+        delayed by one such batch at most.
         """
         capacity = FLOW_TASKS_MAX
         for group in [group for group in self._flows if group not in self._inflight]:
@@ -212,16 +216,19 @@ class FireLoop:
                 return
 
     def _hold_again(self) -> None:
-        """Pass the jobs that completed `Fire` proposals listed by id to `on_named`, which sets new timers for any that did not fire."""
+        """Collect the completed `Fire` proposals, and have new timers set for any jobs that they listed by id but did not fire.
+
+        The `on_named` callback sets those timers.
+        """
         for group, named, _ in self._inflight.take_completed():
             if named:
                 self._on_named(group, named)
 
     def _propose(self, now_ms: int) -> None:
-        """Propose a `Fire` for every group that has due jobs waiting for one and no proposal in flight.
+        """Propose a `Fire` for each group that has due jobs waiting to be fired. Skip the groups that have a proposal in flight.
 
-        This includes jobs that an earlier `Fire` missed. That happens if the clock was set back just before its log entry got its
-        timestamp, because a `Fire` cannot move the watermark past that timestamp.
+        This also covers jobs that an earlier `Fire` missed. A `Fire` cannot move the watermark past its log entry's timestamp, so it misses
+        jobs if the clock is set back just before the entry is stamped.
         """
         waiting = [group for group, pending in self._pending.items() if pending]
         for group in dict.fromkeys((*self._unnamed, *waiting)):

@@ -37,9 +37,9 @@ class ProposalOutcome(NamedTuple, Generic[Context]):
 
 
 class InflightProposals(Generic[Context]):
-    """One component's pending proposals, at most one per group.
+    """Tracks a background loop's pending Raft proposals, at most one per group, so that a slow group does not hold up the others.
 
-    `on_late` is called when a proposal completes after `wait` has given up on it.
+    `on_late` is called when a proposal completes after `wait` has timed out on it.
     """
 
     def __init__(self, replicas: Proposer, on_late: Callable[[], None]) -> None:
@@ -48,12 +48,12 @@ class InflightProposals(Generic[Context]):
         self._inflight: dict[int, _Proposal[Context]] = {}
 
     def __contains__(self, group: int) -> bool:
-        """Return whether the group has a proposal that is pending, or whose outcome has not been taken yet."""
+        """Return whether the group has a proposal that `take_completed` has not returned yet, whether pending or completed."""
         return group in self._inflight
 
     @property
     def has_completed(self) -> bool:
-        """Whether `take_completed` would return anything."""
+        """Whether any proposal has completed and is waiting to be collected with `take_completed`."""
         return any(proposal.future.done() for proposal in self._inflight.values())
 
     def propose(self, group: int, commands: Sequence[AnyCommand], context: Context) -> None:

@@ -37,8 +37,8 @@ class JobKeyIndexReader:
     """Reads from the store how many jobs of a job key are leased, and which of its waiting jobs come next.
 
     Args:
-        will_read: Given a group and a job, returns whether the loader has yet to read that job from disk. Such a job must not be claimed
-        yet.
+        will_read: Given a group and a job, returns whether `TimerLoader` has yet to load that job from disk. Such a job must not be
+            claimed yet.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class JobKeyIndexReader:
         return sorted(self._due(group, digest, row, FRESH + priority, count) + retries)[:count]
 
     def claimable(self, group: int, sort_keys: list[bytes]) -> list[JobState]:
-        """Return the states of the jobs with these sort keys, leaving out any that the loader has yet to reach."""
+        """Return the states of the jobs with these sort keys. Leave out the jobs that `TimerLoader` has yet to load into memory."""
         rows = self._store.multiget(keys.STATE, [keys.state_key(group, keys.parse_place(sort_key)[2]) for sort_key in sort_keys])
         return [state for row in rows if row is not None and not self._will_read(group, state := decode_state(row))]
 
@@ -81,7 +81,10 @@ class JobKeyIndexReader:
 
 
 class KeyCap(Cap):
-    """Enforces `max_concurrency_per_key` for one job key. While that limit is set, jobs of one priority also start in order."""
+    """Enforces `max_concurrency_per_key` for one job key.
+
+    While that limit is set, it also makes the key's jobs of equal priority start in order.
+    """
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
 
@@ -151,9 +154,9 @@ class KeyCap(Cap):
         return [sort_key for sort_key in sort_keys if keys.parse_place(sort_key)[2] not in self._reserved_ids][:count]
 
     def _unpark(self, count_max: int) -> bool:
-        """Put the key's next jobs of each priority into their ready queues, up to `count_max` each and as far as the limit allows.
+        """Put the job key's next waiting jobs into their ready queues, and return whether any was added.
 
-        Return whether any job was added.
+        For each priority, add at most `count_max` jobs, and no more than the key's concurrency limit has room for.
         """
         count = min(self.capacity(), count_max)
         if count <= 0:
@@ -188,8 +191,9 @@ class JobKeyBacklogFilter:
     A key is *large* if it has more than `LARGE_KEY_JOBS` unfinished jobs. Its due jobs are *parked*: they stay on disk until the key's
     concurrency limit has room for them.
 
-    A timer's record does not name its job's key, and looking up a million of them takes seconds. But the record does name the partition. So
-    if a sample of a batch shows a large key, the records of that partition are set aside and looked up in the background.
+    A timer does not say which key its job has, and looking up a million jobs takes seconds. So only a few jobs of each batch of due timers
+    are looked up. If one has a large key, the batch's other jobs in the same partition may have that key too. They are set aside and looked
+    up in the background.
     """
 
     def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyCaps, reader: JobKeyIndexReader, *, group_count: int) -> None:
@@ -202,7 +206,10 @@ class JobKeyBacklogFilter:
         self.changed: dict[Cap, None] = {}  # caps that `unpark_changed` has to look at
 
     def on_change(self, state: JobState) -> None:
-        """Note that a job with a key has changed, which may have freed capacity or made another job the next in order."""
+        """Note that a job with a job key has changed, so that `unpark_changed` checks whether the key's next jobs may now start.
+
+        The change may have freed capacity under the key's concurrency limit, or made another job the next in order.
+        """
         if isinstance(cap := self._caps.get(state), KeyCap):
             cap.unparked.discard(state.job_id)
             self.changed[cap] = None
@@ -226,15 +233,18 @@ class JobKeyBacklogFilter:
         return True
 
     def unpark_changed(self) -> list[QueueState]:
-        """Requeue the next jobs of each job key that has changed, if its limit has room. Return the queues that received any."""
+        """Requeue the next waiting jobs of the job keys whose jobs have changed, as far as their concurrency limits allow.
+
+        Return the queues that received jobs.
+        """
         caps, self.changed = self.changed, {}
         return [queue for cap in caps for queue in self._caps.unpark(cap)]
 
     def without_large_keys(self, queue: QueueState, lane: int, ready_index: int, records: bytes) -> bytes:
-        """Return the `records` that may enter a ready queue now, holding back those whose job key may have a large backlog.
+        """Filter a batch of due jobs (packed `records`), and return those that may enter their ready queue now.
 
-        `sort_slice` later checks the held-back records one by one. Call `unpark_changed` before the next await, so that the next jobs of a
-        large key become ready.
+        Jobs whose job key may have a large backlog are set aside, and `sort_slice` later checks them one by one. Call `unpark_changed`
+        before the next await, so that the next jobs of such a key become ready.
         """
         for _ in range(_SAMPLES_MAX):
             middle = len(records) // TIMER_BYTES // 2 * TIMER_BYTES
@@ -251,9 +261,9 @@ class JobKeyBacklogFilter:
         return records
 
     def sort_slice(self) -> QueueState | None:
-        """Look up some of the records that `without_large_keys` kept, and requeue those whose job keys have no large backlog.
+        """Check one batch of the due jobs that were set aside because their job key might have a large backlog.
 
-        Return their queue, or None if no records are left.
+        Requeue the jobs whose keys turn out not to have one. Return the batch's queue, or None if no jobs are left to check.
         """
         if not self._unsorted:
             return None
@@ -268,7 +278,10 @@ class JobKeyBacklogFilter:
         return any(batch.group == group for batch in self._unsorted)
 
     def forget(self, group: int | None = None) -> None:
-        """Drop the records waiting for `sort_slice`: those of a group that this node no longer leads, or all if `group` is None."""
+        """Drop the due jobs that were set aside to have their job keys checked, in a group that this node no longer leads.
+
+        If `group` is None, drop those of all groups.
+        """
         self._unsorted = deque(batch for batch in self._unsorted if group not in (None, batch.group))
 
     def _states(self, lane: int, records: bytes) -> list[JobState]:

@@ -80,6 +80,6 @@ class JobMetrics:
 def counted(values: list[T]) -> Iterable[tuple[T, int]]:
     """Return each distinct value with its count.
 
-    The values are usually all equal. That case avoids a `Counter`, which costs 3 us before it counts anything.
+    The values are usually all equal. That case is handled without a `Counter`, because merely creating one takes 3 us.
     """
     return ((values[0], len(values)),) if values and values.count(values[0]) == len(values) else Counter(values).items()

@@ -36,9 +36,10 @@ class _SavedLeases(Generic[LeaseT]):
 
 
 class LeaseDeadlineStash(Generic[LeaseT]):
-    """Keeps a group's job leases when this node's Raft leader lease lapses, so that they keep their deadlines if it resumes leading.
+    """Saves the deadlines of a group's job leases during a brief interruption of this node's leadership.
 
-    `term_of(group)` returns the group's current Raft term.
+    The node stops acting as leader if its Raft leader lease lapses, for example in a stall. If it resumes without an election, the jobs
+    continue with their saved deadlines instead of getting fresh leases. `term_of(group)` returns the group's current Raft term.
     """
 
     def __init__(self, clock: Clock, term_of: Callable[[int], int], group_count: int) -> None:
@@ -65,7 +66,10 @@ class LeaseDeadlineStash(Generic[LeaseT]):
         self._lapses[group] = _SavedLeases(term, since_ms, kept)
 
     def resume(self, group: int) -> None:
-        """Extend a group's saved job leases by the time in which this node could not lead it, or drop them if there was an election."""
+        """Prepare a group's saved job leases for reuse, now that this node leads the group again.
+
+        Their deadlines are extended by the length of the interruption. If there was an election meanwhile, they are dropped instead.
+        """
         self.forget_ended_terms()
         if (lapse := self._lapses.get(group)) is not None:
             lapse_ms = self._clock.mono_ms() - lapse.since_ms

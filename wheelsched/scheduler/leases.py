@@ -40,8 +40,8 @@ OUTDATED_POPPED_MAX = 64
 class Lease(msgspec.Struct, gc=False):
     """The lease of a running attempt. Deadlines are in monotonic milliseconds.
 
-    `lease_ms` is the length recorded in the log, which a new leader grants afresh. `claim_ms` is the length that the claim asked for, and
-    is the default for heartbeats.
+    `lease_ms`: the lease length that is recorded in the log. A new leader grants the attempt a fresh lease of this length.
+    `claim_ms`: the lease length that the claim asked for. A heartbeat that names no length uses this one.
     """
 
     job_id: bytes
@@ -63,7 +63,7 @@ class Lease(msgspec.Struct, gc=False):
 
 
 class Leases:
-    """Tracks the leases of running jobs and the start deadlines of waiting ones, and proposes `Expire` when either runs out."""
+    """Tracks the leases of running jobs and the start deadlines of waiting jobs. It proposes an `Expire` command for each that runs out."""
 
     def __init__(
         self,
@@ -108,9 +108,10 @@ class Leases:
         return self._runs.get((tenant, schedule), 0)
 
     def grant(self, state: JobState, *, is_claim: bool) -> None:
-        """Track the lease of a running attempt. `is_claim` is True if it was claimed just now, and False if it started earlier.
+        """Start tracking the lease of a running attempt.
 
-        If the lease is already tracked, only its cancel request and recorded length are updated.
+        `is_claim` is True if the job was claimed just now, and False if the attempt started earlier. If the lease is already tracked, this
+        only updates its `cancel_requested` and `lease_ms`.
         """
         known = self._leases.get(state.job_id)
         if known is not None and known.fencing == state.fencing:
@@ -142,7 +143,7 @@ class Leases:
         self._push(lease)
 
     def grant_many(self, states: Sequence[JobState]) -> None:
-        """Track the leases of a batch of newly claimed jobs, none of which may be a run of a schedule."""
+        """Start tracking the leases of a batch of newly claimed jobs. The batch must not contain runs of schedules."""
         now_ms, leases, heap = self._clock.mono_ms(), self._leases, self._heap
         first = heap[0] if heap else None
         for state in states:
@@ -159,7 +160,7 @@ class Leases:
             self.wakeup.wake()
 
     def end_many(self, states: Sequence[JobState]) -> None:
-        """Remove the leases of a batch of jobs, none of which may be a run of a schedule."""
+        """Remove the leases of a batch of jobs. The batch must not contain runs of schedules."""
         for state in states:
             self._leases.pop(state.job_id, None)
         self._drop_outdated()
@@ -189,7 +190,7 @@ class Leases:
     def heartbeat(self, lease: Lease, lease_ms: int, progress: bytes | None) -> int:
         """Make a live lease end `lease_ms` from now, and return that deadline in wall time.
 
-        A new heap entry is needed only if the lease became shorter. Otherwise the old entry is rescheduled when it falls due.
+        The heap of deadlines gets a new entry only if the lease became shorter. Otherwise the existing entry is moved when its time comes.
         """
         before = lease.ends_at_ms()
         lease.deadline_ms = self._clock.mono_ms() + lease_ms + self._call_lease_ms * lease.state.callback
@@ -207,7 +208,10 @@ class Leases:
             self.wakeup.wake()
 
     def _next_ms(self) -> int | None:
-        """Return the time of the first live heap entry. Stale entries before it are dropped, so that finished jobs do not wake the loop."""
+        """Return the monotonic time at which a lease must next be checked for expiry, or None if there is no lease to check.
+
+        Outdated entries at the top of the heap of deadlines are dropped first, so that finished jobs do not wake the expiry loop.
+        """
         if len(self._heap) > 2 * len(self._leases) + OUTDATED_POPPED_MAX:
             # Popping a stale entry costs 1.5 us, while keeping a live one in a rebuild costs a tenth of that.
             self._rebuild()

@@ -41,7 +41,10 @@ _Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 
 
 class OccurrenceCalculator:
-    """Computes the occurrences of schedules with one version of the time-zone data, and decides what to do about due ones."""
+    """Computes when schedules run, and decides whether each due occurrence runs or is skipped.
+
+    It uses one version of the time-zone data at a time.
+    """
 
     def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
         self._store = store
@@ -64,7 +67,7 @@ class OccurrenceCalculator:
         self._advice.clear()
 
     def timing(self, definition: Definition) -> Timing:
-        """Return the `Timing` that computes a schedule's occurrences from its cron expression or interval, from the cache if possible.
+        """Return a schedule's `Timing`, the object that computes its occurrences from its cron expression or interval. Results are cached.
 
         Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read.
         """
@@ -121,11 +124,12 @@ class OccurrenceCalculator:
             raise Unavailable(f"the time zone data cannot be read: {error}", retry_after_s=10) from error
 
     def next_run(self, definition: Definition, after_ms: int, *, besides: Collection[bytes] = (), check: bool = True) -> NextOccurrence:
-        """Return the first occurrence after `after_ms` that has no job yet.
+        """Return a schedule's first occurrence after `after_ms` that has no job yet.
 
         Args:
             besides: The ids of jobs to treat as if they did not exist.
-            check: If False, do not look for existing jobs. The state machine then rejects the command as `outdated` if there is one.
+            check: If False, assume that no occurrence has a job. If the result does have one, the state machine rejects the command that
+                carries the result as `outdated`.
         """
         timing, zone = self.timing(definition), self.zone(definition)
         version, digest = ("", "") if zone is None else (self._zones.version, zone.digest)
@@ -153,9 +157,10 @@ class OccurrenceCalculator:
         return decode_definition(definition), decode_course(course)
 
     def read_next(self, group: int, job_ids: Sequence[bytes]) -> dict[bytes, tuple[JobState, Definition, Course]]:
-        """Return, by job id, the state of each job with its schedule's definition and progress (`Course`).
+        """Read the jobs that stand for their schedules' next occurrences.
 
-        Leave out the jobs that are no longer their schedule's next occurrence.
+        Return (job state, schedule definition, schedule progress) by job id. A job is left out if it is no longer its schedule's next
+        occurrence.
         """
         state_rows = self._store.multiget(keys.STATE, [keys.state_key(group, job_id) for job_id in job_ids])
         states = [decode_state(row) for row in state_rows if row is not None]
@@ -170,10 +175,10 @@ class OccurrenceCalculator:
         }
 
     def last_started(self, definition: Definition, before_ms: int) -> int:
-        """Return the time of the schedule's last occurrence that was due to start before `before_ms`, or -1 if there is none.
+        """Return the time of the schedule's last occurrence whose run was due to start before `before_ms`, or -1 if there is none.
 
-        An occurrence starts later than its own time if the schedule has jitter or a start window. If windows overlap, an earlier occurrence
-        may even start after a later one. It then counts as having started with the later one.
+        Jitter or a start window can delay a run beyond its occurrence's time. If start windows overlap, a run may even start after that of
+        a later occurrence. It is then treated as having started together with that later run.
         """
         timing = self.timing(definition)
         at_ms = timing.last_before(before_ms - definition.offset_ms)
@@ -185,13 +190,15 @@ class OccurrenceCalculator:
         return at_ms
 
     def decide(self, definition: Definition, course: Course, *, now_ms: int, began_ms: int, check: bool) -> ProcessOccurrence:
-        """Return the command that runs or skips a schedule's due occurrence. `course` is the schedule's stored progress.
+        """Return the command that runs or skips a schedule's due occurrence.
 
-        `began_ms` is when this leader began firing. If the occurrence should have started before then, it and the following ones up to then
-        were missed, and the schedule's policy for missed runs applies. A delay of under a second is only late, however often the leader
-        changes.
+        An occurrence was *missed* if it should have started at least a second before `began_ms`. The schedule's policy for missed runs then
+        applies to it and to the later missed occurrences. A shorter delay only makes a run late, however often the leader changes.
 
-        If `check` is True, later occurrences that already have a job are passed over when choosing the next one.
+        Args:
+            course: The schedule's stored progress.
+            began_ms: When this leader began firing jobs.
+            check: If True, pass over occurrences that already have a job when choosing the schedule's next occurrence.
         """
         at_ms = course.next_at_ms
         if course.next_fire_at_ms > began_ms - LATE_ALLOWED_MS:
@@ -208,9 +215,10 @@ def start_ms(definition: Definition, at_ms: int) -> int:
 
 
 class _MissedRunPlanner:
-    """Decides which of the occurrences that a schedule missed in one outage run and which are skipped, without enumerating them.
+    """Plans how a schedule catches up after an outage: which missed occurrences run, and which are skipped.
 
-    The rules are in tests/vectors/README.md, "At one instant", item 4.
+    It works on time ranges, so it need not list every missed occurrence. The rules are in tests/vectors/README.md, "At one instant", item
+    4.
     """
 
     def __init__(self, timetable: OccurrenceCalculator, definition: Definition, course: Course, now_ms: int, began_ms: int) -> None:

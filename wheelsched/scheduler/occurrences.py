@@ -50,7 +50,7 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class _Waiting:
-    """A due occurrence that has not been decided yet."""
+    """A due occurrence of a schedule that is waiting for the decision to run or skip it."""
 
     group: int
     details: TimerDetails
@@ -59,7 +59,10 @@ class _Waiting:
 
 
 class OccurrenceLoop:
-    """The loop that decides what to do about each due occurrence in the led groups (run or skip it), and proposes that."""
+    """The loop that decides whether to run or skip each due occurrence of a schedule, and proposes that decision to the log.
+
+    It covers the groups that this node leads.
+    """
 
     def __init__(
         self,
@@ -93,9 +96,10 @@ class OccurrenceLoop:
         self._began_ms: dict[int, int] = {}  # by group: when firing began; earlier occurrences were missed
 
     def begin(self, group: int) -> None:
-        """Start handling a group's occurrences, and resume the cancellations that its last leader left unfinished.
+        """Start handling the schedule occurrences of a group that this node now leads.
 
-        Occurrences that fell due before this moment are subject to their schedule's policy for missed runs.
+        Occurrences that fell due before this moment are subject to their schedule's policy for missed runs. If the previous leader had not
+        finished cancelling the runs that `overlap: replace` replaced, this continues that work.
         """
         self._began_ms[group] = self._clock.wall_ms()
         self._began_mono_ms = self._clock.mono_ms()
@@ -113,7 +117,10 @@ class OccurrenceLoop:
                 self._replicas.propose_many(cancels, own=True)
 
     def begin_again(self) -> None:
-        """Treat this moment as the end of an outage in all led groups, so that occurrences that were due earlier count as missed."""
+        """Note that an outage has just ended, so that schedule occurrences that fell due during it count as missed instead of late.
+
+        This applies to all groups that this node leads.
+        """
         for group in self._began_ms:
             self.begin(group)
 
@@ -138,14 +145,15 @@ class OccurrenceLoop:
         self._named.clear()
 
     def add(self, group: int, records: bytes) -> None:
-        """Queue the packed records of due occurrences for a decision."""
+        """Queue due schedule occurrences, given as packed timers, so that the loop decides whether to run or skip them."""
         self._swept.append((group, records))
         self._wakeup.wake()
 
     def __contains__(self, job_id: bytes) -> bool:
-        """Return whether a decision to run or skip the occurrence with this job id is in progress, or is waiting to be retried.
+        """Return whether the loop is working on the schedule occurrence with this job id.
 
-        This is False for a due occurrence whose turn has not come yet. `Timers` still tracks such an occurrence.
+        This is True while the decision to run or skip the occurrence is in progress or is waiting to be retried. A due occurrence whose
+        turn has not come yet is still tracked by `Timers` instead.
         """
         return job_id in self._named
 
@@ -197,7 +205,7 @@ class OccurrenceLoop:
     async def _slice(self, patience_s: float | None) -> bool:
         """Decide whether to run or skip up to `SLICE` due occurrences, and wait up to `patience_s` for the commands to be applied.
 
-        Return False if nothing could be taken, as when all pending occurrences are in groups with a proposal in flight.
+        Return False if no occurrence was handled, for example because all pending ones are in groups that have a proposal in flight.
         """
         async with self._lock:
             self._settle()
@@ -281,9 +289,9 @@ class OccurrenceLoop:
                     self._named.discard(item.details.job_id)
 
     def _read(self, batch: list[_Waiting]) -> list[tuple[_Waiting, Definition, Course]]:
-        """Return each occurrence with its schedule's definition and progress (`Course`).
+        """Return each occurrence in `batch` with its schedule's definition and stored progress.
 
-        Drop those that are no longer their schedule's next occurrence.
+        Drop any occurrence that is no longer the next one of its schedule.
         """
         batch = [item for item in batch if item.group in self._began_ms]
         found: dict[bytes, tuple[JobState, Definition, Course]] = {}
@@ -298,9 +306,10 @@ class OccurrenceLoop:
         return schedules
 
     def _must_wait_for_reports(self, definition: Definition, course: Course, began_ms: int) -> bool:
-        """Return whether to postpone an occurrence that its schedule's overlap policy might apply to, just after a change of leader.
+        """Return whether to postpone an occurrence until workers have had time to report to this new leader.
 
-        Earlier runs may only seem to be running, because their workers have not yet told this new leader that they ended.
+        Just after a change of leader, a schedule's earlier runs may look active only because their workers have not yet reported that they
+        ended. Deciding the occurrence now could apply the schedule's overlap policy although nothing overlaps.
         """
         return (
             self._is_automatic

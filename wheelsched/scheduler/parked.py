@@ -13,7 +13,10 @@ from wheelsched.scheduler.structures import without_partitions
 
 
 class ReadyQueueRef(NamedTuple):
-    """Identifies one ready queue by its queue, its lane (precise or flexible) and its index, which encodes priority and kind of job."""
+    """Identifies one of a queue's ready queues.
+
+    `lane` is precise or flexible. `ready_index` encodes the priority, and whether the jobs are HTTP callbacks.
+    """
 
     queue: QueueState
     lane: int
@@ -21,9 +24,10 @@ class ReadyQueueRef(NamedTuple):
 
 
 class ParkedJobs(dict[ReadyQueueRef, bytearray]):
-    """The packed records of due jobs that are waiting for a limit, keyed by the ready queue that they were taken from.
+    """Due jobs that were taken out of their ready queues because a limit keeps them from starting.
 
-    Each value has its records in the order in which they were added, and is never empty.
+    Each key is the ready queue that jobs came from. Its value has their packed records in the order in which they were added, and is never
+    empty.
     """
 
     @property
@@ -44,12 +48,12 @@ class ParkedJobs(dict[ReadyQueueRef, bytearray]):
         return len(taken) // TIMER_BYTES
 
     def first(self, ref: ReadyQueueRef) -> tuple[int, int]:
-        """Return (fire_at, serial) of the first record that was parked from a ready queue."""
+        """Return (fire_at, serial) of the job that was set aside first, among those that came from the ready queue `ref`."""
         at_ms, serial, _, _ = TIMER.unpack_from(self[ref])
         return at_ms, serial
 
     def drop_first(self, ref: ReadyQueueRef) -> None:
-        """Drop the first record that was taken from the ready queue `ref`, because its job is no longer QUEUED."""
+        """Drop the job that was set aside first from the ready queue `ref`. Call this if that job is no longer QUEUED."""
         del self[ref][:TIMER_BYTES]
         if not self[ref]:
             del self[ref]

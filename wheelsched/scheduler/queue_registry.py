@@ -35,7 +35,10 @@ class QueueRegistry:
         self._wants_callbacks = wants_callbacks
 
     def share(self, sharing: LimitSharingHook) -> None:
-        """Switch to cluster-wide limits: from now on, this node starts jobs only within the share that `sharing` grants it."""
+        """Switch to cluster-wide limits.
+
+        From now on, this node may use only the part of each queue's limits that `sharing` obtains for it.
+        """
         self._sharing = sharing
         for queue in (*self, *self._tenant_caps.values()):
             self._begin_sharing(queue, sharing)
@@ -50,9 +53,9 @@ class QueueRegistry:
         return self._by_name.get((tenant, name))
 
     def get_capped(self, tenant: str, name: str) -> QueueState | None:
-        """Return the named queue. If `name` is empty, return the pseudo-queue that holds the tenant's concurrency limit (`TenantCap`).
+        """Return the named queue, or the tenant's concurrency limit if `name` is empty. Return None if it does not exist.
 
-        Return None if there is no such queue or limit.
+        A tenant's limit is represented by a pseudo-queue, `TenantCap`.
         """
         return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
 
@@ -107,7 +110,7 @@ class QueueRegistry:
         return self._by_number[number]
 
     def spilled(self) -> list[QueueState]:
-        """Return the queues that have overflowed, so that some of their QUEUED jobs are only on disk. Other queues are not visited."""
+        """Return the queues whose ready queues have overflowed, leaving some QUEUED jobs only on disk. This does not scan all queues."""
         for queue in [queue for queue in self._spilling if not queue.is_spilled]:
             del self._spilling[queue]
         return list(self._spilling)

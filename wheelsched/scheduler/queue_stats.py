@@ -70,16 +70,17 @@ class MovingCount:
         self._total += count
 
     def read(self, now_ms: int) -> tuple[int, int]:
-        """Return the number of events in the window and the time of the first, after dropping the buckets that have left the window."""
+        """Return (the number of events in the window, the time of the earliest of them). Events that have left the window are dropped."""
         buckets = self._buckets
         while buckets and buckets[0][1] <= now_ms - self._window_ms:
             self._total -= buckets.pop(0)[2]
         return self._total, buckets[0][0] if buckets else now_ms
 
     def peak(self, from_ms: int) -> int:
-        """Return how many events the busier of the two newest time buckets has. Buckets with no event since `from_ms` are ignored.
+        """Return the recent peak rate, as the higher event count of the two newest buckets. A bucket is a sixtieth of the window.
 
-        The newest bucket alone would understate the current rate, because it may have only just begun.
+        The newest bucket alone would understate the rate, because it may have only just begun. A bucket is ignored if it has had no event
+        since `from_ms`.
         """
         return max((count for _, last_ms, count in self._buckets[-2:] if last_ms >= from_ms), default=0)
 
@@ -99,7 +100,10 @@ class QueueHistory:
         self._rows = array("I")  # for each stored step, oldest first: the step, and then a value for each of `SERIES`
 
     def sample(self, step: int, ready: int, running: int) -> None:
-        """Record, for the time step `step`, the numbers of ready and running jobs and the events counted since the previous call."""
+        """Record the queue's activity for one ten-second step.
+
+        Store the current numbers of `ready` and `running` jobs, and how many jobs started, failed or died since the previous call.
+        """
         rows, width = self._rows, self._WIDTH
         gauges = (rows[1 - width], rows[2 - width]) if rows else (0, 0)
         if (ready, running) == gauges and not (self.started or self.failed or self.dead):
@@ -115,7 +119,7 @@ class QueueHistory:
             del rows[:width]
 
     def read(self, step: int) -> list[list[int]]:
-        """Return the values of each of `SERIES` for the hour that ends with `step`."""
+        """Return the hour of activity that ends with the ten-second step `step`, as one list of values for each metric in `SERIES`."""
         rows, width = self._rows, self._WIDTH
         stored = {rows[at]: rows[at + 1 : at + width].tolist() for at in range(0, len(rows), width)}
         first = step - STEP_COUNT + 1
@@ -144,7 +148,10 @@ class QueueStats:
 
 
 class TenantActivityHistory:
-    """One tenant's activity: each metric in `SERIES` over the last hour in ten-second steps (7 KB), and how late its jobs started."""
+    """One tenant's last hour of activity, in ten-second steps: how many jobs were ready and running, and how many started, failed or died.
+
+    That takes 7 KB. It also keeps samples of how late the tenant's jobs started.
+    """
 
     def __init__(self) -> None:
         self.lateness = (LatenessSamples(), LatenessSamples())
@@ -162,7 +169,7 @@ class TenantActivityHistory:
         self._series[name][-count:] = array("I", [value]) * count
 
     def read(self, step: int) -> list[list[int]]:
-        """Return the values of each of `SERIES` for the hour that ends with `step`."""
+        """Return the hour of activity that ends with the ten-second step `step`, as one list of values for each metric in `SERIES`."""
         self._move_to(step)
         return [values.tolist() for values in self._series.values()]
 

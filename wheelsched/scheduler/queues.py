@@ -31,8 +31,8 @@ _HELD_BACK_COUNTED: Final = 256
 class Reservation(list[tuple[int, bytes]]):
     """The jobs that a claim has taken from ready queues but not yet leased, as a list of (lane, packed records).
 
-    `epoch` is the value of `QueueState.epoch` when they were taken. If that has changed, this node has lost the share of the queue's limits
-    that allowed them, and they must be put back.
+    `epoch` is the value of `QueueState.epoch` when they were taken. The queue's epoch changes when this node loses its share of the queue's
+    cluster-wide limits. The jobs may then no longer be claimed, and must be put back.
     """
 
     __slots__ = ("epoch",)
@@ -42,9 +42,9 @@ class Reservation(list[tuple[int, bytes]]):
     # There is no `__init__`, because it would cost each claim a microsecond.
     @classmethod
     def under(cls, epoch: int) -> Self:
-        """Return an empty reservation that remembers `epoch`, the queue's current `QueueState.epoch`.
+        """Return an empty reservation that is valid while the queue's `QueueState.epoch` equals `epoch`.
 
-        The queue's epoch changes when this node loses its share of the queue's limits, which makes the reservation invalid.
+        The queue's epoch changes when this node loses its share of the queue's cluster-wide limits.
         """
         reservation = cls()
         reservation.epoch = epoch
@@ -59,14 +59,14 @@ class CallbackReservation(Reservation):
 
 
 class LimitSharingHook(Protocol):
-    """The events that a queue reports to the component that divides its limits among the nodes of a cluster."""
+    """The interface through which a queue notifies the component that obtains this node's share of its cluster-wide limits."""
 
     def on_settings(self, queue: QueueState) -> None:
         """Handle a change of the queue's settings."""
         ...
 
     def on_no_capacity(self, queue: QueueState) -> None:
-        """Note that jobs are ready and in demand, but this node has used up its share of the limit."""
+        """Note that workers are waiting for a queue's ready jobs, but this node has used up its share of the queue's cluster-wide limit."""
         ...
 
     def on_freed(self, queue: QueueState) -> None:
@@ -76,8 +76,8 @@ class LimitSharingHook(Protocol):
     def on_started(self, queue: QueueState) -> None:
         """Note that jobs have started in a queue with a strict rate limit, and so have used up rate tokens.
 
-        This must be reported to the node that hands out the cluster's tokens. Under a strict limit, that node issues a replacement for a
-        token only once it knows that the token was used.
+        One node hands out the tokens for the whole cluster. Under a strict limit it replaces a token only once it knows that the token was
+        used, so the starts must be reported to it.
         """
         ...
 
@@ -147,10 +147,11 @@ class QueueState:
 
         Args:
             number: Identifies the queue in timer records. It is valid only within this process.
-            ready_max: How many records each ready queue holds before it spills.
-            spilling: The shared set to which the queue adds itself when one of its ready queues spills.
-            last_start_ms: Reads from the led groups' rows when a job last started under a strict rate, or 0 if none has.
-            wants_callbacks: Returns whether the executor would accept another callback of the given tenant now.
+            ready_max: How many jobs each ready queue holds in memory. If more are ready, it overflows and leaves them on disk.
+            spilling: A set that all queues share. The queue adds itself when one of its ready queues overflows.
+            last_start_ms: Returns when one of a queue's jobs last started under a strict rate limit, or 0 if none has. It reads the rows
+                of the groups that this node leads.
+            wants_callbacks: Returns whether another HTTP callback of the given tenant would be accepted now.
         """
         self.tenant = tenant
         self.name = name
@@ -229,7 +230,7 @@ class QueueState:
     def begin_epoch(self) -> None:
         """Give up this node's share of the queue's cluster-wide limits, and invalidate the reservations made under that share.
 
-        Call this when the node gains or loses a group, because a share is valid only for the groups that it led when the share was granted.
+        Call this when the node gains or loses a group. A share is granted for a particular set of groups, and is not valid for any other.
         """
         self.epoch += 1
         self.allowance, self.is_recalled = 0, False
@@ -263,9 +264,8 @@ class QueueState:
     def running(self) -> int:
         """The number of leased jobs: those that are RUNNING or CANCEL_REQUESTED.
 
-        `cells` is indexed by status * 3 + priority, so these are cells 6 to 8 and 12 to 14.
-
-        The sum is written out because every claim from a queue with a concurrency limit computes it.
+        The job counts in `cells` are indexed by status * 3 + priority, so these are cells 6 to 8 and 12 to 14. The sum is written out for
+        speed, because every claim from a queue with a concurrency limit computes it.
         """
         cells = self.cells
         return cells[6] + cells[7] + cells[8] + cells[12] + cells[13] + cells[14]
@@ -319,7 +319,10 @@ class QueueState:
                 queue.put_back(without_partitions(queue.take(len(queue)), *partitions))
 
     def leave_queued(self, group: int, priority: int, count: int = 1) -> None:
-        """Subtract `count` jobs from the QUEUED counts. Any records that they have in a ready queue stay, and are dropped when taken."""
+        """Note that `count` jobs of a group and priority are no longer QUEUED.
+
+        This only updates the counts. If the jobs are in a ready queue, their entries stay there until a claim takes and drops them.
+        """
         self.queued[priority] -= count
         # The count may be negative for a moment: if one entry both fires and claims a job, this runs before `make_ready`.
         self._of_group(group)[priority] -= count
@@ -342,7 +345,10 @@ class QueueState:
 
     @property
     def wanting_count(self) -> int:
-        """The number of jobs in the ready queues, including callbacks. In a cluster, this node asks for capacity for this many."""
+        """The number of jobs in the ready queues, including callbacks.
+
+        In a cluster, this is how many jobs this node asks to start under the queue's cluster-wide limits.
+        """
         return self.ready_count + self.callback_count if self.has_callbacks else self.ready_count
 
     def head(self) -> tuple[int, int] | None:
@@ -360,9 +366,9 @@ class QueueState:
         return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.own_capacity())
 
     def own_capacity(self) -> int:
-        """Return how many jobs the queue's own pause, concurrency and rate settings allow now.
+        """Return how many jobs may start now under the queue's pause, concurrency and rate settings, ignoring the tenant's limit.
 
-        This is O(1), so a full queue is cheap to skip.
+        This is O(1), so a queue that is at its limit is cheap to skip.
         """
         settings = self.settings
         if settings.paused:
@@ -411,7 +417,10 @@ class QueueState:
         self._tokens_at_ms = now_ms
 
     def _add_to_tokens(self, count: int) -> None:
-        """Add `count` tokens to the rate limit's bucket. It is negative when jobs are reserved, and positive when they did not start."""
+        """Add `count` tokens to the rate limit's bucket.
+
+        A negative `count` takes tokens for jobs that are being reserved. A positive one refunds the tokens of jobs that did not start.
+        """
         self._tokens += count
         if self._bucket is not None:
             self._bucket.tokens += count
@@ -427,7 +436,7 @@ class QueueState:
     def note_started(self, count: int) -> None:
         """Tell the queue's strict rate limit that `count` reserved jobs have started. The caller must first subtract them from `reserved`.
 
-        A strict limit begins to replace a job's rate token only when the job starts, not when it is reserved.
+        A job takes a rate token when it is reserved. Under a strict limit, the bucket begins to refill that token only once the job starts.
         """
         if self._bucket is not None:
             self._bucket.fill(self._clock.mono_ms(), self.reserved + count)
@@ -460,10 +469,10 @@ class QueueState:
         return count
 
     def _part_of(self, capacity: int, *, callbacks: bool) -> int:
-        """Return how much of `capacity` may go to HTTP callbacks if `callbacks` is True, and otherwise to workers' tasks.
+        """Return how much of `capacity` one kind of job may use: HTTP callbacks if `callbacks` is True, or else jobs for workers.
 
-        If both kinds are ready and in demand, each gets half, and an odd slot alternates between them. Otherwise the kind that came first
-        could starve the other.
+        If both kinds are ready and in demand, each gets half, so that neither can starve the other. If `capacity` is odd, they take turns
+        getting the extra slot.
         """
         if not 0 < capacity < UNLIMITED:
             return capacity
@@ -487,19 +496,20 @@ class QueueState:
         return self._part_of(capacity, callbacks=True)
 
     def take_callbacks(self, lane: int, priority: int, count: int) -> bytes:
-        """Reserve up to `count` callbacks of one lane and priority, and return their records.
+        """Reserve up to `count` callbacks of one lane and priority, and return their packed records.
 
-        The caller must have checked `callback_capacity`, and must end each reservation as described for `take`.
+        The caller must have checked `callback_capacity`. It must later end each job's reservation, by claiming the job or by calling
+        `put_back` or `drop_reserved`.
         """
         records = self.ready_queue(lane, CALLBACK_INDEX_BASE + priority).take(count)
         self._reserve(len(records) // TIMER_BYTES)
         return records
 
     def take(self, jobs_max: int) -> Reservation:
-        """Reserve up to `jobs_max` ready tasks, as far as the limits allow.
+        """Reserve up to `jobs_max` ready jobs for a worker, as far as the limits allow.
 
-        The precise lane comes before the flexible one. Within a lane, priorities are served by their weights, each in order of `fire_at`.
-        Every reservation must end with the result of its claim, with `put_back` or with `drop_reserved`.
+        Precise jobs come before flexible ones. Within each of those lanes, priorities are served by their weights, each in order of
+        `fire_at`. The caller must later end each job's reservation, by claiming the job or by calling `put_back` or `drop_reserved`.
         """
         capacity = self.own_capacity()
         if capacity < jobs_max and self.sharing is not None and self.ready_count > capacity:
@@ -540,7 +550,7 @@ class QueueState:
             self._add_to_tokens(-count)
 
     def put_back(self, lane: int, ready_index: int, records: bytes) -> None:
-        """End the reservation of records that were not claimed: requeue them and refund their rate tokens."""
+        """Return reserved jobs that were not claimed to their ready queue, and refund their rate limit tokens."""
         count = len(records) // TIMER_BYTES
         self.reserved -= count
         self.requeue(lane, ready_index, records)
@@ -548,15 +558,15 @@ class QueueState:
             self._add_to_tokens(count)
 
     def requeue(self, lane: int, ready_index: int, records: bytes) -> None:
-        """Add records of jobs that are already counted as QUEUED to a ready queue. Those that do not fit are read from disk later."""
+        """Add jobs to a ready queue without counting them as QUEUED again. Any that do not fit are read back from disk later."""
         queue = self.ready_queue(lane, ready_index)
         queue.put_back(records)
         self._note_spill(queue)
 
     def drop_reserved(self, *, may_have_started: bool = False) -> None:
-        """End one reservation without requeueing its record, for example because the record was stale.
+        """End the reservation of one job without returning it to its ready queue, for example because the job has changed.
 
-        The rate token is refunded, unless the job `may_have_started` under a strict rate.
+        The job's rate limit token is refunded. The exception is if `may_have_started` is True and the rate limit is strict.
         """
         self.reserved -= 1
         if may_have_started and self.settings.strict_burst:
@@ -565,10 +575,10 @@ class QueueState:
             self._add_to_tokens(1)  # nothing started, so refund the token
 
     def make_ready(self, group: int, lane: int, ready_index: int, records: bytes, count: int) -> None:
-        """Count `count` jobs of a group as QUEUED, and add their records to a ready queue.
+        """Count `count` jobs of a group as QUEUED, and add their packed `records` to a ready queue.
 
-        There may be fewer records than jobs. A job has none if its job key's limit keeps it out of the ready queue, or if the same log
-        entry has already claimed it.
+        `records` may cover fewer than `count` jobs. A job is left out if it has to wait for its job key's concurrency limit, or if the log
+        entry that made it QUEUED has also claimed it.
         """
         priority = ready_index if ready_index < CALLBACK_INDEX_BASE else ready_index - CALLBACK_INDEX_BASE
         self.queued[priority] += count
@@ -597,7 +607,10 @@ class QueueState:
         return any(queue.spilled_from is not None for _, _, queue in self.ready_queues())
 
     def spilled(self) -> Iterator[tuple[int, int, ReadyQueue]]:
-        """Yield (lane, ready index, ready queue) for each ready queue to refill: it has jobs left on disk and is at most half full."""
+        """Yield (lane, ready index, ready queue) for each ready queue that should be refilled from disk now.
+
+        Those are the ready queues that have overflowed, leaving jobs on disk, and are now at most half full.
+        """
         for lane, ready_index, queue in self.ready_queues():
             if queue.spilled_from is not None and len(queue) <= self._ready_max // 2:
                 yield lane, ready_index, queue
@@ -620,9 +633,11 @@ class QueueState:
 class TenantCap(QueueState):
     """A tenant's `max_concurrency`, modelled as a queue with no name and no jobs.
 
-    Its `running` and `reserved` are the sums over the tenant's queues, so a cluster can divide it among nodes like any queue's limit. A
-    queue's part is recounted when it reserves jobs, when it is served (which follows anything that frees capacity), and when the led groups
-    change.
+    This lets a cluster divide the limit among its nodes in the same way as a queue's limit. `running` and `reserved` are sums over the
+    tenant's queues.
+
+    The sums are updated when a queue reserves jobs, when its jobs are offered to workers, and when this node gains or loses a group.
+    Anything that frees capacity is followed by such an offer.
     """
 
     __slots__ = ("_counted", "_queues", "_running", "held_back")
@@ -650,7 +665,8 @@ class TenantCap(QueueState):
     def capacity_for(self, queue: QueueState, wanted: int) -> int:
         """Return how many more jobs the tenant's concurrency limit lets start.
 
-        If that is less than `wanted`, the number that `queue` could start, remember the queue so that it is served when there is room.
+        `wanted` is how many jobs `queue` could start without that limit. If the result is lower, the queue joins a wait list and is served
+        when there is room.
         """
         capacity = self.own_capacity()
         if capacity < wanted:
@@ -676,8 +692,11 @@ class TenantCap(QueueState):
 class Waiter:
     """A long-polling claim that is waiting for jobs from one or more queues.
 
-    `future` resolves to a queue and a reservation to claim, to jobs that have already been leased for it, or to None on timeout. The
-    waiter leaves all its queues in the same loop iteration in which any node promises it jobs, so it is never promised jobs twice.
+    `future` resolves to one of three things: a queue with reserved jobs that must still be claimed, a list of jobs that are already leased,
+    or None on timeout.
+
+    As soon as any node assigns jobs to the waiter, it leaves all its queues, within the same event loop iteration. So it is never assigned
+    jobs twice.
     """
 
     __slots__ = ("future", "is_enqueued", "is_late", "is_promised", "jobs_max", "lease_ms", "number", "queues", "worker")

@@ -20,7 +20,7 @@ from wheelsched.scheduler.timer_loader import TimerLoader
 # One refill reads this many index rows and their states, which takes about 4 ms.
 REFILL_ROWS = 512
 REFILL_INTERVAL_S = 0.02
-# The interval while no ready queue has overflowed. It must stay well below `suspended_leases.STALL_MS`.
+# The interval while no ready queue has overflowed. It must stay well below `lease_deadline_stash.STALL_MS`.
 IDLE_INTERVAL_S = 0.06
 
 
@@ -47,14 +47,17 @@ class Refiller:
         self._suspended = suspended
 
     async def run(self) -> None:
-        """Refill the ready queues that have jobs left on disk before they run empty, one slice per loop iteration, until cancelled."""
+        """Keep reading jobs back from disk into the ready queues that have overflowed, until cancelled.
+
+        A ready queue is refilled before it runs empty, by one batch per event loop iteration.
+        """
         while True:
             self._suspended.tick()  # stall detection borrows this loop, because a timer of its own would cost an idle node CPU
             if not await self.run_once():
                 await asyncio.sleep(REFILL_INTERVAL_S if self._queues.spilled() else IDLE_INTERVAL_S)
 
     async def run_once(self) -> bool:
-        """Read one slice for each ready queue that is running low. Return False if there was nothing to do."""
+        """Read one batch of jobs from disk for each overflowed ready queue that is running low. Return False if there was nothing to do."""
         busy = False
         if (sorted_queue := self._large_keys.sort_slice()) is not None:
             unpark_keys(self._large_keys, self._claims)
@@ -84,6 +87,9 @@ class Refiller:
 
 
 def unpark_keys(large_keys: JobKeyBacklogFilter, claims: Claims) -> None:
-    """Requeue the next jobs of the job keys that have changed, and give them to waiting workers at the end of this loop iteration."""
+    """Requeue the next waiting jobs of the job keys whose jobs have changed, as far as their concurrency limits allow.
+
+    Waiting workers get the requeued jobs at the end of this loop iteration.
+    """
     for queue in large_keys.unpark_changed():
         claims.serve_soon(queue)

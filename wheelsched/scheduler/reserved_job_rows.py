@@ -36,7 +36,10 @@ Records = Sequence[tuple[int, bytes]]  # (lane, packed records)
 
 
 def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count: int, /) -> list[bytes]:
-    """Return the sorted key prefixes with which to read from the store those reserved jobs that are not in the job cache."""
+    """Return the sorted key prefixes of the job rows that must be read from the store for a claim.
+
+    Those are the rows of the reserved jobs that are not in the job cache (`by_serial`).
+    """
     return sorted(
         keys.job_seek(group_of_serial(serial, group_count), lane, fire_at_ms, serial)
         for lane, records in reservation
@@ -48,11 +51,14 @@ def seeks_of(reservation: Records, by_serial: dict[int, CachedJob], group_count:
 def found_in(
     reservation: Records, by_serial: dict[int, CachedJob], group_count: int, kind: type[ReservedJob], /
 ) -> tuple[dict[int, list[ReservedJob]], list[ReservedJob], int]:
-    """Look up, in the job cache, the jobs whose records a claim has taken from a ready queue.
+    """Look up the jobs that a claim has taken from ready queues in the job cache (`by_serial`).
 
-    Return three things: the jobs that can be claimed directly, by group; the jobs that must first be checked against the concurrency limit
-    of a schedule or job key; and the number of records that match no job any more. `kind` is `ReservedJob`, passed in for the compiled
-    copy.
+    `kind` is `ReservedJob`. It is passed in so that the compiled version of this function need not import it.
+
+    Returns:
+        - The jobs that can be claimed directly, by Raft group.
+        - The jobs that must first be checked against the concurrency limit of a schedule or job key.
+        - The number of entries in `reservation` that no longer match a job.
     """
     by_group: dict[int, list[ReservedJob]] = {}
     runs: list[ReservedJob] = []

@@ -61,7 +61,10 @@ class _NextScan:
 
 
 class JobPurger:
-    """The loop that deletes expired finished jobs in the led groups. A subclass in `services/blobs/job_archive.py` archives them first."""
+    """The loop that deletes finished jobs once their retention period is over, in the groups that this node leads.
+
+    A subclass in `services/blobs/job_archive.py` archives them first.
+    """
 
     is_thorough = False  # if True, a sweep ignores `SLICES_MAX`
 
@@ -83,7 +86,7 @@ class JobPurger:
         self._wakeup = Wakeup(clock)
 
     def begin(self, group: int) -> None:
-        """Include a newly led group in the next sweep, for all queues."""
+        """Note that this node has begun to lead a group, so that the next purge scans all queues in that group for expired jobs."""
         self._begun.add(group)
 
     def end(self, group: int) -> None:
@@ -123,12 +126,16 @@ class JobPurger:
         return removed
 
     def _forget_looks(self) -> None:
-        """Make the next sweep scan everything again."""
+        """Forget the results of earlier scans for expired jobs, so that the next purge scans everything again."""
         self._next_scans.clear()
         self._stretches.clear()
 
     def _groups_to_scan(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
-        """Return the groups in which to scan a queue: all led groups if its next scan is due, and otherwise only the newly led ones."""
+        """Return the groups in which to scan a queue for expired jobs.
+
+        If the queue's next scan is due, those are all the groups that this node leads. Otherwise they are only the ones in `begun`, which
+        it has just begun to lead.
+        """
         next_scan = self._next_scans.get(queue)
         retention_ms = queue.settings.retention_ms
         if next_scan is None:
@@ -226,7 +233,10 @@ class JobPurger:
         return 0 if status == Status.DISCARDED else queue.settings.retention_ms
 
     async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
-        """Remove `over`, the expired jobs that `command` currently selects, and return how many were handled. Subclasses override this."""
+        """Remove a batch of expired jobs by proposing `command`, and return how many were handled.
+
+        `over` has the jobs that `command` currently selects. It is for subclasses, which override this method.
+        """
         return await self._propose(group, command)
 
     async def _propose(self, group: int, command: Purge) -> int:

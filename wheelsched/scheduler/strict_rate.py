@@ -14,12 +14,18 @@ _ROUNDING: Final = 1e-9
 
 
 class StrictBucket:
-    """A token bucket that fills at `rate_per_s` up to `burst`. Times are monotonic."""
+    """The token bucket of a strict rate limit, which bounds when jobs actually start. Times are monotonic.
+
+    It fills at `rate_per_s` up to `burst`. A token that was taken keeps counting against `burst` until its job is known to have started.
+    """
 
     __slots__ = ("_filled_at_ms", "burst", "rate_per_s", "tokens")
 
     def __init__(self, rate_per_s: float, burst: float, now_ms: int, idle_ms: int) -> None:
-        """Create a bucket as if it had been empty at the queue's last start, `idle_ms` ago. With `NEVER_STARTED` it is full."""
+        """Create a bucket as if it had been empty `idle_ms` ago, when a job of its queue last started.
+
+        If `idle_ms` is `NEVER_STARTED`, the bucket starts full.
+        """
         self.rate_per_s, self.burst = rate_per_s, burst
         self.tokens = burst if idle_ms == NEVER_STARTED else min(burst, rate_per_s * idle_ms / 1000)
         self._filled_at_ms = now_ms

@@ -52,14 +52,17 @@ Mark = tuple[int, int]  # (fire_at ms, serial): where the spilled part of a read
 
 
 class TimerLoader:
-    """Keeps the timing wheels of the led groups filled up to the horizon, and rebuilds a group's state when this node becomes its leader.
+    """Loads jobs from disk into memory, for the groups that this node leads.
+
+    It sets the timers of jobs as they come within the horizon. When this node becomes a group's leader, it also loads the group's due and
+    running jobs.
 
     Args:
         on_ready: Called with (group, lane, packed records) of jobs that are already due.
         on_rebuilt: Called with a group once all its due and running jobs, and so all its leases, are in memory.
         on_timers: Called after timers were added.
         on_callback: Called for each callback job that is read.
-        parks: Parks a QUEUED job if its job key is large, and returns whether it did.
+        parks: Keeps a QUEUED job out of its ready queue if its job key has a large backlog, and returns whether it did.
     """
 
     def __init__(
@@ -141,7 +144,10 @@ class TimerLoader:
         return bool(self._behind or self._ahead)
 
     def will_read(self, group: int, state: JobState) -> bool:
-        """Return whether a scan has yet to reach this job's row. If so, the caller must not add the job to memory. This is O(1)."""
+        """Return whether the loader is partway through loading a range of jobs that includes this one, and has not reached it yet.
+
+        If so, the caller must not add the job to memory, because the loader will. This is O(1).
+        """
         if not self._behind and not self._ahead:
             return False
         key = job_key_of(group, state)
@@ -149,10 +155,10 @@ class TimerLoader:
         return any(left is not None and left[0] <= key < left[1] for left in ranges)
 
     def cover_watermark(self, group: int) -> None:
-        """Extend a group's loaded time range (`Timers.loaded_ms`) past its watermark, if a log entry has moved the watermark beyond it.
+        """Make sure that the time up to which a group's jobs are loaded (`Timers.loaded_ms`) is later than the group's watermark.
 
-        Call this before handling the entry's effects. Otherwise a job between the end of the range and the watermark would be made ready by
-        its effect, and again when the loader reads it.
+        A log entry can move the watermark beyond that time, so call this before handling an entry's effects. Otherwise a job that is due
+        between the two could become ready twice: once through the entry's effects, and again when the loader reads it.
         """
         watermark_ms = self._watermark_ms(group)
         for lane, marks in enumerate(self._timers.loaded_ms):
@@ -197,9 +203,9 @@ class TimerLoader:
             self._on_timers()
 
     def _next_slice(self, ranges: dict[tuple[int, int], Range], group: int, lane: int) -> Rows:
-        """Read the next slice of a group's and lane's unread range, and advance the range.
+        """Read and return the next batch of job rows that are still to be loaded for a group and lane, and advance their range in `ranges`.
 
-        The caller must add the rows to memory without awaiting, because `will_read` already treats them as loaded.
+        The caller must add the jobs to memory without awaiting, because `will_read` already treats them as loaded.
         """
         left = ranges.get((lane, group))
         if left is None:
@@ -278,10 +284,10 @@ class TimerLoader:
                 await self.wakeup.wait_until(again_ms)
 
     def _read_next(self) -> bool:
-        """Pick the next group and lane, and read one slice of its due jobs and one of its timers. Return whether it has more to read.
+        """Load one batch of due jobs and one batch of timers, for the group and lane whose turn it is. Return whether it has more to load.
 
-        Precise lanes come first. Groups take turns, also across changes of leadership, so that no group's backlog holds up the jobs and
-        timers of another, and a node that keeps losing and regaining its groups does not always start with the same one.
+        Precise jobs come first. Groups take turns, so that one group's backlog does not hold up another's jobs and timers. The turns carry
+        over changes of leadership, so a node that keeps losing and regaining its groups does not always start with the same group.
         """
         if not self.is_reading:
             return False
@@ -341,10 +347,12 @@ class TimerLoader:
         self._on_ready(group, lane, pack(ready))
 
     def find_lease(self, group: int, job_id: bytes) -> Lease | None:
-        """Load and return the lease of a running job that the rebuild has not reached yet. Return None if there is no such job.
+        """Load a running job's lease ahead of its turn, while this new leader is still loading the job's group.
 
-        Its worker may send a heartbeat during the rebuild. If it were told that the lease is gone, it would abandon work that no other
-        worker may take over until the lease expires.
+        Return the lease, or None if the job is not running or the loader has already reached it.
+
+        The job's worker may send a heartbeat during the loading. If it were told that the lease is gone, it would abandon work that no
+        other worker may take over until the lease expires.
         """
         if not self.is_rebuilding(group):
             return None
@@ -359,8 +367,8 @@ class TimerLoader:
     def refill(self, queue: QueueState, lane: int, ready_index: int, mark: Mark, rows_max: int) -> tuple[bytes, Mark | None]:
         """Read back from disk the jobs that did not fit in one ready queue, scanning about `rows_max` index rows.
 
-        `mark` is the (fire_at, serial) to start from. Return the jobs' packed records and the mark to continue from, which is None once
-        everything up to the watermarks has been read.
+        `mark` is the (fire_at, serial) to start from. Return (the jobs' packed records, the position to continue from). That position is
+        None once all the ready queue's jobs have been read.
         """
         found: list[tuple[Mark, int]] = []
         complete_below: Mark | None = None

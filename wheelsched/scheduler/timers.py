@@ -72,9 +72,9 @@ class DueTimers(NamedTuple):
 class Timers:
     """The timers of the jobs that are due soon, in all groups that this node leads.
 
-    `loaded_ms[lane][group]`, the loader's *mark*, is the time up to which jobs are loaded from disk. Jobs that are due before it and had
-    not fired when they were loaded are in a wheel. A new job that is due before the mark must be added here; one at or after it is left to
-    the loader.
+    `loaded_ms[lane][group]` is the time up to which `TimerLoader` has loaded jobs from disk. A job that is due before that time is in a
+    timing wheel, unless it had already fired when it was loaded. So a new job that is due before that time must be added here, and any
+    later job is left to the loader.
     """
 
     def __init__(self, group_count: int, now_ms: int, occurrence_lead_s: int = 0) -> None:
@@ -128,9 +128,10 @@ class Timers:
         return self._wheels.hand_ms
 
     def add(self, group: int, state: JobState, queue: QueueState) -> None:
-        """Set a waiting job's timer, unless the job is due at or after `loaded_ms`, in which case the loader sets it later.
+        """Set the timer of a waiting job.
 
-        A retry always gets a timer. A flow that is already running needs none, and is only added to `flows`.
+        A job that is due at or after `loaded_ms` is skipped, because `TimerLoader` sets its timer later. A retry is never skipped. A flow
+        that is already running needs no timer, and is only added to `flows`.
         """
         if is_running_flow(state):
             self.flows.add(group, state, queue)
@@ -161,7 +162,10 @@ class Timers:
         wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
 
     def add_records(self, group: int, lane: int, records: bytes) -> None:
-        """Add packed timer records in bulk. This is only for jobs that need no `TimerDetails`, so not for retries or jobs fired by id."""
+        """Add timers in bulk, given as packed records.
+
+        Do not use this for retries or for jobs that must be fired by id, because their timers need more data than a record holds.
+        """
         self._wheels.wheel((_FLEXIBLE if lane else _PRECISE) * self._group_count + group).add_batch(records)
 
     def _wheel_of(self, group: int, state: JobState) -> TimingWheel:
@@ -169,7 +173,7 @@ class Timers:
         return self._wheels.wheel(rank * self._group_count + group)
 
     def cancel(self, group: int, state: JobState) -> None:
-        """Remove the timer that `add` set for exactly this state of the job, if it set one."""
+        """Remove a job's timer, if it has one. `state` must be the state that the job had when the timer was set."""
         if is_running_flow(state):
             self.flows.remove(group, state.job_id)
             return
@@ -181,7 +185,7 @@ class Timers:
         self._wheel_of(group, state).cancel(due_ms, state.serial, state.version)
 
     def on_named(self, group: int, state: JobState) -> None:
-        """Drop the `TimerDetails` of a job that a `Fire` command has fired by id. The job has no timer in a wheel by then."""
+        """Forget the extra timer data of a job that a `Fire` command has fired by id. Its timer has already left the timing wheel."""
         self._forget_details(group, state.serial)
 
     def _forget_details(self, group: int, serial: int) -> None:
@@ -200,7 +204,10 @@ class Timers:
         return [*self._details[group].values(), *self._next[group].values()]
 
     def take_next(self, group: int, records: bytes) -> list[TimerDetails]:
-        """Remove and return the `TimerDetails` of the due schedule occurrences in `records`, skipping those that have changed since."""
+        """Remove and return the extra timer data of the due schedule occurrences in `records`.
+
+        An occurrence is skipped if its job has changed since its timer was set.
+        """
         table = self._next[group]
         taken = []
         for _, serial, version, _ in TIMER.iter_unpack(records):
@@ -231,9 +238,9 @@ class Timers:
         return found, self._wheels.hand_ms < now_ms
 
     def _resolve(self, index: int, records: bytes) -> DueTimers:
-        """Split the due records of wheel `index` into ordinary jobs, jobs to fire by id, and schedule occurrences.
+        """Split the due timers of wheel `index` into ordinary jobs, jobs to fire by id, and schedule occurrences.
 
-        A retry's record has the time of the retry. That is replaced by the job's `fire_at`, with which its row can be found.
+        A retry's timer carries the time of the retry, but job rows are keyed by `fire_at`. So the result has the job's `fire_at` instead.
         """
         rank, group = divmod(index, self._group_count)
         lane, table = LANE_OF_RANK[rank], self._details[group]

@@ -11,7 +11,10 @@ from wheelsched.model.states import Lane
 
 
 class OccurrenceBucket(NamedTuple):
-    """The occurrences of one group that are due in the second `due_s`, and may be decided from `from_s` on. Both are Unix seconds."""
+    """Identifies the schedule occurrences of one group that are due in the same second, `due_s`.
+
+    From `from_s` on, the leader may decide ahead of time whether to run or skip them. Both times are Unix seconds.
+    """
 
     due_s: int
     from_s: int
@@ -19,10 +22,11 @@ class OccurrenceBucket(NamedTuple):
 
 
 class UpcomingOccurrences:
-    """An index of upcoming schedule occurrences by due second, from which `EarlyOccurrenceLoop` picks those to run or skip ahead of time.
+    """An index of upcoming schedule occurrences, by the second in which they are due.
 
-    That decision may be made up to `lead_s` before an occurrence is due, but at most half of its schedule's period before. So a frequent
-    schedule's next occurrence is not decided while its previous run is starting.
+    `EarlyOccurrenceLoop` uses it to decide ahead of time whether to run or skip them. That may happen up to `lead_s` before an occurrence
+    is due, but at most half of its schedule's period before. The second limit keeps a frequent schedule's next occurrence from being
+    decided while its previous run is starting.
     """
 
     def __init__(self, lead_s: int) -> None:
@@ -59,13 +63,13 @@ class UpcomingOccurrences:
                 del self._job_ids[due_s]
 
     def within_lead(self, now_ms: int) -> Counter[OccurrenceBucket]:
-        """Count the occurrences that may be decided now and are not due yet."""
+        """Count, by bucket, the occurrences that are not due yet but are close enough to decide now whether to run or skip them."""
         now_s = now_ms // 1_000
         near = [self._job_ids[due_s] for due_s in range(now_s + 1, now_s + self._lead_s + 1) if due_s in self._job_ids]
         return Counter({second: len(job_ids) for parts in near for second, job_ids in parts.items() if second.from_s <= now_s})
 
     def take(self, second: OccurrenceBucket, count: int) -> list[bytes]:
-        """Remove up to `count` occurrences of the group and due time that `second` identifies, and return their job ids."""
+        """Remove up to `count` occurrences from the bucket `second`, and return their job ids."""
         taken = list(islice(self._job_ids.get(second.due_s, {}).get(second, {}).items(), count))
         for serial, _ in taken:
             self.remove(serial)

@@ -4,9 +4,9 @@ A long poll (a *waiter*) is served in four steps:
 
 - *Demand*: the worker's node tells its peers how many jobs its waiters can take from each queue.
 - *Offer*: a leader with ready jobs and no local waiter for them reserves some in memory and offers them to one such node.
-- *Grant*: that node *promises* the jobs to specific waiters, takes those waiters off their queues in the same loop iteration, and responds
-  with one grant for each.
-- *Delivery*: the leader claims only the granted jobs through its log, and sends them.
+- *Acceptance*: that node *promises* the jobs to specific waiters, takes those waiters off their queues in the same loop iteration, and
+  responds with one `OfferAcceptance` (a *grant*) for each.
+- *Delivery*: the leader claims only the accepted jobs through its log, and sends them.
 
 So no job is claimed without a waiter, and no waiter is promised jobs twice. Every lost message is covered by a timeout: demand expires
 after three seconds, an offer after 250 ms and a promise after two seconds. If the outcome of a delivery is unknown, the attempt ends when
@@ -109,7 +109,10 @@ class _ClaimRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Promise:
-    """A long poll that is reserved for the jobs of one offer from `node`, until they arrive or `until_ms` passes."""
+    """A long poll on this node that has accepted an offer of jobs from `node`.
+
+    The poll receives no other jobs until the offered ones arrive or `until_ms` passes.
+    """
 
     waiter: Waiter
     node: int
@@ -119,7 +122,10 @@ class _Promise:
 
 @dataclass(slots=True)
 class _CachedHint:
-    """What a peer last said it has ready in one queue, valid until `until_ms`. It is adjusted as this node claims jobs from that peer."""
+    """Another node's latest summary of the jobs that it has ready in one queue. It is valid until `until_ms`.
+
+    This node adjusts the figures as it claims jobs from that node.
+    """
 
     ready: int
     lane: int
@@ -130,13 +136,14 @@ class _CachedHint:
 
 @dataclass(frozen=True, slots=True)
 class RemoteClaimStatistics:
-    """Counters for cross-node claims. The first four are totals since the process started.
+    """Counters for claims across nodes. The first four are totals since the process started.
 
-    `offers`, `offers_unanswered`: offers made, and those that got no response.
-    `jobs_delivered`: jobs sent to other nodes and taken by waiters there.
+    `offers`: offers of ready jobs that this node made to other nodes.
+    `offers_unanswered`: offers that got no response.
+    `jobs_delivered`: jobs that were sent to other nodes and taken by workers there.
     `jobs_given_back`: leased jobs that were released because no worker took them.
-    `promises`: waiters that are currently promised jobs.
-    `queues_wanted`: queues that other nodes currently have demand for.
+    `promises`: long polls on this node that have accepted an offer and are waiting for its jobs.
+    `queues_wanted`: queues for which workers on other nodes are currently waiting.
     """
 
     offers: int
@@ -148,11 +155,13 @@ class RemoteClaimStatistics:
 
 
 class RemoteClaims:
-    """Serves this node's claims with jobs from the whole cluster.
+    """Lets the workers that are connected to this node claim jobs from every node of the cluster.
 
-    `claim`: claims jobs from the groups that this node leads.
-    `request`, `peers`: send an RPC and list the other nodes, as in `LeaderRouter`.
-    `give_back(jobs)`: releases leased jobs, whichever nodes lead their groups.
+    Args:
+        claim: Claims jobs from the groups that this node leads.
+        request: Sends an RPC to another node, as in `LeaderRouter`.
+        peers: Lists the other nodes.
+        give_back: Releases leased jobs, whichever nodes lead their groups.
     """
 
     METHODS: Final = frozenset({DEMAND.name, OFFER.name, WITHDRAW.name, DELIVER.name})
@@ -222,9 +231,9 @@ class RemoteClaims:
     def drain(self) -> None:
         """Stop accepting jobs from other nodes, because this node is stopping.
 
-        Long polls that are waiting for offered jobs end with none, and jobs that arrive for them later are released.
+        Long polls that have accepted an offer end with no jobs. If the offered jobs arrive later, they are released.
 
-        Jobs that become due here are still offered to other nodes, because no other node can offer them until the leaderships have moved.
+        This node still offers its own due jobs to other nodes, because only a group's leader can, and its groups have not moved yet.
         """
         self._draining = True
         for promise in self._promises.values():
@@ -282,9 +291,10 @@ class RemoteClaims:
         worker: str,
         trusts_hints: bool = False,
     ) -> list[ClaimedJob]:
-        """Claim jobs like `AttemptService.claim`, but from all nodes, roughly oldest first.
+        """Claim up to `jobs_max` jobs from any nodes of the cluster, roughly oldest first. The arguments are as for `AttemptService.claim`.
 
-        With `trusts_hints`, a claim that finds no job here does not ask peers that have recently reported having none.
+        A claim that finds no job on this node may ask the other nodes. If `trusts_hints` is True, it skips those that have recently
+        reported having no jobs.
         """
         until_ms = self._clock.mono_ms() + wait_ms
         wanted = _ClaimRequest(tenant, list(queues), jobs_max, lease_ms, worker)
@@ -318,10 +328,10 @@ class RemoteClaims:
         return await self._search(wanted, states, nodes) if nodes else []
 
     def _has_nothing(self, node: int, queue: QueueState, now_ms: int) -> bool:
-        """Return whether there is no point in asking a peer for jobs of this queue, according to its recent report.
+        """Return whether another node's recent report shows that asking it for jobs of this queue would be pointless.
 
-        That is so if the peer has no ready jobs. It is also so if its limits let none start now and it knows that workers here are waiting,
-        because it then offers the jobs as soon as it can.
+        That is true in two cases. Either the node has no ready jobs. Or a limit keeps its jobs from starting, and it already knows that
+        workers here are waiting, so it will offer the jobs as soon as it can.
         """
         cached = self._hints.get(queue, {}).get(node)
         if cached is None or now_ms >= cached.until_ms:
@@ -331,10 +341,10 @@ class RemoteClaims:
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
     ) -> list[ClaimedJob]:
-        """Return `jobs` plus more jobs claimed from the nodes that are not in `asked`, up to the claim's `jobs_max`.
+        """Top up a partial batch of claimed `jobs` from the nodes that are not in `asked`, and return the whole batch.
 
-        Each node has only a part of a queue's jobs, so without this a worker's batches would shrink as the cluster grows. If `needs_hints`
-        is True, first ask the nodes what they have ready.
+        The batch has at most `wanted.jobs_max` jobs. Each node has only a part of a queue's jobs, so without this a worker's batches would
+        shrink as the cluster grows. If `needs_hints` is True, first ask the nodes what they have ready.
         """
         if needs_hints:
             await self._refresh_hints(queues, self._nodes, has_jobs=True)
@@ -356,9 +366,9 @@ class RemoteClaims:
         return await self._claim_local(wanted, wanted.jobs_max, self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
     def _lacks_share(self, queue: QueueState) -> bool:
-        """Return whether the queue has a cluster-wide concurrency or rate limit, and this node or a peer has ready jobs in it.
+        """Return whether ready jobs of the queue may be waiting for their node to be granted a share of a cluster-wide limit.
 
-        Those jobs may be waiting for their node to be granted a share of the limit.
+        This is assumed if the queue has such a concurrency or rate limit, and any node is known to have ready jobs in it.
         """
         if not queue.needs_share:
             return False
@@ -371,9 +381,10 @@ class RemoteClaims:
         return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
 
     async def _refresh_hints(self, queues: Sequence[QueueState], nodes: Sequence[int], *, has_jobs: bool) -> None:
-        """Ask `nodes` what they have ready.
+        """Ask `nodes` which jobs they have ready in these queues, and wait briefly for the responses.
 
-        Wait for a slow node only while no jobs are known anywhere, and never wait for a node whose last request timed out.
+        Wait longer for slow nodes only if `has_jobs` is False and no node is known to have jobs. Never wait for a node whose last request
+        timed out.
         """
         if self._tasks is None:
             return
@@ -391,7 +402,10 @@ class RemoteClaims:
                 await asyncio.wait(late, timeout=RENEW_MS / 1000)
 
     def _plan(self, queues: Sequence[QueueState], count: int, asked: set[int]) -> dict[int, int]:
-        """Return how many of `count` jobs to claim from each node not yet `asked`: preferred queues first, then the oldest jobs."""
+        """Divide a claim for `count` jobs among the nodes that are not in `asked`, and return the number of jobs to claim from each.
+
+        Earlier `queues` are preferred. Within a queue, the nodes with the oldest jobs are preferred.
+        """
         now_ms = self._clock.mono_ms()
         plan: dict[int, int] = {}
         for queue in queues:
@@ -420,10 +434,13 @@ class RemoteClaims:
         return [queue for name in queues if (queue := self._queues.get(tenant, name)) is not None]
 
     def _node_with_older_jobs(self, queues: Sequence[QueueState], asked: set[int]) -> int | None:
-        """Return a peer whose jobs should be claimed before this node's, according to what the peers last reported, or None.
+        """Return another node whose jobs should be claimed before this node's, or None if there is no such node.
 
-        Only the first of `queues` that has jobs anywhere is considered. A peer wins if its jobs are in a more urgent lane or are older by
-        more than `AHEAD_MS`. This is approximate, but it keeps a node's jobs from starving when all workers connect to other nodes.
+        Only the first of `queues` that has jobs on any node is considered. Another node goes first if its jobs are precise and this node's
+        are flexible, or if its jobs are in the same lane and older by more than `AHEAD_MS`.
+
+        This relies on what the nodes last reported, so it is approximate. But it keeps a node's jobs from starving if all workers connect
+        to other nodes.
         """
         now_ms = self._clock.mono_ms()
         for queue in queues:
@@ -447,8 +464,8 @@ class RemoteClaims:
     async def _claim_from(self, wanted: _ClaimRequest, plan: dict[int, int], *, has_jobs: bool = False) -> list[ClaimedJob]:
         """Claim jobs from several nodes in parallel. `plan` says how many to claim from each node.
 
-        Once there are jobs to return, or if the caller already `has_jobs`, slower nodes are waited for only briefly: the leases of those
-        jobs are running. Jobs that arrive too late, or after the caller hung up, are released.
+        Once any node has returned jobs, wait only briefly for the others, because those jobs' leases are already running. Pass `has_jobs`
+        if the caller holds leased jobs from the start. Jobs that arrive too late, or after the caller was cancelled, are released.
         """
         spawned = [self._spawn(self._claim_at(node, wanted, count), "claim from another node") for node, count in plan.items()]
         asking = [task for task in spawned if task is not None]
@@ -575,10 +592,11 @@ class RemoteClaims:
     def _is_between_polls(self, queue: QueueState, now_ms: int) -> bool:
         """Return whether the queue's workers seem to be between two long polls: none is waiting now, but one was a moment ago.
 
-        If so, the peers are not told that this node has stopped wanting jobs. Telling them would cost another request to every peer at the
-        next poll. Not telling them costs only a refused offer from each peer that has jobs.
+        During such a gap, other nodes are not told that this node has stopped wanting jobs. Otherwise every node would have to be told
+        again at the next poll. Keeping quiet costs only one refused offer from each node that has jobs.
 
-        This is always False for a queue with a cluster-wide limit. Demand attracts shares of that limit, so it must be exact.
+        This is always False for a queue with a cluster-wide limit. That limit is divided according to which jobs workers are waiting for,
+        so the other nodes need exact numbers.
         """
         return not queue.wanted_jobs and not queue.needs_share and now_ms < self._interest.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
 
@@ -594,7 +612,10 @@ class RemoteClaims:
             self._hints.setdefault(queue, {})[node] = _CachedHint(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
 
     def _renew(self, now_ms: int) -> None:
-        """Tell all peers again which jobs this node's workers want. Forget idle queues, departed nodes and old delivery outcomes."""
+        """Tell all other nodes again which jobs this node's workers want.
+
+        Also forget the queues that no worker has asked for lately, the nodes that have left, and the results of old job deliveries.
+        """
         for queue, claimed_at_ms in list(self._interest.items()):
             if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
                 del self._interest[queue]
@@ -619,10 +640,10 @@ class RemoteClaims:
     # Promises to local waiters.
 
     def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
-        """Assign the jobs that another node offers to the longest-waiting long polls here, and respond with one `OfferAcceptance` for each
-        poll.
+        """Accept jobs that another node offers, on behalf of the long polls that have waited longest on this node.
 
-        This must not await, so that a poll is never promised jobs by two nodes.
+        The response has one `OfferAcceptance` for each poll that takes jobs. This method must not await, or two nodes' offers could be
+        assigned to the same poll.
         """
         queue = self._queues.get(offer.tenant, offer.queue)
         if queue is None or self._draining:
@@ -645,26 +666,29 @@ class RemoteClaims:
         return OfferResponse(self._epoch, queue.wanted_jobs, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
-        """Let the long polls that were reserved for an offer wait for other jobs again.
+        """Handle the withdrawal of another node's offer of jobs: the long polls that accepted it go back to waiting.
 
-        The offer's sender got this node's response too late or never, and so will deliver nothing.
+        A node withdraws an offer if the response does not reach it in time. It then delivers nothing.
         """
         for number, promise in list(self._promises.items()):
             if (promise.node, promise.offer) == (sender, offer):
                 self._end_promise(number, [])
 
     def on_deliver(self, epoch: int, deliveries: list[Delivery]) -> list[int] | None:
-        """Hand the jobs that another node has leased to the long polls that they were promised to.
+        """Hand the jobs that another node has leased to the long polls that accepted its offer.
 
-        Return the promise numbers of the deliveries whose poll has gone, so that the sender can release those jobs. A repeated delivery
-        gets the same result. Return None if `epoch` shows that the promises were made by an earlier run of this process.
+        Return the `promise` number of each delivery whose poll has gone, so that the sender can release those jobs. A repeated delivery
+        gets the same result. Return None if `epoch` shows that this node has restarted since it accepted the offer.
         """
         if epoch != self._epoch:
             return None
         return [delivery.promise for delivery in deliveries if not self._end_promise(delivery.promise, delivery.jobs) and delivery.jobs]
 
     def _end_promise(self, number: int, jobs: list[ClaimedJob]) -> bool:
-        """Give `jobs` to the long poll that promise `number` reserved. Return whether it took them, now or in an earlier delivery."""
+        """Give `jobs` to a long poll that accepted another node's offer, and return whether the poll took them.
+
+        `number` identifies the poll's acceptance. If the delivery is a repeat, return the result of the first one.
+        """
         promise = self._promises.pop(number, None)
         if promise is None:
             return self._outcomes.get(number, (False, 0))[0]

@@ -58,13 +58,15 @@ LATE: Final = 2  # a newer report from the node has already been processed
 
 
 class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One node's usage of one limited queue.
+    """One node's usage of a queue's cluster-wide concurrency and rate limits, as reported to the node that divides them.
 
-    `allowance`: the node's current allowance, or negative if it knows of no cap.
-    `running`, `reserved`: the jobs running in its groups, and those that it is in the process of claiming.
+    `allowance`: how many jobs the node may currently run at once, or negative if it knows of no concurrency limit.
+    `running`: the jobs that are running in the groups that it leads.
+    `reserved`: the jobs that it is in the process of claiming.
     `ready`: how many more jobs it could start.
-    `tokens`, `returned`: the unused rate tokens that it keeps, and those that it gives back.
-    `idle_ms`: the time since the last start in its groups, or `NEVER_STARTED`. It is None if the node knows of no strict rate.
+    `tokens`: the unused rate tokens that it keeps.
+    `returned`: the unused rate tokens that it gives back.
+    `idle_ms`: the time since a job last started in its groups, or `NEVER_STARTED`. It is None if the node knows of no strict rate limit.
     """
 
     tenant: str
@@ -79,13 +81,13 @@ class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A node's report to the coordinator.
+    """A node's report of its usage of queue limits. It goes to the *coordinator*, the node that divides the limits among the cluster.
 
     `token`: identifies the coordinator that the node last heard from.
     `run_id`: identifies this run of the node's process.
     `number`: increases with each report.
     `epoch`: increases whenever the node gains or loses a group.
-    `led`: the (group, term) pairs that the node leads, or None if unchanged. A report with `led` covers all limited queues.
+    `led`: the (group, term) pairs that the node leads, or None if unchanged. A report with `led` covers all queues that have limits.
     """
 
     token: int
@@ -97,13 +99,14 @@ class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The coordinator's response for one queue.
+    """The share of one queue's cluster-wide limits that a node is granted in response to its usage report.
 
     `allowance`: how many jobs the node may have running from now on.
     `is_wanted`: other nodes have jobs waiting for any capacity that this node frees.
     `tokens`: additional rate tokens.
     `again_ms`: how long to wait before asking for more tokens, or 0 if there is no need to ask.
-    `is_limited`: False if a settings change has reached only one of the coordinator and the node. The node must report again later.
+    `is_limited`: False if the two nodes disagree about the queue's limits, because a settings change has reached only one of them. The
+    reporting node must then report again later.
     """
 
     allowance: int
@@ -114,7 +117,10 @@ class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The response to a `UsageReport`. If `result` is `DONE`, `given` has one item for each reported queue, in order."""
+    """The response to a node's `UsageReport`, with the node's new shares of the cluster-wide queue limits.
+
+    If `result` is `DONE`, `given` has one item for each reported queue, in order.
+    """
 
     token: int
     result: int
@@ -122,10 +128,10 @@ class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class _NodeShare:
-    """The coordinator's record of one node's share of one queue's limits.
+    """One node's share of one queue's cluster-wide limits, as recorded by the node that divides them.
 
-    `open` has the groups in which this node may still be running jobs, each with the term in which the node led it. A group is removed once
-    a leader of a later term reports it.
+    `open` maps each group in which the node may still be running jobs to the term in which the node led it. A group is removed once its
+    leader in a later term has reported.
     """
 
     __slots__ = (
@@ -174,7 +180,10 @@ class _NodeShare:
 
 
 class _UnreportedJobs:
-    """An upper bound on the jobs that may still run in groups that a node used to lead and that no new leader has reported."""
+    """An upper bound on the jobs that may still be running in groups that a node has stopped leading.
+
+    They count against the queue's concurrency limit until the groups' new leaders have reported their usage.
+    """
 
     __slots__ = ("bound", "node", "open")
 
@@ -199,7 +208,7 @@ class _Ledger:
 
     @property
     def is_blind(self) -> bool:
-        """Whether some group has not been reported yet, so that the number of running jobs is unknown."""
+        """Whether the number of running jobs in the cluster is unknown, because the leader of some group has not reported yet."""
         return len(self.heard) < self._group_count
 
     def total(self) -> int:
@@ -232,10 +241,12 @@ class _Ledger:
     def _begin(
         self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _NodeShare | None
     ) -> _NodeShare | None:
-        """Start a new record of a node's share, on its first report or after it has restarted or its groups have changed.
+        """Create and return a new record of a node's share of the queue's limits.
 
-        `before` is its previous record. Jobs that may still run in the groups that it lost keep counting, as `_UnreportedJobs`. Return
-        None if other nodes have taken over all its groups.
+        This is needed on the node's first report, after it has restarted, and after it has gained or lost a group. `before` is its previous
+        record. Jobs that may still be running in groups that it lost keep counting against the limit.
+
+        Return None if other nodes have taken over all its groups.
         """
         if before is not None:
             # A group also counts as lost if it is reported with an older term, as in a delayed report from an earlier process run.
@@ -263,7 +274,10 @@ class _Ledger:
         return allotment
 
     def _supersede(self, node: int, group: int, term: int) -> None:
-        """Stop counting the jobs that a group's earlier leaders may have started, now that `node` has reported the group in `term`."""
+        """Note that `node` has reported as the leader of `group` in `term`.
+
+        Its report includes all the group's running jobs, so the estimates kept for earlier leaders no longer need to cover this group.
+        """
         for allotment in self.allotments.values():
             if allotment.open.get(group, term) < term:
                 del allotment.open[group]
@@ -281,10 +295,10 @@ class _Ledger:
     # Granting allowances.
 
     def targets(self, cap: int, now_ms: int) -> dict[int, int]:
-        """Return how many of the `cap` concurrent jobs each node should be allowed, with the nodes in the order of `_rank`.
+        """Divide the concurrency limit `cap` among the nodes, and return how many jobs each should be allowed to run at once.
 
-        Each node gets what it wants if the cap permits, and otherwise an equal share. Spare capacity is divided equally too, so that a new
-        job can start without a round trip to the coordinator.
+        Each node gets what it wants if the limit permits, and otherwise an equal share. Spare capacity is divided equally too, so that a
+        node can start a new job without first asking for capacity. The result is ordered by which node is next in line for a leftover slot.
         """
         lowest = min(allotment.bound for allotment in self.allotments.values())
         order = sorted(self.allotments, key=lambda node: self._rank(self.allotments[node], lowest, now_ms))
@@ -297,13 +311,15 @@ class _Ledger:
 
     @staticmethod
     def _rank(allotment: _NodeShare, lowest: int, now_ms: int) -> tuple[int, int, int]:
-        """Return a node's sort key for receiving the slots that are left over when a concurrency limit is divided equally.
+        """Return a sort key that decides which nodes get the leftover slots when a concurrency limit cannot be divided equally.
 
-        The order makes those slots rotate. First come the nodes that got an extra slot within the last `TURN_MS`, so they keep it. Next
-        come the nodes with the fewest slots (`lowest`), starting with the one that has waited longest for an increase. Last come the nodes
-        whose turn is over, ending with the one that has had its extra slot longest.
+        The following order makes those slots rotate among the nodes:
 
-        A slot that was taken back still counts while its job runs, or it would be granted again in the meantime.
+        1. Nodes that got an extra slot within the last `TURN_MS`, so that they keep it.
+        2. Nodes with the fewest slots (`lowest`), starting with the one that has waited longest for an increase.
+        3. Nodes whose turn is over, ending with the one that has had its extra slot longest.
+
+        A revoked slot still counts as its node's while the job in it runs. Otherwise that node would be granted it again in the meantime.
         """
         if allotment.bound <= lowest:
             return 1, allotment.raised_at_ms, allotment.node
@@ -312,7 +328,10 @@ class _Ledger:
         return 2, -allotment.raised_at_ms, allotment.node
 
     def give(self, allotment: _NodeShare, cap: int, now_ms: int) -> tuple[int, bool]:
-        """Return how many jobs a node that has just reported may now run at once, and whether other nodes are waiting for capacity."""
+        """Decide a node's new share of the concurrency limit `cap`, after the node has reported its usage.
+
+        Return (how many jobs it may now run at once, whether other nodes are waiting for capacity).
+        """
         held, free = allotment.limit, cap - self.total()
         if free < 0:
             # The cap was lowered, so no node may start a job until enough have finished.
@@ -333,10 +352,10 @@ class _Ledger:
         return allotment.limit, is_wanted
 
     def _reserved_for_others(self, allotment: _NodeShare, targets: dict[int, int], now_ms: int) -> int:
-        """Return how many free slots of the concurrency limit to withhold from the node `allotment`, because other nodes come first.
+        """Return how many free slots of the concurrency limit to withhold from a node, because other nodes come first.
 
-        `targets` has the number of slots that each node should get, in order of precedence. Slots are kept for each earlier node that is
-        below its target. It has been asked to report, or soon will, and gets them in the response.
+        `allotment` is that node's share. `targets` has the number of slots that each node should get, in order of precedence. Slots are
+        kept for each earlier node that is below its target. Such a node gets them when it next reports, which it is asked to do.
         """
         ahead = 0
         for node, target in targets.items():  # in the order of `_rank`
@@ -352,7 +371,10 @@ class _Ledger:
         return allotment.ready > 0 and allotment.limit < targets[allotment.node]
 
     def to_ask(self, cap: int, now_ms: int) -> list[int]:
-        """Return the nodes that should report again, because others want their capacity or because capacity is free for them."""
+        """Return the nodes that should be asked to report their usage again, so that the concurrency limit can be redistributed.
+
+        A node is asked if other nodes want its capacity, or if there is free capacity for it.
+        """
         if self.is_blind or not self.allotments:
             return []
         targets, free = self.targets(cap, now_ms), cap - self.total()
@@ -398,12 +420,13 @@ class _Ledger:
         self._bucket = max(min(self._bucket, max(self._rate, 1.0) - out), 0.0)
 
     def deal(self, allotment: _NodeShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
-        """Grant rate tokens to a node that has just reported. Return (tokens granted, ms until it should ask again or 0 if it need not).
+        """Grant rate limit tokens to a node that has just reported its usage.
 
-        `unused` is how many tokens the node still holds, and `allowance` is how many jobs it may run at once.
+        Return (tokens granted, milliseconds until the node should ask again). The time is 0 if it need not ask. `unused` is how many tokens
+        the node still holds, and `allowance` is how many jobs it may run at once.
 
-        Tokens expire, so if the queue also has a concurrency limit, a node gets only as many as it can use within its allowance. It gets
-        more only while the bucket is over half full, which shows that the rate is not what limits the queue.
+        Unused tokens expire. So if the queue also has a concurrency limit, a node normally gets only as many as it has free slots for. It
+        may get more while the bucket is over half full, because tokens are then not scarce.
         """
         if self._rate <= 0:
             return 0, 0
@@ -440,13 +463,13 @@ class _Ledger:
 
 
 class _StrictLedger(_Ledger):
-    """Tracks how a queue's limits are divided among the nodes, if its rate limit is strict and so bounds when jobs actually start.
+    """Tracks how a queue's limits are divided among the nodes, for a queue with a strict rate limit.
 
-    Unlike `_Ledger`, it never assumes that a granted rate token is gone just because time has passed. The token counts against the limit
+    A strict limit bounds when jobs actually start, so a granted rate token is never assumed to have expired. It counts against the limit
     until its node reports it as used or returned, or until other nodes lead all of that node's groups.
 
-    A new ledger grants no tokens until every group's leader has reported. It then treats its bucket as having been empty at the latest job
-    start that any of them recorded.
+    A new ledger grants no tokens until every group's leader has reported. Its token bucket then starts as if it had been empty when the
+    most recent job started.
     """
 
     def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:
@@ -456,7 +479,7 @@ class _StrictLedger(_Ledger):
         self._last_start_ms: int | None = None  # monotonic, from the reports so far
 
     def set_strict_rate(self, rate: float, burst: float, now_ms: int) -> None:
-        """Fill the bucket at the old rate, and use the new one from now on."""
+        """Change the rate and burst of the token bucket. The tokens that accrued until `now_ms` are first added at the old rate."""
         self._fill(now_ms)
         self._rate, self._burst = rate, burst
         if self._strict is not None:
@@ -506,9 +529,9 @@ class _StrictLedger(_Ledger):
 
 
 def _fill_evenly(targets: dict[int, int], wants: dict[int, int], left: int) -> int:
-    """Raise `targets` towards `wants` in equal steps until `left` runs out, and return what remains of `left`.
+    """Divide `left` slots evenly among the nodes by adding them to `targets`, and return how many slots remain.
 
-    Nodes that come first in `targets` get the slots that cannot be divided equally.
+    No node is raised above its number in `wants`. Nodes that come first in `targets` get the slots that cannot be divided equally.
     """
     unserved = [node for node in targets if wants[node] > targets[node]]
     while unserved and left:
@@ -536,11 +559,13 @@ class _Node:
 class LimitCoordinator:
     """Divides the concurrency and rate limits of all queues among the nodes.
 
-    It runs on the leader of the meta group. A new instance is created each time a node becomes that leader.
+    It runs on the leader of the meta group, which stores cluster-wide state. A new instance is created each time a node becomes that
+    leader.
 
-    `token`: uniquely identifies this instance.
-    `limits(tenant, queue)`: returns the queue's cap and rate.
-    `strict_burst(tenant, queue)`: returns 0 unless the queue's rate is strict.
+    Args:
+        token: Uniquely identifies this instance.
+        limits: Given (tenant, queue), returns the queue's `max_concurrency` and `rate_per_s`.
+        strict_burst: Given (tenant, queue), returns the burst of the queue's strict rate limit, or 0 if it has none.
     """
 
     def __init__(

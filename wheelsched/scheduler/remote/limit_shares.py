@@ -70,10 +70,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @dataclass(slots=True)
 class _QueueUse:
-    """What this node last reported about a queue that has a cap or rate.
+    """What this node last reported about its usage of a queue's cluster-wide concurrency or rate limit.
 
     `reported_used`: the running and reserved jobs in the last acknowledged report, or -1 if there is none.
-    `unmet`: how many of the ready jobs in that report the resulting allowance did not cover.
+    `unmet`: how many of the ready jobs in that report could not start with the share of the limit that was granted in response.
     """
 
     reported_used: int = -1
@@ -86,10 +86,11 @@ class _QueueUse:
 
 @dataclass(frozen=True, slots=True)
 class AllowanceStatistics:
-    """Counters for cluster-wide limits.
+    """Counters for this node's part in enforcing cluster-wide queue limits.
 
-    `queues`: queues that have a cap or rate.
-    `reports`, `unanswered`: reports sent since the process started, and those that got no response.
+    `queues`: queues that have a concurrency or rate limit.
+    `reports`: usage reports sent since the process started, to the node that divides the limits.
+    `unanswered`: reports that got no response.
     """
 
     queues: int
@@ -190,9 +191,10 @@ class LimitShareClient:
             self._report_in(queue, TOKENS_AGAIN_MS if queue.tokens else 0)
 
     def on_leadership_changed(self) -> None:
-        """Give up this node's shares of all limits if it has gained or lost a group, because they are valid only for the reported groups.
+        """Update this node's part in the cluster-wide queue limits after a change of leadership.
 
-        Also start or stop acting as the coordinator, which is the job of the meta group's leader.
+        If the node has gained or lost a group, it gives up its shares of all limits, because they were granted for the groups that it led
+        before. It also starts or stops dividing the limits among the nodes, which is the task of the meta group's leader.
         """
         if self._led != self._dispatcher.led:
             self._led = list(self._dispatcher.led)
@@ -234,7 +236,10 @@ class LimitShareClient:
         return _encode(None)
 
     def on_report(self, sender: int, report: UsageReport) -> AllowanceResponse:
-        """Process a node's usage report as the coordinator. Raise `NotLeader` if this node does not lead the meta group right now."""
+        """Process a node's report of its usage of queue limits, and return its new shares of them.
+
+        Only the meta group's leader divides the limits. Raise `NotLeader` if this node is not that leader right now.
+        """
         if not self._replicas.leads(META_GROUP):
             self._coordinator = None
             raise NotLeader("another node allocates the queue limits", leader=self._replicas.leader_of(META_GROUP))
@@ -260,7 +265,7 @@ class LimitShareClient:
             await self._request(node, ASK_REPORT.name, ASK_REPORT.encode((list(names),)), REQUEST_TIMEOUT_MS)
 
     def on_ask(self, names: Sequence[Name]) -> None:
-        """Schedule an immediate report of the named queues, at the coordinator's request."""
+        """Schedule an immediate usage report for the named queues, because the node that divides their limits has asked for one."""
         for name in names:
             queue = self._dispatcher.queues.get_capped(*name)
             if queue is not None and queue in self._uses:
@@ -304,7 +309,7 @@ class LimitShareClient:
     # Reporting to the coordinator.
 
     async def run(self) -> None:
-        """Send reports to the coordinator as they become due, until cancelled."""
+        """Report this node's usage of queue limits to the node that divides them, whenever a report is due, until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
             self._tasks.create_task(self._catch_up(), name="catch up with settings")
             try:
@@ -402,7 +407,7 @@ class LimitShareClient:
         return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
     def _apply_allowance(self, queue: QueueState, entry: QueueReport, given: QueueAllowance, sent_at_ms: int) -> None:
-        """Apply the coordinator's response for one queue, and serve the jobs that it unblocks."""
+        """Apply this node's newly granted share of a queue's limits, and hand out the jobs that may now start."""
         use = self._uses[queue]
         if not given.is_limited:
             use.reported_used = -1  # reported again in a second

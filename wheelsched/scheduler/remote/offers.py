@@ -48,8 +48,8 @@ class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A summary of the jobs that a node has ready in one queue.
 
     `ready`: how many jobs may be claimed now.
-    `lane`, `fire_at_ms`: those of the first such job, or -1 if there is none.
-    `is_empty`: the node has no ready job at all, not even one that a cap or rate holds back. Older releases do not send this field.
+    `lane`, `fire_at_ms`: the lane (precise or flexible) and due time of the first of those jobs, or -1 if there is none.
+    `is_empty`: the node has no ready job at all, not even one that a limit holds back. Older releases do not send this field.
     """
 
     ready: int
@@ -59,7 +59,10 @@ class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Tells a node that `count` jobs of a queue are reserved for its waiting workers. The sender uses `number` to withdraw the offer."""
+    """A message that offers `count` ready jobs of a queue to the workers waiting on another node.
+
+    The sender keeps the jobs reserved until the response. `number` identifies the offer, in case the sender has to withdraw it.
+    """
 
     number: int
     tenant: str
@@ -82,8 +85,8 @@ class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The response to an `Offer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
 
-    `epoch`: identifies the process run that made the promises.
-    `slots`: how many more jobs the node's remaining waiters can take.
+    `epoch`: identifies this run of the responding node's process, so that it can reject a delivery that arrives after a restart.
+    `slots`: how many more jobs the node's other waiting workers can take.
     """
 
     epoch: int
@@ -129,10 +132,11 @@ class _Demand:
 
 
 class Offers:
-    """Offers this node's ready jobs to the waiters on other nodes, and delivers the jobs that they accept.
+    """Offers this node's ready jobs to the workers waiting on other nodes, and delivers the jobs that they accept.
 
-    `spawn(work, name)` starts a task in the owner's task group, or returns None if the owner is not running.
-    `salt` is a random number that gives this node its own order of peers.
+    Args:
+        spawn: Starts a task in the task group of `RemoteClaims`, or returns None if that is not running.
+        salt: A random number, which makes this node visit the other nodes in a different order than they do.
     """
 
     def __init__(
@@ -162,7 +166,7 @@ class Offers:
 
     @property
     def wanted_count(self) -> int:
-        """The number of queues that other nodes have demand for."""
+        """The number of queues for which workers on other nodes are waiting."""
         return sum(queue.remote_demand > 0 for queue in self._demand)
 
     def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyHint]:
@@ -189,10 +193,10 @@ class Offers:
         return hints
 
     def _add_demand(self, queue: QueueState, node: int) -> _Demand:
-        """Add a node to the round robin in which the queue's jobs are offered, and return its new demand record.
+        """Add a node to the round robin in which the queue's jobs are offered, and return a new record of how many jobs it wants.
 
-        The first two nodes are appended, and later ones are inserted at a position that differs from leader to leader. All leaders hear of
-        waiting workers in the same order, so if they kept that order, they would all offer their jobs to the same few nodes.
+        All leaders hear of waiting workers in the same order. If they all kept that order, they would offer their jobs to the same few
+        nodes. So only the first two nodes are appended, and later ones are inserted at a position that differs from leader to leader.
         """
         turns, demand = list(self._demand.get(queue, {}).items()), _Demand()
         turns.insert(hash((self._salt, node)) % (len(turns) + 1) if len(turns) >= 2 else len(turns), (node, demand))
@@ -225,7 +229,7 @@ class Offers:
     def on_surplus(self, queue: QueueState) -> None:
         """Offer the queue's ready jobs, round robin, to the nodes whose workers are waiting for them.
 
-        If several nodes are waiting, one offer has at most half of the jobs. They are not divided further among more nodes, because every
+        If several nodes are waiting, each offer has at most half of the jobs. The jobs are not spread more thinly than that, because every
         offer costs its own messages and log entries.
         """
         now_ms, ready_count = self._clock.mono_ms(), queue.ready_count
@@ -339,7 +343,10 @@ class Offers:
         return Delivery(grant.promise, fitting)
 
     async def _deliver(self, node: int, epoch: int, deliveries: list[Delivery]) -> None:
-        """Send leased jobs to a node, retrying while the outcome is unknown, and release those that it certainly did not take."""
+        """Send leased jobs to the node whose workers accepted them, retrying for a while if the outcome is unknown.
+
+        Release the jobs that the node certainly did not take.
+        """
         body = DELIVER.encode((epoch, deliveries))
         until_ms = self._clock.mono_ms() + DELIVER_TRIES_MS
         may_have_arrived = False
@@ -372,7 +379,10 @@ def _count(reservation: Reservation) -> int:
 
 
 def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservation]:
-    """Split a reservation into its first `count` records and the rest. Each piece still has one priority, as `QueueState.take` left it."""
+    """Split a reservation into its first `count` jobs and the rest.
+
+    Batches of records are never merged, so each batch still has jobs of only one priority.
+    """
     first, rest = Reservation.under(reservation.epoch), Reservation.under(reservation.epoch)
     for lane, records in reservation:
         size = min(count * TIMER_BYTES, len(records))
@@ -385,7 +395,7 @@ def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservati
 
 
 def _split_into_requests(deliveries: Sequence[Delivery]) -> list[list[Delivery]]:
-    """Group deliveries so that each group fits in one request. Every single delivery must already fit."""
+    """Divide deliveries of jobs into batches that each fit in one request. No single delivery may be too large for a request."""
     messages: list[list[Delivery]] = []
     held: list[ClaimedJob] = []
     for delivery in deliveries:

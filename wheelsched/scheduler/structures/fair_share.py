@@ -23,12 +23,14 @@ def whole_rounds(n: int, claimants: Iterable[tuple[int, int]]) -> int:
 class PriorityShares:
     """Divides claims among the critical, default and bulk priorities by weight. A weight below 1 raises `ValueError`.
 
-    This is smooth weighted round robin, as in nginx. For each claim, every class with work gains its weight in credit, and the class with
-    the most credit is served and pays the sum of those weights. So the classes are interleaved, and every 100 claims are split exactly
-    70/25/5 while all have work. One split of n equals n splits of 1, to within two claims if a class runs out.
+    This is smooth weighted round robin, as in nginx. For each claim, every priority that has jobs gains its weight in credit. The priority
+    with the most credit is served, and pays the sum of those weights. So the priorities are interleaved. With the default weights, every
+    100 claims are split exactly 70/25/5 while all three have jobs.
 
-    A class that runs out of work loses its credit but keeps its debt. An idle class therefore cannot hoard credit, and a class that only
-    ever has one job cannot clear its debt by running out after each claim.
+    Dividing n claims at once gives the same result as dividing them one by one, to within two claims if a priority runs out of jobs.
+
+    A priority that runs out of jobs loses its credit, so that it cannot hoard credit while idle. But it keeps its debt (negative credit).
+    Otherwise a priority that only ever has one job would clear its debt after each claim.
     """
 
     def __init__(self, weights: Shares = (70, 25, 5)) -> None:
@@ -65,7 +67,7 @@ class PriorityShares:
         assert all(abs(credit) <= sum(self._weights) for credit in self._credit), self._credit
 
     def _serve(self, n: int, available: Shares, taken: list[int]) -> int:
-        """Serve up to `n` claims one at a time, stopping when a class runs out of work. Return the number served."""
+        """Assign up to `n` claims to priorities one at a time, stopping when a priority runs out of jobs. Return how many were assigned."""
         active = [i for i in range(3) if taken[i] < available[i]]
         if len(active) == 1:
             taken[active[0]] += n  # a lone class pays exactly what it earns, so its credit is unchanged
@@ -90,10 +92,12 @@ class PriorityShares:
 
 
 class DeficitRoundRobin:
-    """Divides claims among tenants. Each takes up to its weight in turn, and unused shares go to the others.
+    """Divides claims among tenants by weight. The tenants take turns, and each takes up to its weight in jobs per turn.
 
-    This is deficit round robin (Shreedhar and Varghese, 1995) with a cost of 1 per job. A deficit can then remain only if `n` runs out in
-    the middle of a turn, so a single counter suffices. It belongs to the key that the next call starts with.
+    Any share that a tenant does not use goes to the others.
+
+    This is deficit round robin (Shreedhar and Varghese, 1995) with a cost of 1 per job. With that cost, a tenant is left with a deficit
+    only if the claims run out in the middle of its turn. So a single counter suffices, for the tenant that the next call starts with.
     """
 
     def __init__(self) -> None:
@@ -121,7 +125,7 @@ class DeficitRoundRobin:
             self._unused = min(self._unused, weight)
 
     def remove(self, key: str) -> None:
-        """Remove a key in O(1). Raise `KeyError` if it is unknown."""
+        """Remove a tenant (`key`) in O(1). Raise `KeyError` if it is unknown."""
         del self._weights[key]
         if self._positions.pop(key) == self._cursor:
             self._unused = 0
@@ -158,7 +162,7 @@ class DeficitRoundRobin:
         )
 
     def _in_turn(self, available: Mapping[str, int]) -> list[str]:
-        """Return the keys that have work, in round-robin order starting at the cursor."""
+        """Return the tenants that have jobs available, in round-robin order, starting with the one whose turn is next."""
         in_order = sorted((key for key, count in available.items() if count), key=self._positions.__getitem__)
         return sorted(in_order, key=lambda key: self._positions[key] < self._cursor)
 
@@ -170,9 +174,9 @@ class DeficitRoundRobin:
         return rounds * sum(self._weights[key] for key in wanting)
 
     def _take_turn(self, key: str, n: int, available: Mapping[str, int], allotted: dict[str, int]) -> int:
-        """Give `key` its turn out of the `n` remaining claims, and return how many it took.
+        """Give a tenant (`key`) its turn at the `n` remaining claims, and return how many it took.
 
-        The cursor moves past the key, unless `n` ran out before the turn was over.
+        The turn then passes to the next tenant, unless the claims ran out before it was over.
         """
         turn = self._unused or self._weights[key]
         missing = available[key] - allotted[key]

@@ -17,10 +17,12 @@ def checked(records: bytes) -> bytes:
 
 
 class ReadyQueue:
-    """A bounded priority queue of the QUEUED jobs of one lane, tenant, queue and priority.
+    """A bounded heap of jobs that are ready to be claimed, earliest first.
 
-    It holds at most `bound` records, and raises `ValueError` if `bound` is below 4. On overflow it *spills*: it drops its latest records,
-    which remain in the store, and `spilled_from` marks where they begin.
+    It holds QUEUED jobs of a single tenant, queue, priority and lane (precise or flexible). Each job is a packed 24-byte record.
+
+    It holds at most `bound` records. On overflow it *spills*: it drops the jobs that are due latest, which remain in the store, and
+    `spilled_from` marks where they begin. A `bound` below 4 raises `ValueError`.
     """
 
     def __init__(self, bound: int) -> None:
@@ -42,7 +44,10 @@ class ReadyQueue:
         return self._mark
 
     def set_spilled_from(self, mark: Mark | None) -> None:
-        """Set the (at_ms, serial) from which jobs are only in the store, after reloading earlier ones. None means all are in memory."""
+        """Set the (at_ms, serial) of the first job that is only in the store, or None if all jobs are in memory.
+
+        Call this when jobs that were dropped in an overflow have been read back from the store.
+        """
         self._mark = mark
 
     def __len__(self) -> int:
@@ -53,11 +58,12 @@ class ReadyQueue:
         return self._heap[0][:2] if self._heap else None
 
     def push_batch(self, records: bytes) -> None:
-        """Add packed records. If the queue overflows, drop its latest quarter, to be read back from the store later.
+        """Add jobs, given as packed records. Raise `ValueError` unless the length is a multiple of 24.
 
-        Records at or after `spilled_from`, where the jobs that are only in the store begin, are dropped too.
+        If the queue overflows, it drops the quarter of its jobs that are due latest, and `spilled_from` marks where they begin. From then
+        on, new jobs at or after that mark are dropped too. All dropped jobs are read back from the store later.
 
-        Raise `ValueError` unless the length is a multiple of 24. Each record costs O(log n), and a spill O(bound log bound).
+        Each record costs O(log n), and an overflow O(bound log bound).
         """
         for record in TIMER.iter_unpack(checked(records)):
             if self._mark is not None and record[:2] >= self._mark:

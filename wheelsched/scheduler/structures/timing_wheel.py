@@ -103,9 +103,10 @@ class TimingWheel:
             self._remove(key, self._entering)
 
     def next_deadline(self) -> int:
-        """Return a time before which no timer is due, or -1 if the wheel is empty. O(slots).
+        """Return a lower bound on when the next timer is due, or -1 if the wheel is empty. O(slots).
 
-        The result is exact within the current 1,024 ms revolution. Beyond it, the result is the start of the next slot to be cascaded.
+        The result is exact within the finest level's current revolution of 1,024 ms. For a later timer, it is the start of the coarser slot
+        that holds the timer.
         """
         if self._overdue:
             return max(self._overdue[0][0], 0)
@@ -113,12 +114,12 @@ class TimingWheel:
         return when if level >= 0 else -1
 
     def advance(self, now_ms: int, due_max: int) -> bytes:
-        """Move the hand forward to `now_ms`, and return at most `due_max` due timers as packed records, oldest first.
+        """Move the wheel's time forward to `now_ms`, and return at most `due_max` due timers as packed records, oldest first.
 
-        One call also cascades at most 65,536 timers and returns at most 16,384 that were added overdue. If a budget runs out, `hand_ms`
-        stays before `now_ms` or `next_deadline()` is not after it, and the caller should call again.
+        The work per call is limited: it moves at most 65,536 timers to finer levels, and returns at most 16,384 timers that were already
+        overdue when added. So call again if `hand_ms` is still before `now_ms`, or if `next_deadline()` is at or before `now_ms`.
 
-        Timers of the same millisecond are unordered. The cost is O(returned + cascaded). Raise `ValueError` if `due_max` is below 1.
+        Timers of the same millisecond are unordered. The cost is O(timers returned or moved). Raise `ValueError` if `due_max` is below 1.
         """
         if due_max < 1:
             raise ValueError(f"due_max {due_max} is below 1")
@@ -136,7 +137,10 @@ class TimingWheel:
         self._count = 0
 
     def run(self, now_ms: int, due_max: int, budget: int) -> tuple[bytes, int]:
-        """Advance like `advance`, but move at most `budget` timers to finer levels. Return the due records and the remaining budget."""
+        """Move the wheel's time forward to `now_ms`, moving at most `budget` timers to finer levels on the way.
+
+        Return (at most `due_max` due timers as packed records, the unused budget). `advance` does the same with a fixed budget.
+        """
         due = bytearray()
         for _ in range(min(due_max, OVERDUE_MAX, len(self._overdue))):
             at_ms, _, *rest = heapq.heappop(self._overdue)
@@ -200,7 +204,10 @@ class TimingWheel:
             self._levels[level].pop(number, None)
 
     def _next_event(self) -> tuple[int, int]:
-        """Return the level of the next slot to drain (level 0) or cascade, and the tick when that is due, or (-1, 0) if there is none."""
+        """Return (level, start time) of the next slot to process, or (-1, 0) if there is none.
+
+        The timers in a slot of level 0 are due at that time. Those in a coarser slot must then move to finer levels.
+        """
         if self._cascading:
             return self._cascading, self._entering
         for level, slots in enumerate(self._levels):
@@ -209,9 +216,9 @@ class TimingWheel:
         return -1, 0
 
     def _cascade(self, level: int, when: int, budget: int) -> int:
-        """Move up to `budget` timers from the slot that starts at `when` to lower levels, and return how many were moved.
+        """Move up to `budget` timers from the slot that starts at `when` to finer levels, and return how many were moved.
 
-        Until the slot is empty, the tick stays just before its start, so that new timers in its range still go into it.
+        Until the slot is empty, the wheel's position stays just before `when`, so that new timers in the slot's range still go into it.
         """
         slots = self._levels[level]
         number = slot_of(level, when)
@@ -287,10 +294,11 @@ class WheelSet:
         return min((deadline for wheel in self._wheels if (deadline := wheel.next_deadline()) >= 0), default=-1)
 
     def sweep(self, now_ms: int, due_max: int) -> list[tuple[int, bytes]]:
-        """Advance the wheels in index order, and return (index, packed records) for each that has due timers.
+        """Advance the wheels to `now_ms` in index order, and return (index, packed records) for each that has due timers.
 
-        The wheels share `due_max` and the cascade budget. Once `due_max` is used up, the remaining wheels are not advanced, as their
-        `hand_ms` shows. Raise `ValueError` if `due_max` is below 1.
+        `due_max` limits the timers of all wheels together, and the wheels also share one budget for moving timers to finer levels. Once
+        `due_max` is used up, the remaining wheels are not advanced, so their `hand_ms` stays behind. Raise `ValueError` if `due_max` is
+        below 1.
         """
         if due_max < 1:
             raise ValueError(f"due_max {due_max} is below 1")
