@@ -83,9 +83,11 @@ class MembershipChangeView:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """The status of one Raft group. If no node reports being its leader, `leader` is None and the leader's figures are 0 or empty.
+    """The status of one Raft group.
 
-    `standby_lag_ms`: how far a majority of the group's standby copies is behind, or None without a leader or without standby nodes.
+    If no node reports being its leader, `leader` is None and the fields that only a leader can report are 0 or empty.
+
+    `standby_lag_ms`: how far most of the group's replicas on standby nodes are behind. It is None without a leader or standby nodes.
     """
 
     name: str
@@ -105,8 +107,8 @@ class GroupView:
 class ClusterView:
     """The status of the whole cluster: all of its nodes and groups.
 
-    `is_switching`: a planned promotion is under way.
-    `is_settled`: no replica is being moved, and none is going to be while the same nodes are up.
+    `is_switching`: the standby and active nodes are swapping roles (a planned promotion).
+    `is_settled`: no replica is being moved, and no move will start unless a node goes down or comes up.
     `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine, or cannot use all its nodes.
     """
 
@@ -136,7 +138,10 @@ class ClusterAdmin:
         own_id: int,
         offset_ms: Callable[[int], int | None],
     ) -> None:
-        """Use `offset_ms(node)` to find how far a node's clock is ahead of this node's."""
+        """Create the admin operations for the node with the raft id `own_id`.
+
+        `offset_ms(node)`: returns how far a node's clock is ahead of this node's, or None if that is unknown.
+        """
         self._table = table
         self._changes = changes
         self._membership = membership
@@ -174,10 +179,10 @@ class ClusterAdmin:
             await self._membership.send(leader, GroupStep(found.group, GroupStepKind.TRANSFER, member.raft_id))
 
     async def promote_planned(self, *, author: Author = NOBODY) -> int:
-        """Start swapping the roles of the standby and active nodes, without losing data. Return the new *era*, which numbers promotions.
+        """Start swapping the roles of the standby and active nodes, without losing data. Return this promotion's number (its *era*).
 
-        This node must be a standby node. Raise `InvalidRequest` with the reason, and change nothing, if the swap would be unsafe. Repeating
-        the call while the swap is under way returns the same era. `view` shows the progress.
+        Call this on a standby node. If the swap would be unsafe, raise `InvalidRequest` with the reason and change nothing. Repeating the
+        call while the swap is under way returns the same era. `view` shows the progress.
         """
         table, obstacle = self._table, ""
         for check in range(_PROMOTION_CHECKS):

@@ -63,7 +63,7 @@ class BootstrapTransport(Protocol):
 
 
 class BootstrapRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A request to found or join a cluster, which a node without one sends to each other node.
+    """A request to create or join a cluster. A node that belongs to no cluster yet sends it to each other node.
 
     `incarnation`: the random id of the sender's data directory.
     """
@@ -78,7 +78,7 @@ class BootstrapResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `cluster_id`: empty if the responder has no cluster yet either.
     `recorded`: the id of the first data directory that the responder saw for the requester's raft id; empty if it saw none.
-    `founding`: the initial cluster that the responder founded or would found, or None if it joined later.
+    `founding`: the initial nodes and parameters of the cluster that the responder created, or would create. None if it joined later.
     `is_member`: the requester is in the member table, and has not already joined with a different data directory.
     """
 
@@ -94,7 +94,7 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `refusal`: why the request was rejected. If it is empty, the member table now records the requester's data directory.
     `members`: all members of the cluster.
-    `era`: the latest forced promotion, or 0 if there was none.
+    `era`: the number of the latest forced promotion (a failover to the standby nodes), or 0 if there was none.
     """
 
     cluster_id: bytes
@@ -135,7 +135,8 @@ class BootstrapHandler:
     async def answer(self, method: str, body: bytes, catch_up: Callable[[], Awaitable[None]] | None = None) -> bytes:
         """Handle a bootstrap or join request and return the encoded response. Raise `InvalidRequest` if it cannot be decoded.
 
-        `catch_up()` must return once this node's member table is current, or raise `Unavailable`.
+        `catch_up()` must wait until this node's member table is current, or raise `Unavailable`. It is called before a requester is told
+        that it is not a member, because an operator may have only just added that node.
         """
         try:
             request = msgspec.msgpack.decode(body, type=BootstrapRequest)
@@ -182,9 +183,9 @@ async def bootstrap(
 
     The transport must already be running, with bootstrap requests routed to a `BootstrapHandler`.
 
-    `without`: nodes not to wait for. The operator vouches that they have never taken part.
+    `without`: the names of nodes not to wait for. The operator guarantees that they have never taken part in the cluster.
     `report_ms`: how often to log which nodes are still missing.
-    `patience_ms`: how long a rejection must persist before it is final.
+    `patience_ms`: how long to keep retrying after a rejection before treating it as final.
     """
     if not identity.is_blank:
         return
@@ -331,10 +332,10 @@ class _Bootstrap:
         return False
 
     async def _take_offers(self) -> None:
-        """Keep checking whether a peer has told this node to use a different raft id, and switch to that id.
+        """Switch to a different raft id whenever a peer's handshake tells this node to. Run until cancelled.
 
-        This happens if the node replaces an earlier one with the same name. A wrong id is harmless: the node has not joined under it yet,
-        and keeps asking.
+        A peer does so if this node replaces an earlier node with the same name. Switching to a wrong id is harmless, because this node has
+        not joined under that id yet and keeps asking its peers.
         """
         while True:
             await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)

@@ -29,15 +29,15 @@ INCARNATION_BYTES: Final = 16
 
 
 class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
-    """The stored identity of a data directory, extended with the fields that a node in a cluster needs.
+    """The stored row that identifies a data directory, and records which cluster its node belongs to.
 
     `cluster_id`: empty until the node belongs to a cluster.
-    `founding`: the initial cluster if this node was one of its founders, or None if it joined later.
+    `founding`: the cluster's initial nodes and parameters if this node was one of those nodes, or None if it joined later.
     `known`: the id (incarnation) of the first data directory seen for each other node, by raft id.
     `restored`: if the data came from a backup, the new cluster that it was restored for. The store has this node's groups in that cluster.
-    `era`: the latest forced promotion that this node took part in or joined after, or 0 if there was none.
-    `seal`: this node's promise in the latest forced promotion that it took part in.
-    `superseded`: why this node must never start again, if the standby nodes were promoted without it.
+    `era`: the number of the latest forced promotion (a failover to the standby nodes) that this node took part in or joined after, or 0.
+    `seal`: the promise that this node made in its latest forced promotion, to accept nothing more from the nodes that were left behind.
+    `superseded`: why this node must never start again, if the standby nodes took over the cluster without it.
     """
 
     cluster_id: bytes = b""
@@ -125,7 +125,7 @@ class LocalIdentity:
 
     @property
     def restored(self) -> InitialCluster | None:
-        """The initial cluster that this node's data was restored for, or None if it was not restored from a backup."""
+        """The nodes and parameters of the new cluster that this node's data was restored for, or None if the data is not from a backup."""
         return self._row.restored
 
     def wanted_founding(self, settings: Settings) -> InitialCluster:
@@ -148,7 +148,7 @@ class LocalIdentity:
 
     @property
     def was_single_node(self) -> bool:
-        """Whether this node has data from running on its own. Other nodes can join it, but it cannot join another cluster."""
+        """Whether the store holds data from running as a single node. Such a node can grow into a cluster, but cannot join another one."""
         return self.is_blank and self.restored is None and bool(self._store.scan(RAFT_META, b"H", b"I", 1))
 
     def take_raft_id(self, raft_id: int) -> None:
@@ -169,7 +169,10 @@ class LocalIdentity:
         return configuration if self.raft_id in configuration.members() else Configuration()
 
     def joining(self, groups: Iterable[int]) -> list[int]:
-        """Return the groups of which this node was not an initial member. `RaftLog` must not start these as new groups."""
+        """Return those of `groups` that this node was not an initial member of.
+
+        Their replicas start empty and wait for a snapshot, so `RaftLog` must not initialize them as new groups.
+        """
         return [group for group in groups if not self.first_configuration(group).members()]
 
     # ---- peers
@@ -214,7 +217,7 @@ class LocalIdentity:
         self._write()
 
     async def found(self, founding: InitialCluster) -> None:
-        """Durably record that this node is a founder of the cluster."""
+        """Durably record that this node is one of the initial members of the new cluster `founding`."""
         assert self.is_blank and self.raft_id in {node.raft_id for node in founding.nodes}
         self._row = msgspec.structs.replace(self._row, cluster_id=founding.cluster_id, founding=founding)
         self._write()
@@ -238,12 +241,15 @@ class LocalIdentity:
         return self._row.seal
 
     def record_seal(self, seal: Seal) -> None:
-        """Record that this node takes part in a forced promotion. The write is not synced yet."""
+        """Record this node's promise (`seal`) to take part in a forced promotion of the standby nodes. The write is not synced yet."""
         self._row = msgspec.structs.replace(self._row, era=seal.era, seal=seal)
         self._write()
 
     async def record_superseded(self, reason: str) -> None:
-        """Durably record that the standby nodes were promoted without this node, so that it stays stopped even if it cannot reach them."""
+        """Durably record that the standby nodes have taken over the cluster without this node.
+
+        This node then refuses to start again, even if it cannot reach those nodes at the time.
+        """
         self._row = msgspec.structs.replace(self._row, superseded=reason)
         self._write()
         await self._store.sync()

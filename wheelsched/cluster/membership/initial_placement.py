@@ -33,11 +33,12 @@ class InitialNode(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The parameters that a cluster was founded with. This is stored in the identity row, so fields may only be appended.
+    """The nodes and parameters that a cluster was created with. This is stored on disk, so fields may only be appended.
 
-    `nodes`: ordered by name. If machines run several processes, the first process of every machine comes first, then the second, and so
-    on. A group's voters are neighbours in this order, so they are on different machines.
-    `origin`: for a restored cluster, the backup's id and whether it was restored with `--hold` (run no jobs yet). Otherwise empty.
+    `nodes`: ordered by name. If machines run several processes, the first process of every machine comes first, then the second, and so on.
+        Each group gets consecutive nodes as its voters, so this order puts them on different machines.
+    `origin`: empty unless the cluster was restored from a backup. It then holds the backup's id, and whether the restore used `--hold` (run
+        no jobs yet).
     """
 
     cluster_name: str
@@ -90,7 +91,10 @@ class InitialCluster(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.voters(group)[0]
 
     def differences(self, other: InitialCluster) -> list[str]:
-        """Describe each difference from `other`, with this cluster's value first, as in `cluster.replication_factor 3 and 1`."""
+        """Return a description of each parameter that differs between this cluster and `other`.
+
+        This cluster's value comes first, as in `cluster.replication_factor 3 and 1`.
+        """
         found = [
             f"cluster.{field} {mine} and {theirs}"
             for field in ("name", "group_count", "replication_factor")

@@ -22,10 +22,11 @@ STANDBY_CHANGES_MAX: Final = CHANGES_MAX - 1
 
 
 def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
-    """Choose up to `slots` groups that should add, remove or move a replica now, and return their rows with that change set.
+    """Choose up to `slots` groups that should add, remove or move a replica now. Return their rows, each with its `change` set.
 
-    Groups that must move a replica off a node or that lack replicas come first, then those that are badly spread. Rebalancing comes last.
-    Voters come before standby copies.
+    The meta group comes first. Next are the data groups that lack voters or must move a voter off a node, and then those whose voters could
+    be spread over more zones or machines. Replicas on standby nodes follow in the same order. Moves that only even out the nodes' load come
+    last.
     """
     rows = dict(state.groups)
     planned: list[GroupRow] = []
@@ -38,7 +39,10 @@ def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
 
 
 def _wanted_changes(state: PlanInput, rows: Mapping[int, GroupRow]) -> Iterator[tuple[GroupRow, GroupChange]]:
-    """Yield changes, the most urgent first. The caller records each in `rows` before it takes the next."""
+    """Yield a (group row, change) pair for each replica that should be added, removed or moved, the most urgent first.
+
+    The caller must record each change in `rows` before it takes the next pair, because later choices depend on earlier ones.
+    """
     meta = rows.get(META_GROUP)
     if meta is not None and meta.change is None and (change := _meta_change(state, meta)):
         yield meta, change
@@ -60,7 +64,10 @@ def _wanted_changes(state: PlanInput, rows: Mapping[int, GroupRow]) -> Iterator[
 
 
 class _Side:
-    """Places the replicas of data groups on one side of the cluster: voters on the active nodes, or learners on the standby nodes."""
+    """Chooses the nodes for the data groups' replicas, either among the active nodes or among the standby nodes.
+
+    It places voters on the active nodes or, with `standby`, learners on the standby nodes.
+    """
 
     def __init__(self, state: PlanInput, rows: Mapping[int, GroupRow], *, standby: bool) -> None:
         self._state = state
@@ -78,7 +85,10 @@ class _Side:
         return not self._standby or sum(change.as_learner for change in changes) < STANDBY_CHANGES_MAX
 
     def _holders(self, row: GroupRow) -> list[int]:
-        """Return the nodes that will be a group's voters once its current change is complete, or its learners if placing standby nodes."""
+        """Return the nodes that will hold the group's voters once its membership change in progress, if any, is complete.
+
+        If this object places replicas on standby nodes, return the nodes that will hold the standby learners instead.
+        """
         nodes = self._state.standby_copies(row) if self._standby else list(row.voters)
         if (change := row.change) is not None:
             nodes = [node for node in nodes if node != change.leave]
@@ -138,7 +148,10 @@ class _Side:
         return None
 
     def needed_copy_change(self, row: GroupRow) -> GroupChange | None:
-        """Return the change that moves a data group off a departing standby node or corrects its number of standby copies, if any."""
+        """Return the change that a data group's replicas on standby nodes need, or None if they need none.
+
+        The change moves a replica off a departing node, or brings the number of standby replicas closer to the replication factor.
+        """
         state, copies = self._state, self._holders(row)
         if not (copies or self._candidates) or _next_demoted(state, row):
             return None
@@ -222,8 +235,8 @@ def _next_demoted(state: PlanInput, row: GroupRow) -> int:
 def _demotion(state: PlanInput, row: GroupRow, node: int, successor: int) -> GroupChange | None:
     """Return the change that replaces the voter `node`, which has become a standby node, with `successor`.
 
-    If `successor` is 0, the change only removes the voter, provided that the group has more voters than there are active nodes to hold
-    them. Otherwise return None.
+    A `successor` of 0 means that no node can take its place. The change then just removes the voter if the group has more voters than there
+    are active nodes. If the group does not, return None.
     """
     if successor:
         return GroupChange(successor, node)
@@ -271,7 +284,8 @@ def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
 def meta_voters_wanted(spread: Spread, nodes: Collection[int], replication_factor: int) -> int:
     """Return how many voters the meta group should have among these nodes.
 
-    A large cluster normally has five. It has three if three could survive the loss of any one zone, or any one machine, and five could not.
+    A large cluster normally has five. It has three instead if they are the safer choice: three voters could keep a majority after the loss
+    of any one zone (or of any one machine), and five could not.
     """
     count = meta_voter_count(len(nodes))
     if count > META_VOTERS >= replication_factor:

@@ -23,9 +23,9 @@ LAG_MS_MAX: Final = 5_000
 
 
 def find_obstacles(state: PlanInput, *, round_trip_ms: Callable[[int], int]) -> Iterator[str]:
-    """Yield each reason why a planned promotion would be unsafe now, the most fundamental first.
+    """Yield each reason why the standby and active nodes cannot safely swap roles now, the most fundamental first.
 
-    `round_trip_ms(node)`: the round trip from this node, which is a standby node, to one that has reported.
+    This runs on a standby node. `round_trip_ms(node)` returns the round-trip time from there to a node that has sent a status report.
     """
     active = [node for node in state.active() if node in state.reports]
     if not active:

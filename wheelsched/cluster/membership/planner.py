@@ -27,10 +27,10 @@ YOUNG_MS: Final = 60_000  # a node with less uptime is left out of leader balanc
 
 @dataclass(slots=True)
 class PlanInput:
-    """What the planner decides from: the member table, and the latest status report of each node that responded.
+    """The input for planning replica moves and leadership transfers: the member table, and the status reports of the nodes that responded.
 
-    `leaders` is derived from the reports. It maps each group to the node that leads it in the highest term, and that node's report.
-    `is_switching`: a planned promotion is under way, so some voters are still on nodes that have become standby nodes.
+    `leaders`: maps each group to its leader and that leader's report on the group. If several nodes claim to lead, the highest term wins.
+    `is_switching`: the standby and active nodes are swapping roles, so some voters are still on nodes that have become standby nodes.
     """
 
     members: Mapping[int, MemberRow]
@@ -79,7 +79,10 @@ class PlanInput:
         return not self.must_leave(node) and not self.is_standby(node) and (report is None or not report.is_clock_off)
 
     def has_broken_link(self, node: int) -> bool:
-        """Return whether the node cannot reach some other node that is up. If so it is a poor leader, as that node could not reach it."""
+        """Return whether `node` has no connection to some other node that is up.
+
+        Such a node is a poor choice of leader, because the other node could not reach the groups that it leads.
+        """
         health = self.reports[node].health
         return health is not None and any(peer in self.reports for peer in health.unreached)
 
@@ -99,9 +102,9 @@ class PlanInput:
         return [node for node in self.active(standby=standby) if node in self.reports]
 
     def expected(self) -> list[int]:
-        """Return the nodes that can be expected to vote in groups.
+        """Return the nodes that can be expected to hold voters: all members except standby nodes and those that are being removed.
 
-        This includes added nodes that have not joined yet, and draining nodes that may be reactivated, but no standby nodes.
+        This includes added nodes that have not joined yet, and drained nodes that an operator may reactivate.
         """
         return [node for node, row in self.members.items() if row.state != MemberState.REMOVED and not row.leaves and not row.standby]
 
@@ -158,9 +161,10 @@ def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, 
 
 
 def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
-    """Choose a new leader among `nodes`: `first` if it qualifies, or else the qualifying node with the least lag. Return 0 for none.
+    """Choose the best of `nodes` to become a group's next leader, or return 0 if none qualifies.
 
-    A node qualifies if `seen`, the current leader's report, shows that it is responding and nearly caught up.
+    A node qualifies if `seen`, the current leader's report, shows that it is responding and nearly caught up. The node `first` is chosen if
+    it qualifies, and otherwise the qualifying node with the least lag.
     """
     lags = [(node != first, seen.lag(node) or 0, node) for node in nodes if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX)]
     return min(lags)[2] if lags else 0
@@ -181,8 +185,8 @@ def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
 def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
     """Cancel a group's membership change if the node being added will never catch up. Return the updated row, or None to continue.
 
-    That is so if the node is leaving or lost, or has been `silent_too_long`. If it has already become a learner, the returned row has a
-    change that removes it.
+    The node is given up on if it is leaving or lost, or if `silent_too_long` says that it has stopped responding. If the node has already
+    become a learner, the returned row has a new change that removes it from the group.
     """
     change = row.change
     assert change is not None
@@ -205,8 +209,8 @@ def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupR
 def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
     """Return the member rows that need updating, because a node has finished joining or leaving, or reports a new address or zone.
 
-    `incarnations` has the data directory ids seen in handshakes, by raft id. They are filled into the rows of the cluster's initial nodes,
-    which never send the join request that records the id for later nodes.
+    `incarnations` has the data directory ids seen in handshakes, by raft id. They are copied into the rows of the cluster's initial nodes.
+    Other nodes record their id with their join request, but the initial nodes never send one.
     """
     changed: list[MemberRow] = []
     meta = state.groups.get(META_GROUP)

@@ -58,9 +58,10 @@ class NodeRemoved(StoreError):
 
 
 class MembershipReconciler:
-    """Drives membership changes and leader balancing while this node leads the meta group.
+    """The control loop that moves replicas until they match the member table, and spreads leaderships evenly over the nodes.
 
-    On every node, it also applies changes of the member table locally. Errors that block a change are published in this node's reports.
+    It does this only while this node leads the meta group. On every node, it also passes changes of the member table to `on_members`. An
+    error that blocks a replica move is published in this node's status report.
     """
 
     def __init__(
@@ -270,8 +271,8 @@ class MembershipReconciler:
     def _transfers(self, state: PlanInput) -> list[GroupStep]:
         """Return the leadership transfers to start now.
 
-        Transfers away from draining nodes start immediately. Otherwise, return at most one, if leadership has been unbalanced for
-        `UNEVEN_MS`.
+        All transfers away from draining nodes start immediately. If there are none, return at most one transfer that evens out how many
+        groups each node leads, and only after those numbers have been uneven for `UNEVEN_MS`.
         """
         handovers = plan_handovers(state)
         if handovers:

@@ -14,8 +14,8 @@ from wheelsched.model.cluster import GroupRow, MemberRow, MemberState
 class PlacementRisk:
     """A warning that the cluster would not survive the loss of one zone, or of one machine.
 
-    `group_count`: how many groups would lose their majority now, including the meta group. It is 0 if the risk only lies ahead, because
-    nodes are draining.
+    `group_count`: how many groups would lose their majority now, including the meta group. It is 0 if the groups are safe now, but will not
+        be once the draining nodes have given up their replicas.
     """
 
     domain: FailureDomain
@@ -24,7 +24,10 @@ class PlacementRisk:
 
 
 def find_risks(members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow], replication_factor: int) -> list[PlacementRisk]:
-    """Return at most one risk for zones and one for machines. A cluster whose nodes name no zone, or no machine, has none of that kind."""
+    """Return a warning if losing one zone would cost some group its majority, and another if losing one machine would.
+
+    Zones are not checked if no node names its zone, and machines are not checked if no node names its machine.
+    """
     spread = Spread(members.values())
     live = [row for row in members.values() if row.state != MemberState.REMOVED and not row.is_gone and not row.standby]
     staying = [row.raft_id for row in live if row.state == MemberState.ACTIVE]

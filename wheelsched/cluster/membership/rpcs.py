@@ -129,7 +129,7 @@ class GroupStepKind(StrEnum):
 class GroupStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One configuration change or leadership transfer, for a group's leader to perform.
 
-    `demote`: the voter that leaves stays in the group as a learner.
+    `demote`: if the step removes a voter, keep that node in the group as a learner.
     """
 
     group: int

@@ -50,13 +50,13 @@ class MembershipService:
         roster: StandbyRoster,
         standby_lag_max_s: int = 0,
     ) -> None:
-        """Build the components, give the transport the table's peers, and start letting added nodes join through this one.
+        """Build the components, and set the transport's peers from the member table. From now on, new nodes can join through this node.
 
         `groups`: all groups, including the meta group.
         `propose`: commits a command to the meta group, whichever node leads it, and returns the reply.
         `nodes`: the nodes in the settings, including this one.
         `node`: this node's own settings.
-        `roster`: is kept up to date with the table.
+        `roster`: this node's record of the standby nodes, which the service updates whenever the member table changes.
         """
         self._identity = identity
         self._transport = transport
@@ -113,7 +113,7 @@ class MembershipService:
         self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.other_side)
 
     def on_sealed(self) -> None:
-        """Disconnect from the nodes that a forced promotion has just excluded."""
+        """Disconnect from the nodes that a forced promotion (a failover to the standby nodes) excludes, once this node has joined it."""
         self._on_members(self.table)
 
     def risks(self) -> list[PlacementRisk]:
@@ -140,9 +140,10 @@ class MembershipService:
 def use_members(
     transport: Transport, table: MemberTable, identity: LocalIdentity, nodes: Sequence[NodeAddress], roster: StandbyRoster
 ) -> None:
-    """Set the transport's peers and the roster of standby nodes from the member table. `nodes` are the nodes in the settings.
+    """Update the transport's peers, and the list of standby nodes in `roster`, from the member table.
 
-    Until the table exists, the transport keeps the peers from the settings, which do not reflect replaced nodes.
+    `nodes` are the nodes listed in the settings. Until the member table exists, the transport keeps those as its peers, even though some of
+    them may have been replaced since.
     """
     excluded = {} if identity.seal is None else identity.seal.excluded()
     transport.set_fence(identity.era, PromotionFence(excluded, is_final=table.era >= identity.era))

@@ -19,7 +19,10 @@ UNCROWDED: Final[Crowding] = (0, 0)
 
 
 class FailureDomain(IntEnum):
-    """A kind of place whose nodes can all fail together: a zone or a machine. The value indexes (zone, machine) pairs of counts."""
+    """A unit whose nodes can all fail together: a zone or a machine.
+
+    The value doubles as an index into the (zone, machine) pairs that `Spread` works with.
+    """
 
     ZONE = 0
     MACHINE = 1
@@ -70,6 +73,9 @@ class Spread:
         return chosen
 
     def survives(self, voters: Collection[int], domain: FailureDomain, *, lost: Collection[int] = ()) -> bool:
-        """Return whether a majority of the voters outlasts the loss of any one zone or machine. Those in `lost` are missing already."""
+        """Return whether a majority of `voters` would remain after the loss of any one zone, or any one machine, as `domain` selects.
+
+        The voters in `lost` count as having failed already.
+        """
         counts = Counter(self._place(node)[domain] for node in voters if node not in lost)
         return 2 * (counts.total() - max(counts.values(), default=0)) > len(voters)

@@ -17,7 +17,10 @@ STANDBY: Final = "standby"
 
 
 def is_switching(members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow]) -> bool:
-    """Return whether a planned promotion is under way, which is so while any group has a voter on a standby node."""
+    """Return whether the standby and active nodes are in the middle of swapping roles (a planned promotion).
+
+    The swap is unfinished as long as any group has a voter on a standby node.
+    """
     standby = {node for node, row in members.items() if row.standby}
     return bool(standby) and any(not standby.isdisjoint(row.voters) for row in groups.values())
 
@@ -27,9 +30,11 @@ class StandbyRoster:
     """What one node knows about the cluster's standby nodes. It is updated whenever the member table changes.
 
     `nodes`: the raft ids of the standby nodes that have joined and are not lost.
-    `other_side`: the same for the region that this node is not in, whose nodes could be promoted by force without this one.
+    `other_side`: the raft ids of the nodes that could take over the cluster without this node: the standby nodes if this node is active,
+        and otherwise the active nodes. Only nodes that have joined and are not lost count.
     `is_standby`: this node is a standby node and serves no callers.
-    `left_out`: the peers that this node leaves out of requests and clock comparisons, because they are standby nodes and it is not.
+    `left_out`: the standby nodes, which an active node leaves out of requests and clock comparisons. It is empty on a standby node, and
+        while the standby and active nodes are swapping roles.
     """
 
     nodes: frozenset[int] = frozenset()

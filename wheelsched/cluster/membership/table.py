@@ -77,7 +77,7 @@ class MemberTable:
     def named(self, name: str) -> MemberRow:
         """Return the member with this name. Raise `NotFound` if there is none that has not been removed.
 
-        A lost node and its replacement share a name. The live one is preferred, and otherwise the latest.
+        A lost node and its replacement share a name. Return the one that is not lost or, if all are lost, the latest.
         """
         rows = [row for row in self.members.values() if row.name == name and row.state != MemberState.REMOVED]
         if not rows:
@@ -89,7 +89,8 @@ class MemberTable:
     def name_of(self, raft_id: int) -> str:
         """Return a node's display name.
 
-        A replaced node has its generation appended, as in `n3/1`, so that its replicas are not mistaken for its successor's.
+        A node that was replaced by another of the same name gets a suffix, such as `n3/1` for the first node named `n3`. This keeps its
+        replicas from being mistaken for its successor's.
         """
         row = self.members.get(raft_id)
         if row is None:
@@ -100,8 +101,8 @@ class MemberTable:
     def peers(self, own_id: int, listed: Mapping[str, str] = MappingProxyType({})) -> dict[int, PeerAddress]:
         """Return the addresses of all other live members, for `Transport.set_peers`.
 
-        `listed` has the addresses from this node's settings, by name. If one differs from the table's, it is kept as a second address to
-        try. Either may be stale, because nodes may have moved while there was no majority to record it.
+        `listed` has the addresses from this node's settings, by name. If a node's listed address differs from the table's, it becomes a
+        fallback address. Either may be stale: nodes may have moved while there was no majority to update the table.
         """
         return {row.raft_id: _address_of(row, listed.get(row.name, row.peer)) for row in self.live() if row.raft_id != own_id}
 
@@ -125,7 +126,11 @@ class MemberTableEditor:
     """
 
     def __init__(self, table: MemberTable, propose: Propose, clock: Clock, *, is_connected: Callable[[int], bool]) -> None:
-        """Use `propose` to commit a command to the meta group, whichever node leads it."""
+        """Create an editor for `table`.
+
+        `propose`: commits a command to the meta group, whichever node leads it.
+        `is_connected(node)`: returns whether the node is this one, or is connected to it.
+        """
         self._table = table
         self._propose = propose
         self._clock = clock
@@ -134,10 +139,11 @@ class MemberTableEditor:
     # ---- operator requests
 
     async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberRow:
-        """Add a row for a node that is going to join, or reactivate a draining node. Raise `NameTaken` or `InvalidRequest` on a
-        conflict.
+        """Add a row for a node that is going to join, or reactivate a draining node.
 
-        `standby`: whether it is a standby node. None adds an active node, and leaves an existing one on its side.
+        Raise `NameTaken` or `InvalidRequest` on a conflict.
+
+        `standby`: whether the node is a standby node. With None, a new node is active and an existing node keeps its role.
         """
 
         def decide(table: MemberTable) -> list[MemberRow]:
@@ -159,7 +165,10 @@ class MemberTableEditor:
         return (await self._change(decide, author))[-1]
 
     async def drain(self, name: str, *, author: Author = NOBODY) -> MemberRow:
-        """Mark a node as draining: it gives up its leaderships, and its replicas if other nodes can take them. `add` reverses this."""
+        """Mark a node as draining, so that its leaderships move to other nodes. Calling `add` for the node reverses this.
+
+        Its replicas move too, if other nodes can take them.
+        """
 
         def decide(table: MemberTable) -> list[MemberRow]:
             row = table.named(name)
@@ -338,9 +347,9 @@ def group_name(group: int) -> str:
 
 
 def raft_id_of_generation(name: str, generation: int) -> int:
-    """Return the raft id of the `generation`-th node to have this name.
+    """Return the raft id of the `generation`-th node to have this name. Each replacement of a node starts a new generation.
 
-    The first generation has the id that the settings imply. Later ones hash `name/generation`, which cannot be another node's name, because
-    names have no slash.
+    The first generation's id is a hash of the name alone. Later ids are hashes of `name/generation`. That string cannot be another node's
+    name, because names have no slash.
     """
     return raft_id_of(name) if generation == 1 else raft_id_of(f"{name}/{generation}")

@@ -54,7 +54,7 @@ class PromotionOutcome:
     """The result of a forced promotion of the standby nodes.
 
     `era`: the number of this promotion.
-    `complete_until_ms`: for each group, the time up to which no acknowledged write was lost.
+    `complete_until_ms`: for each group, the time up to which all acknowledged writes survived. Later writes may have been lost.
     """
 
     era: int
@@ -81,9 +81,12 @@ class ForcedPromotion:
         self._clock = clock
 
     async def promote(self, *, without: Collection[str] = (), hold: bool = False, author: Author = NOBODY) -> PromotionOutcome:
-        """Promote this node and the other standby nodes, except those named in `without`, or finish a promotion that was cut short.
+        """Make this node and the other standby nodes take over the cluster, or finish a takeover that was interrupted.
 
-        Raise `InvalidRequest` if that would be unsafe. After `Unavailable` or `OutcomeUnknown`, the call must be repeated.
+        `without`: the names of standby nodes to leave out.
+        `hold`: start no job afterwards until an operator releases the cluster.
+
+        Raise `InvalidRequest` if the takeover would be unsafe. After `Unavailable` or `OutcomeUnknown`, the call must be repeated.
         """
         for _ in range(_RUNS_MAX):
             try:
@@ -116,8 +119,8 @@ class ForcedPromotion:
     async def _prepare(self, without: Collection[str], hold: bool) -> tuple[Seal, Reports]:
         """Check that a forced promotion is safe. Return its `Seal`, which lists the nodes that take part, and a report from each of them.
 
-        Wait up to `PATIENCE_MS` until all those nodes respond and none still hears from a leader among the active nodes. Raise
-        `InvalidRequest` if that does not happen.
+        It is safe once all those nodes respond, and none of them still hears from a leader among the active nodes. Raise `InvalidRequest`
+        if that is not the case within `PATIENCE_MS`.
         """
         until_ms = self._clock.mono_ms() + PATIENCE_MS
         while True:
@@ -186,13 +189,14 @@ class ForcedPromotion:
     # ---- from the seal on
 
     async def _seal_all(self, seal: Seal) -> Reports:
-        """Make every participating node freeze its logs and promise to ignore the other nodes. Return reports that all held at one moment.
+        """Make every participating node freeze its logs and promise to ignore all other nodes. Return a consistent set of their reports.
 
         Two runs of the promotion may overlap. Nodes are sealed in the order of their ids, so the first node that both runs reach decides
-        which one wins.
+        which run wins.
 
-        Reports are collected until two rounds agree. A single round could see one replica just before the other run promotes it, and a
-        second replica just after it has received part of the promotion's entries. The second would then wrongly be chosen.
+        Reports are collected repeatedly until two rounds agree, because the other run may be promoting a group meanwhile. A single round
+        could see replica A just before it is promoted, and replica B just after it has received some of the promotion's entries from A. B
+        would then look more complete than A, and would wrongly be chosen.
         """
         reports = {node: await self._call(node, SEAL, seal) for node in seal.nodes}
         while True:
@@ -203,10 +207,10 @@ class ForcedPromotion:
                 return reports
 
     async def _outwait_old_side(self, reports: Reports) -> None:
-        """Wait until the formerly active nodes must have stopped working, if `cluster.standby_lag_max_s` is set.
+        """Wait until the formerly active nodes are certain to have stopped working, if `cluster.standby_lag_max_s` is set.
 
-        They stop that long after they lose the standby nodes; a tenth is added for clock drift. If more than `WAIT_MS_MAX` remains, raise
-        `Unavailable` instead of waiting.
+        That setting makes them stop once the standby nodes have confirmed nothing for that many seconds. The wait is 10 % longer, to allow
+        for clock drift. If more than `WAIT_MS_MAX` of it remains, raise `Unavailable` instead of waiting.
         """
         if META_GROUP not in _unpromoted(reports):
             return  # an earlier run has waited
@@ -222,9 +226,9 @@ class ForcedPromotion:
         await self._sleep(max(wait_ms, 0))
 
     async def _append(self, seal: Seal, plans: Sequence[GroupPlan], author: Author) -> None:
-        """Tell the node that each plan chose to append the log entries that promote its group. Skip groups that are already promoted.
+        """Promote each group: ask the node named in its plan to append the log entries that make the standby replicas voters.
 
-        The meta group is last, because all other groups stay frozen until it has been promoted.
+        Groups that are already promoted are skipped. The meta group is last, because promoting it lets all other groups resume.
         """
         orders: dict[int, PromoteReplicasRequest] = {}
         for plan in plans:
@@ -239,9 +243,10 @@ class ForcedPromotion:
             await self._send(meta.node, APPEND, PromoteReplicasRequest(seal, [(meta, command)]))
 
     async def _give_up_late_failures(self, era: int) -> None:
-        """Wait until this node has the member table of promotion `era`, then remove by force any member that the promotion left out.
+        """Remove by force any node that the promotion left out but that the member table still lists.
 
-        The table still lists such a node if the operator left it out only in a repeated run, after the table was written.
+        This happens if an interrupted run had already written the new table, and the operator left the node out only when repeating the
+        promotion. First wait until this node has the table written by promotion number `era`.
         """
         until_ms = self._clock.mono_ms() + STEP_TIMEOUT_MS
         while (own := await self._call(self._own_id, INSPECT, era)).era < era:
@@ -306,9 +311,9 @@ def _leave_out(seal: Seal, without: Collection[str], hold: bool, table: MemberTa
 
 
 def _merged(seal: Seal, earlier: Seal, table: MemberTable) -> Seal:
-    """Combine this run's `seal` with `earlier`, which a node accepted from another run of the promotion, into one that may replace both.
+    """Merge the seals (lists of participating and excluded nodes) of two runs of one promotion into a seal that may replace both.
 
-    Only the nodes that take part in both still take part.
+    `seal` is this run's, and `earlier` is one that a node accepted from another run. A node takes part only if it does so in both.
     """
     nodes = tuple(node for node in earlier.nodes if node in seal.nodes)
     dropped = {node: table.name_of(node) for node in earlier.nodes if node not in nodes}
@@ -322,7 +327,7 @@ def _plan(seal: Seal, reports: Reports) -> list[GroupPlan]:
 
 
 def _unpromoted(reports: Reports) -> set[int]:
-    """Return the groups of which no node reports a promoted copy."""
+    """Return the groups that have no promoted replica yet, according to the nodes' reports."""
     copies = [(group, copy) for report in reports.values() for group, copy in report.copies.items()]
     return {group for group, _ in copies} - {group for group, copy in copies if copy.is_promoted}
 

@@ -34,14 +34,14 @@ Body = TypeVar("Body")
 
 
 class ParticipantReport(msgspec.Struct, array_like=True, frozen=True):
-    """What a node knows that a promotion depends on.
+    """A node's report to the coordinator of a forced promotion, in which the standby nodes take over the cluster.
 
-    `table_version`, `era`, `members`: from its copy of the member table.
-    `copies`: its copy of each group, by group.
-    `hears`: the name of a leader on the other side from which it has just heard, or an empty string.
-    `is_starting`: it has not been running for long enough to rely on `hears`.
-    `lag_max_ms`: its `cluster.standby_lag_max_s`.
-    `sealed_for_ms`: how long it has had a seal of this era, at least.
+    `table_version`, `era`, `members`: the version, latest promotion number and rows of the node's member table.
+    `copies`: the state of the node's replica of each group, by group.
+    `hears`: the name of a leader in the other region that the node has just heard from, or an empty string.
+    `is_starting`: the node started so recently that an empty `hears` proves nothing.
+    `lag_max_ms`: the node's `cluster.standby_lag_max_s`, in milliseconds.
+    `sealed_for_ms`: a lower bound on how long ago the node promised (`seal`) to accept nothing more from the other region.
     """
 
     seal: Seal | None
@@ -56,9 +56,9 @@ class ParticipantReport(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PromoteReplicasRequest(msgspec.Struct, array_like=True, frozen=True):
-    """A request that a node append the log entries that promote its replicas of `groups`.
+    """Asks a node to append the log entries that make the standby replicas of `groups` voters, during a forced promotion.
 
-    The node rejects it unless `seal` is still the promise that it has made for this promotion.
+    `seal` lists the nodes that take part in the promotion. The node rejects the request unless this is still its own current seal.
     """
 
     seal: Seal
@@ -66,11 +66,11 @@ class PromoteReplicasRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PromotionParticipant:
-    """Serves the RPCs of a forced promotion. Each may be repeated.
+    """Serves this node's RPCs in a forced promotion, in which the standby nodes take over the cluster. Each RPC is safe to repeat.
 
-    A request raises `VersionMismatch` if another run of the promotion has overtaken the one that sent it.
+    Two runs of a promotion may overlap. A request raises `VersionMismatch` if the other run has overtaken the run that sent it.
 
-    `on_sealed()`: makes the transport reject the nodes that the identity's seal excludes.
+    `on_sealed()`: called when this node joins a promotion. It must make the transport reject the nodes that take no part.
     `lag_max_ms()`: returns `cluster.standby_lag_max_s` in milliseconds.
     """
 
@@ -99,10 +99,11 @@ class PromotionParticipant:
             replicas.seal(identity.seal)
 
     async def run(self) -> None:
-        """Regularly flush the applied entries to disk until cancelled, if this is a standby node and `cluster.standby_lag_max_s` is set.
+        """Periodically flush the applied entries to disk, until cancelled.
 
-        A replica otherwise saves its commit index only with the next entry. After a crash, a quiet group's last entries would look
-        uncommitted, and a forced promotion would drop them, however old they are.
+        This does nothing unless this is a standby node and `cluster.standby_lag_max_s` is set. Without the flush, a replica saves its
+        commit index only together with the next entry. After a crash, an idle group's last entries would then look uncommitted, and a
+        forced promotion would drop them, however old they are.
         """
         while True:
             await self._clock.sleep_until(self._clock.mono_ms() + SAVE_MS)
@@ -162,7 +163,7 @@ class PromotionParticipant:
         await self._make_durable()
 
     async def _wait_applied(self, replicas: Iterable[Replica]) -> None:
-        """Wait until each of the replicas that is not promoted yet has applied all that it knows to be committed."""
+        """Wait until each replica has applied every entry that it knows to be committed. Replicas that are already promoted are skipped."""
         while not all(self._is_settled(replica) for replica in replicas):
             await self._clock.sleep_until(self._clock.mono_ms() + _POLL_MS)
 

@@ -20,14 +20,15 @@ _FORMAT: Final = 2  # the first format that has the `Promote` command
 
 
 class StandbyReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The state of one node's copy of a group.
+    """The state of one node's replica of a group, as reported during a forced promotion of the standby nodes.
 
-    `index`: the last entry that it has applied, or 0 if it has no data. Once the node is sealed, this is also its last committed entry.
-    `term`: the highest Raft term that it has seen.
+    `index`: the last entry that the replica has applied, or 0 if it has no data. Once the node has frozen its logs for the promotion, this
+        is also its last committed entry.
+    `term`: the highest Raft term that the replica has seen.
     `configuration`: the group's members as of `index`.
-    `complete_until_ms`: the time of the last entry that it has from the old side.
-    `is_promoted`: it has applied the `Promote` command of the seal's era.
-    `has_left`: it was removed from the group and deleted, so it does not vote.
+    `complete_until_ms`: the time of the last entry that the replica has from the formerly active nodes.
+    `is_promoted`: the replica has applied this promotion's `Promote` command.
+    `has_left`: the replica was removed from the group and deleted, so it does not vote.
     """
 
     index: int
@@ -55,9 +56,10 @@ class GroupPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPlan:
-    """Choose the copy from which a group continues, and its new voters. `copies` has the report of every node that takes part.
+    """Plan a group's forced promotion: choose the most complete replica to continue from, and the group's new voters.
 
-    Raise `InvalidRequest` unless those nodes hold a majority of the group's standby copies.
+    `copies` has the state of the group's replica on every node that takes part, by raft id. Raise `InvalidRequest` if none of them has any
+    data, or if they are not a majority of the group's standby replicas.
     """
     # Ties are broken by a hash, which spreads the leaders over the nodes and gives the same order whichever nodes take part.
     node = max(copies, key=lambda node: (copies[node].is_promoted, copies[node].index, sha256(b"%d %d" % (group, node)).digest()))
@@ -85,7 +87,10 @@ def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Sea
 
 
 def group_rows(plans: Iterable[GroupPlan]) -> list[GroupRow]:
-    """Return the member table's rows for the promoted groups. The chosen copy is each group's preferred leader."""
+    """Return the member table's rows for the promoted groups.
+
+    A group's preferred leader is the node whose replica the group continues from.
+    """
     return [GroupRow(plan.group, plan.configuration.voters, plan.configuration.learners, plan.node) for plan in plans]
 
 

@@ -65,7 +65,10 @@ class ApplyQueue:
         self.entries: deque[PendingEntry] = deque()
 
     def add(self, replica: Replica, entry: Entry) -> None:
-        """Queue a committed entry for applying. Fail this node's proposals that it displaces, which can now never be committed."""
+        """Queue a committed entry for applying.
+
+        Also fail any proposals of this node that conflict with the entry, because they can now never be committed.
+        """
         own, lost = replica.take_waiting(entry.index, entry.term)
         if lost:
             self._inboxes.fail_in_log(lost, replica.not_leader())

@@ -70,9 +70,9 @@ def compacted_to(
 ) -> int:
     """Return the index up to which the group's log may be dropped, or `start` (where the log begins now) to drop nothing.
 
-    Once the log is large, the older half of its applied entries is dropped. The newer half serves peers that lag a little. Entries that a
-    member still needs are kept while all logs together have room (`LogCompactor.bound_logs`), because that member would otherwise need a
-    snapshot of the whole group:
+    Once the log is large, the older half of its applied entries is dropped. The newer half serves peers that lag a little. A member that
+    misses dropped entries needs a snapshot of the whole group. So the following entries are kept too, until the size limit for all logs
+    together forces them out (`LogCompactor.bound_logs`):
 
     - A leader keeps the entries that a peer lacks, even if the peer is not responding, unless some of them are already gone.
     - A follower does not know what the others lack. It keeps everything while a member is unreachable, as it may be the next leader.
@@ -101,6 +101,9 @@ def compacted_to(
 
 
 def half_of(replica: Replica, start: int) -> int:
-    """Return the index at which the older half of the applied entries ends, but no more than the last durable index."""
+    """Return the index up to which to drop the log in order to discard the older half of its applied entries.
+
+    `start` is where the log begins now. The result is never beyond the last durable entry.
+    """
     applied = replica.state.applied_index
     return min(applied - (applied - start) // 2, replica.raft.log.durable)

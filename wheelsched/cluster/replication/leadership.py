@@ -64,7 +64,11 @@ class LeadershipTracker:
         return self._is_long_late and self._clock.mono_ms() - self._late_at_ms < LATE_FOR_MS
 
     def leads(self, replica: Replica) -> bool:
-        """Return whether this node is acting as the group's leader: `on_lead` has been called, and `may_lead` is still true."""
+        """Return whether this node is acting as the group's leader right now.
+
+        This requires that `on_lead` has announced the leadership, and that this node is still the Raft leader, is caught up with its log
+        and holds the leader lease (`may_lead`).
+        """
         return replica.leading and self.may_lead(replica)
 
     def may_lead(self, replica: Replica) -> bool:
@@ -181,11 +185,11 @@ class LeadershipTracker:
         self.review(replica)
 
     def _note_round(self, asked_at_ms: int) -> None:
-        """Record whether a majority answered the heartbeats sent at `asked_at_ms` too late. `is_answered_late` reports a long series.
+        """Record whether a majority answered the heartbeats sent at `asked_at_ms` too late to keep the leader lease.
 
-        A round of heartbeats is late if the leader lease that it grants ends before the next round can be confirmed. The length of a series
-        is measured between the times at which its rounds were sent. So one stall of the event loop, which makes a few rounds very late,
-        does not count as a long series.
+        A round of heartbeats is late if the lease that it grants ends before the next round can be confirmed. `is_answered_late` becomes
+        true once rounds have been late for `LATE_FOR_MS`. That period is measured by when the rounds were sent, not when they were
+        answered. So one stall of the event loop, which makes a few rounds very late, does not trigger it.
         """
         settings, now_ms = self._settings, self._clock.mono_ms()
         if now_ms - asked_at_ms <= settings.lease_ms - settings.raft.heartbeat_tick * settings.tick_ms:
@@ -208,11 +212,11 @@ class LeadershipTracker:
         self._touch(replica)
 
     def _end_transfer(self, replica: Replica) -> None:
-        """Clean up after a leadership transfer has succeeded or timed out. If it failed late, start an election to make this node leader.
+        """Clean up after a leadership transfer has succeeded or timed out.
 
-        Once a leader has told the target to campaign, it cannot trust its leader lease for the rest of the term, so it needs a new term. It
-        gets one by sending `TimeoutNow` to itself. That election takes one round, because voters take part in it even if they have just
-        heard from a leader.
+        If this node is still the leader but has already told the target to campaign, start an election. It cannot trust its leader lease
+        for the rest of this term, so it needs a new term. It starts the election by sending `TimeoutNow` to itself. Such an election takes
+        only one round, because voters take part in it even if they have just heard from a leader.
         """
         replica.transferring = 0
         raft = replica.raft

@@ -174,7 +174,10 @@ class LogWriter:
         return started_ms is not None and self._clock.mono_ms() - started_ms >= self._settings.election_ms
 
     def request_sync(self) -> None:
-        """Ask for an fsync of everything written so far, and advance the counter `written`, which tells which writes an fsync covers."""
+        """Ask for an fsync of everything written so far, without waiting for it.
+
+        This increments the write counter `written`. An fsync covers the writes that were counted before it began.
+        """
         self.written += 1
         self._sync_wanted.set()
 

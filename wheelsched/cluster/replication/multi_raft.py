@@ -221,7 +221,10 @@ class MultiRaft:
         return self._replicas[group].state.watermark_ms
 
     def feed_head(self, group: int) -> tuple[int, int]:
-        """Return the end of the group's event feed as applied on this node: the position after the last event, as (time in ms, count)."""
+        """Return the position just after the last event in the group's feed of job events, as applied on this node.
+
+        A position is a pair of the group's time in milliseconds and its event count.
+        """
         state = self._replicas[group].state
         return state.time_ms, state.event_count
 
@@ -235,7 +238,10 @@ class MultiRaft:
 
     @property
     def groups_share_fate(self) -> bool:
-        """Whether this node is the only voter of every group, so that commands proposed together can only fail together."""
+        """Whether this node is the only voter of every group.
+
+        If so, no group can lose its leader on its own, so commands that are proposed together can only fail together.
+        """
         return self._is_alone
 
     @property
@@ -294,10 +300,10 @@ class MultiRaft:
     ) -> ReplyBatch:
         """Queue (group, command) pairs for the log, and return a batch whose future completes when all are applied.
 
-        `urgent`: use a higher queue limit than for new work. This is for commands that end attempts, as rejecting them would add load.
+        `urgent`: allow a longer queue than usual. This is for commands that end attempts, because rejecting them would only add load.
         `own`: ignore the queue limit. This is for commands from this node's timers, which nobody would retry. Their number is bounded by
             the number of running jobs and of groups.
-        `each`: put a failed command's error in the place of its reply, instead of failing the whole batch.
+        `each`: return a failed command's error as its reply, instead of failing the whole batch.
 
         Raise `NotLeader` if this node does not lead one of the groups, or `Unavailable` if the queue is full; nothing is proposed then. The
         batch fails with `NotLeader` if a command was certainly lost, and with `OutcomeUnknown` if it may still be committed.
@@ -384,7 +390,10 @@ class MultiRaft:
         return replica is not None and await self._snapshots.take(replica, node, snapshot_id, chunks)
 
     def report_unreachable(self, node: int) -> None:
-        """Report that messages to a node were probably lost, so that the groups led here probe its log again."""
+        """Report that messages to `node` were probably lost.
+
+        Each group that this node leads then probes that node again to find out where its log ends.
+        """
         for replica in self._replicas.values():
             if replica.raft.leadership is not None:
                 replica.raft.report_unreachable(node)
@@ -409,10 +418,10 @@ class MultiRaft:
     # ---- leadership and members
 
     def transfer(self, group: int, to: int) -> None:
-        """Start to transfer the group's leadership to another voter. The transfer may fail without notice.
+        """Start to transfer the group's leadership to the voter `to`. The transfer may fail without notice.
 
-        No effects are delivered from the moment the target is told to campaign until it is elected or this node is re-elected. Raise
-        `NotLeader` if this node is not the leader, or `InvalidRequest` if the target cannot take over.
+        Once the target has been told to campaign, `on_effects` is not called for the group until one of the two nodes has won an election.
+        Raise `NotLeader` if this node is not the leader, or `InvalidRequest` if the target cannot take over.
         """
         self._leaderships.transfer(self._replicas[group], to)
 
@@ -421,9 +430,10 @@ class MultiRaft:
         return self._leaderships.is_answered_late
 
     async def hand_over(self, *, within_ms: int = STOP_WAIT_MS) -> int:
-        """Transfer each group led here to its most up-to-date voter, and return how many are still led after `within_ms`.
+        """Transfer the leadership of each group that this node leads to the group's most up-to-date other voter.
 
-        A node calls this when it is about to stop or is unfit to lead.
+        Wait at most `within_ms`, and return how many groups this node still leads. Groups in which it is the only voter are ignored. A node
+        calls this when it is about to stop or is unfit to lead.
         """
         until_ms = self._clock.mono_ms() + within_ms
         while True:
@@ -442,7 +452,10 @@ class MultiRaft:
         return self.change_members(group, [Change(ChangeKind.ADD_LEARNER, node)])
 
     def promote(self, group: int, node: int, *, in_place_of: int | None = None) -> asyncio.Future[Configuration]:
-        """Make a learner that has nearly caught up a voter. If `in_place_of` names a voter, remove that one in the same change."""
+        """Turn a learner into a voter. The learner must have nearly caught up with the log.
+
+        If `in_place_of` names a voter, remove that voter in the same membership change.
+        """
         changes = [Change(ChangeKind.ADD_VOTER, node)]
         if in_place_of is not None:
             changes.append(Change(ChangeKind.REMOVE, in_place_of))
@@ -484,7 +497,8 @@ class MultiRaft:
     def limit_standby_lag(self, lag_max_ms: int, standby: Collection[int]) -> None:
         """Make each data group stop accepting writes while most of its standby replicas are more than `lag_max_ms` behind.
 
-        `standby` has the raft ids of the standby nodes. A `lag_max_ms` of 0 means no limit.
+        `standby` has the raft ids of the nodes in the other region, which are normally the standby nodes. A `lag_max_ms` of 0 means no
+        limit.
         """
         self._standby_guard.configure(lag_max_ms, standby, self._replicas.values(), self._clock.mono_ms())
 

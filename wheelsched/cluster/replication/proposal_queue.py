@@ -33,7 +33,8 @@ class ProposalQueues:
     def check_capacity(self, count: int, size: int, *, urgent: bool, own: bool) -> None:
         """Raise `Unavailable` if the queues have no room for `count` more commands with a total of `size` bytes.
 
-        `urgent` raises the limits, and `own` ignores them. `MultiRaft.propose_many` says which commands get these flags.
+        `urgent`: use higher limits, for commands that add no new work, such as those that end attempts.
+        `own`: ignore the limits, for commands from this node's timers, which nobody would retry.
         """
         factor = 4 if urgent else 1
         full = self.count + count > INBOX_COMMANDS_MAX * factor or self.bytes + size > INBOX_BYTES_MAX * factor
@@ -85,9 +86,9 @@ class ProposalQueues:
         self._drop(replica, replica.not_leader())
 
     def fail_by_lease(self, replica: Replica) -> None:
-        """Fail with `NotLeader` the queued commands that need the leader lease, after this node has lost that lease.
+        """Handle the loss of a group's leader lease: fail the queued commands that depend on the lease with `NotLeader`.
 
-        These commands were decided from the scheduler's in-memory state, which is now being dropped.
+        These commands were based on the scheduler's in-memory state, which is dropped together with the lease. Other commands stay queued.
         """
         waiting = replica.drop_inbox()
         dropped = [item for item in waiting if type(item) is Proposal and type(item.command) in NEEDS_LEASE]

@@ -19,10 +19,10 @@ RUN_COMMANDS_MIN = 4
 
 
 class ReplyBatch:
-    """Collects the replies to commands that were proposed together. They share one future, as a future costs more than a command.
+    """Collects the replies to commands that were proposed together, and delivers them through one future.
 
-    If one command is lost or has an unknown outcome, the whole batch fails. With `each`, that command gets its error as its reply instead,
-    and the others are unaffected.
+    The future is shared because one future for each command would cost more than the command itself. If any command is lost or has an
+    unknown outcome, the future fails. With `each`, that command gets its error as its reply instead, and the others are unaffected.
     """
 
     __slots__ = ("each", "future", "missing", "replies")
@@ -249,8 +249,8 @@ def command_bytes(command: AnyCommand) -> int:
 
 
 def bounded_by(fire: Fire, stamp_ms: int) -> Fire:
-    """Return `fire`, changed if needed so that it fires no job due after `stamp_ms`, the timestamp of its log entry.
+    """Return the `Fire` command, limited if necessary so that it fires no job due after `stamp_ms`, the timestamp of its log entry.
 
-    The clock may have stepped back since the command was built, and the watermark must never pass the entry's timestamp.
+    The watermark must never pass the entry's timestamp. Without the limit it could, if the clock has stepped back since `fire` was built.
     """
     return fire if fire.up_to_ms <= stamp_ms else Fire(stamp_ms, fire.held)

@@ -109,9 +109,9 @@ class ReplicaRemoval:
         return message
 
     def _send_notice(self, replica: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
-        """Tell the sender of a pre-vote request that it was removed from the group, and return whether it was told.
+        """Tell the sender of a pre-vote request that it was removed from the group, if it was. Return whether a notice was sent.
 
-        It is told only if it is missing from the committed membership that `left` records.
+        The sender counts as removed if it is missing from `left.configuration`, a membership that is known to be committed.
         """
         voters = left.configuration.voters
         if not voters or request.sender in left.configuration.members():
@@ -138,11 +138,13 @@ class ReplicaRemoval:
     # ---- deletion
 
     def check_removals(self, replicas: Iterable[Replica], now_ms: int, is_busy: Callable[[Replica], bool]) -> None:
-        """Delete at most one replica of a group that this node was removed from, once the removal has been certain for `leave_ms`.
+        """Delete this node's replica of a group that it was removed from. Each call deletes at most one replica.
 
-        A learner that has not heard from a leader for a while also asks its peers whether it is still a member.
+        A replica is deleted only after its removal has been certain for the `leave_ms` setting. This also makes a learner that has not
+        heard from a leader for a while ask its peers whether it is still a member.
 
-        Call this once a second, before taking work from the Raft cores. `is_busy(replica)` returns whether its rows are still in use.
+        Call this once a second, before taking work from the Raft cores. `is_busy(replica)` returns whether a replica's rows are still in
+        use.
         """
         is_done = False
         for replica in replicas:

@@ -57,9 +57,11 @@ class ProposedEntry(msgspec.Struct):
 
 @dataclass(slots=True, eq=False)
 class ReadRound:
-    """One ReadIndex round, which confirms the leadership for the reads in `waiting` and renews the lease.
+    """One round of heartbeats (Raft's ReadIndex) in which a majority confirms that this node is still the leader.
 
-    `at_ms`: the monotonic time before any heartbeat of the round was sent, from which the lease can safely be counted.
+    The confirmation lets the reads in `waiting` proceed, and renews the leader lease.
+
+    `at_ms`: the monotonic time just before the round's first heartbeat was sent. The lease can safely be counted from then.
     """
 
     term: int
@@ -69,7 +71,10 @@ class ReadRound:
 
 @dataclass(slots=True)
 class SnapshotInstallation:
-    """A large snapshot that is being copied into the store, and the later `Ready` batches that wait for it."""
+    """The state of a large snapshot whose rows are being copied into the store.
+
+    `waiting` holds the Raft core's later output (`Ready` batches), which cannot be written until the copy is complete.
+    """
 
     ready: Ready
     copying: SnapshotInstaller
@@ -204,10 +209,11 @@ class Replica(GroupApplyState):
     # Entries.
 
     def take_waiting(self, index: int, term: int) -> tuple[ProposedEntry | None, list[ProposedEntry]]:
-        """Remove and return the entries proposed by this node whose outcome is known now that entry (`index`, `term`) is committed.
+        """Remove and return this node's pending log entries whose outcome is decided by the commit of the entry at (`index`, `term`).
 
-        The first result is that entry, if this node proposed it, or else None. The second lists the entries that can never be committed
-        now: others at or before this index, and all of an older term, because terms never decrease along the log.
+        Return a pair. Its first item is the committed entry if this node proposed it, or else None. Its second item lists the pending
+        entries that can now never be committed. These are the other entries at or before `index`, and all entries of an older term, because
+        terms never decrease along the log.
         """
         if not self.in_log:
             return None, []

@@ -62,10 +62,10 @@ class SealedReplicas:
         return replica.group == keys.META_GROUP or self._replicas[keys.META_GROUP] not in self._frozen
 
     def before_tick(self) -> None:
-        """Let the replicas that have been promoted since the last tick resume Raft, and keep the others from starting an election.
+        """Keep the replicas that are frozen for a forced promotion from starting an election, and unfreeze those that are now promoted.
 
-        The others get a longer election timeout instead of skipping the tick. They must still see time pass, because Raft grants no vote
-        shortly after a restart or a leader's last message.
+        Call this before each Raft tick. A frozen replica gets a longer election timeout instead of skipping the tick. It must still see
+        time pass, or it could never vote: Raft grants no vote shortly after a restart or a leader's last message.
         """
         for replica in self._replicas.values():
             if replica not in self._frozen:
@@ -79,9 +79,9 @@ class SealedReplicas:
                 raft.campaign()
 
     def removable(self) -> list[Replica]:
-        """Return the replicas that may be deleted if this node was removed from their groups.
+        """Return the replicas that may be deleted during a forced promotion, should this node turn out to be removed from their groups.
 
-        A replica that still waits for its promotion is included only if a promoted peer has told it of the removal.
+        These are the replicas that are no longer frozen, and the frozen ones that a promoted peer has told of their removal.
         """
         return [replica for replica in self._replicas.values() if replica not in self._frozen or replica.removal_notice is not None]
 

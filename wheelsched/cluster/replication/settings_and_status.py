@@ -14,16 +14,16 @@ from wheelsched.raft import Configuration, RaftConfig, ReplicationMode
 class ReplicaSettings:
     """Timing, compaction and snapshot settings, shared by all replicas on a node.
 
-    `lease_reads`: let reads trust the leader lease instead of asking a majority. It is off, so that reads do not depend on clocks.
+    `lease_reads`: let reads trust the leader lease instead of asking a majority. Off by default, so that reads do not depend on clocks.
     `voters_min`: a group drops below this many voters only if an operator forces it.
     `compact_entries`, `compact_bytes`: above either limit, the older half of the applied log is dropped.
     `keep_entries`, `keep_bytes`: the most log that one group keeps for a lagging or absent peer. By default only `log_bytes_max` applies.
-    `log_bytes_max`: the limit for all logs together, even if peers need them. A tenth of the free disk space applies if that is less.
+    `log_bytes_max`: the limit for all logs together, even if peers need them. It is capped at a tenth of the free disk space.
     `small_snapshot_rows`: a snapshot with up to this many rows is installed in one batch.
     `copy_rows`: how many rows of a larger snapshot are copied per loop iteration.
     `leave_ms`: how long a removed replica's data is kept. A replica that is added back in that time continues from its log.
     `digest_window`: the number of entries between checksum comparisons. It must be the same on all nodes.
-    `processes`: how many node processes share the machine. The job cache is divided by it.
+    `processes`: how many node processes share the machine. The size of the job cache is divided by this number.
     """
 
     tick_ms: int = 50
@@ -50,7 +50,8 @@ class ReplicaSettings:
     def lease_ms(self) -> int:
         """How long a leader lease lasts, counted from the start of the heartbeat round that confirmed it.
 
-        This is the election timeout, less 10 % for clock drift, and less one tick because a voter that counts ticks may be one short.
+        This is the shortest election timeout minus two safety margins. One is 10 % for clock drift. The other is one tick, because a voter
+        measures its timeout in whole ticks and so may time out up to one tick early.
         """
         return self.election_ms - self.election_ms // 10 - self.tick_ms
 

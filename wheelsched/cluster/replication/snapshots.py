@@ -108,10 +108,12 @@ class SnapshotView:
         self._cursors = [(family, store.cursor(family)) for family in keys.STATE_FAMILIES]
 
     async def chunks(self, bytes_max: int = SENT_BYTES_MAX) -> AsyncIterator[bytes]:
-        """Yield the snapshot as encoded chunks. Call this only once: the view's cursors keep old rows alive, so it drops them as it goes.
+        """Yield the snapshot as encoded chunks.
 
-        A chunk larger than `bytes_max` is split into `ChunkPart` chunks. A release that only knows storage format 1 cannot read those, but
-        it would reject the oversized chunk too.
+        Call this only once. The view's cursors keep old row versions alive, so each cursor is released as soon as it has been read.
+
+        A chunk larger than `bytes_max` is split into `ChunkPart` chunks. A release that only knows storage format 1 cannot read those.
+        Nothing is lost by that, because it would also reject the oversized chunk.
         """
         yield _encode_chunk(self._header)
         crc = count = 0

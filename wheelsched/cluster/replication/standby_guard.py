@@ -48,7 +48,10 @@ class _StandbyCopy:
 
 @dataclass(slots=True)
 class _GuardedTerm:
-    """The guard's state for one group during one term as its leader. `commits` has recent pairs of a commit index and its time."""
+    """What `StandbyLagGuard` tracks for one group during one term in which this node leads it.
+
+    `commits`: recent (commit index, monotonic time) pairs, which tell when the log was committed up to each index.
+    """
 
     term: int
     commits: deque[tuple[int, int]] = field(default_factory=deque)
@@ -58,7 +61,11 @@ class _GuardedTerm:
 
 
 class StandbyLagGuard:
-    """Sets each replica's `works_until_ms`, the monotonic time after which it takes no write and holds no leader lease."""
+    """Stops a data group while its replicas on standby nodes lag by more than `cluster.standby_lag_max_s`, or cannot be reached.
+
+    The guard does this by setting the replica's `works_until_ms`. After that monotonic time, the replica accepts no write and holds no
+    leader lease.
+    """
 
     def __init__(self) -> None:
         self._lag_max_ms = 0
@@ -71,7 +78,10 @@ class StandbyLagGuard:
         return bool(self._lag_max_ms and self._standby)
 
     def configure(self, lag_max_ms: int, standby: Collection[int], replicas: Iterable[Replica], now_ms: int) -> None:
-        """Set the limit, which is 0 for none, and the raft ids of the nodes in the other region."""
+        """Set how far the standby replicas may lag, and apply the limit to `replicas` at once. A `lag_max_ms` of 0 means no limit.
+
+        `standby` has the raft ids of the nodes in the other region, which are normally the standby nodes.
+        """
         self._lag_max_ms, self._standby = max(lag_max_ms - IN_FLIGHT_MS, 0), frozenset(standby)
         for replica in replicas:
             self.review(replica, now_ms)

@@ -15,9 +15,11 @@ from wheelsched.model.keys import META_GROUP
 class PlacePicker:
     """Chooses the partition that this node suggests to clients for new jobs, so that jobs created together land in one group.
 
-    The suggestion moves on to another group after `JOBS_PER_PLACE` jobs. It is normally a group that this node leads (`led`, a live list),
-    so that creates need no forwarding. If the cluster has more machines than a group has replicas, it can be any group, or a client that
-    stays with one node would fill only some of the disks.
+    The suggestion moves on to another group after `JOBS_PER_PLACE` jobs. It normally rotates through the groups that this node leads, so
+    that creates need no forwarding. `led` lists those groups, and the caller keeps it up to date.
+
+    If the cluster has more machines than a group has replicas, the suggestion rotates through all groups instead. Otherwise a client that
+    stays with one node would fill the disks of only some machines.
     """
 
     JOBS_PER_PLACE = ENTRY_COMMANDS_MAX
@@ -35,7 +37,10 @@ class PlacePicker:
         self._header = b""
 
     def header_after(self, job_count: int) -> bytes:
-        """Count `job_count` new jobs, and return the `Wheelsched-Place` header line for the response to their request."""
+        """Count `job_count` new jobs, and return the `Wheelsched-Place` header line for the response to the request that created them.
+
+        The header suggests a partition for the client's next jobs.
+        """
         self._left -= job_count
         if self._left < job_count or len(self._led) != self._led_count:
             self._left, self._led_count = self.JOBS_PER_PLACE, len(self._led)
@@ -49,6 +54,9 @@ class PlacePicker:
         return groups[self._turn % len(groups)] * width + self._rng.getrandbits(10) % width
 
     def _is_on_every_machine(self, group: int) -> bool:
-        """Return whether the group has as many replicas as there are machines. The meta group has one on every node."""
+        """Return whether the group has at least as many replicas as the cluster has machines.
+
+        The machines are counted through the members of the meta group, which has a replica on every node.
+        """
         configuration = self._replicas.configuration
         return len(configuration(group).members()) * self._processes >= len(configuration(META_GROUP).members())

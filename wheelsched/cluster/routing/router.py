@@ -322,7 +322,8 @@ class LeaderRouter:
     ) -> dict[int, Result]:
         """Send an RPC to every node except those in `but`, and return the results by node id, with this node's first.
 
-        Nodes that fail or do not respond within `timeout_ms` are left out. So are standby nodes, unless `nodes` lists whom to ask.
+        Peers that are standby nodes are not asked. If `nodes` is given, it replaces the default list of nodes to ask, and may include
+        standby nodes. A node that fails or does not respond within `timeout_ms` is missing from the result.
         """
 
         async def ask(node: int) -> list[tuple[int, Result]]:
@@ -365,7 +366,9 @@ class LeaderRouter:
     async def propose(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[Reply]:
         """Propose (group, command) pairs at their leaders, and return the replies in order.
 
-        If the only command fails, raise its error. If one of several fails, its reply is a rejection and the others are unaffected.
+        If there is just one command and it fails, raise its error. If there are several, a failed command gets a rejection as its reply,
+        and the others are unaffected. The exception is a node that is the only voter of every group: there, a failure raises for all
+        commands.
         """
         replicas = self._replicas
         if replicas.groups_share_fate:
@@ -384,7 +387,10 @@ class LeaderRouter:
         return [answer.reply or _as_rejection(answer) for answer in answers]
 
     def _propose_if_all_led(self, pairs: Sequence[tuple[int, AnyCommand]]) -> ReplyBatch | None:
-        """Queue the commands if this node leads all their groups, which needs no task. Otherwise queue nothing and return None."""
+        """Queue the commands locally if this node leads all their groups, and return the batch that collects their replies.
+
+        This is a fast path that avoids creating a task. If it does not apply, queue nothing and return None.
+        """
         if not pairs or self.leader_of(pairs[0][0]) != self.own_id:
             return None
         try:
@@ -395,7 +401,10 @@ class LeaderRouter:
     async def _propose_lost_again(
         self, pairs: Sequence[tuple[int, AnyCommand]], outcomes: Sequence[Reply | Exception]
     ) -> list[CommandResult]:
-        """Return the results of commands that were proposed here, after sending those that a change of leader lost to the new leader."""
+        """Retry at the new leader each command that was lost because this node stopped leading. Return the results of all commands.
+
+        `outcomes` has each command's reply or error from the first try, which was on this node.
+        """
         answers = _as_results(outcomes)
         lost = [index for index, answer in enumerate(answers) if answer.code == NOT_LEADER]
         for index, answer in zip(lost, await self._propose_all([pairs[index] for index in lost]), strict=True):

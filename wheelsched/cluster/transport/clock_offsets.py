@@ -37,9 +37,10 @@ class _Sample:
 
 
 class ClockOffsets:
-    """The clock offsets of this node's peers. `node_count` is the size of the cluster, including this node.
+    """Estimates how far each peer's wall clock is ahead of this node's, from the timestamps in pings.
 
-    `left_out` has the peers whose clocks are measured but have no say in what the majority's time is, because they are standby nodes.
+    `node_count`: the size of the cluster, including this node.
+    `left_out`: the standby nodes. Their clocks are measured, but do not count towards the cluster's median time.
     """
 
     __slots__ = ("_samples", "left_out", "node_count")
@@ -52,7 +53,7 @@ class ClockOffsets:
 
     @property
     def clock_count(self) -> int:
-        """The number of clocks that have a say in the majority's time, including this node's."""
+        """The number of clocks that count towards the cluster's median time: this node's, and those of all peers not in `left_out`."""
         return self.node_count - len(self.left_out)
 
     def add(self, peer: int, *, sent_mono_ms: int, received_at_ms: int, answered_at_ms: int, back_mono_ms: int) -> None:
@@ -91,15 +92,18 @@ class ClockOffsets:
         return best.ahead_ms + mono_ms - wall_ms
 
     def offsets_ms(self, *, wall_ms: int, mono_ms: int) -> dict[int, int]:
-        """Return the offset of every peer that has a recent sample and is not left out, ordered by raft id."""
+        """Return how far each peer's wall clock is ahead of this node's, ordered by raft id.
+
+        Peers without a recent sample are omitted, and so are the standby nodes in `left_out`.
+        """
         found = {peer: self.offset_ms(peer, wall_ms=wall_ms, mono_ms=mono_ms) for peer in sorted(self._samples.keys() - self.left_out)}
         return {peer: offset for peer, offset in found.items() if offset is not None}
 
     def majority_offset_ms(self, *, wall_ms: int, mono_ms: int) -> int | None:
-        """Return how far the cluster's median clock is ahead of this node's, or None unless a majority of clocks is known.
+        """Return how far the cluster's median clock is ahead of this node's, or None unless a majority of the clocks has been measured.
 
-        The median includes this node's clock. More than half of the known clocks are at least that far off, so a majority of them confirms
-        the result. With an even count, the middle value nearer to this node's clock is used.
+        The median includes this node's clock. With an even number of clocks, the middle value nearer to this node's clock is used. So more
+        than half of the measured clocks always differ from this node's by at least the result.
         """
         known = sorted([0, *self.offsets_ms(wall_ms=wall_ms, mono_ms=mono_ms).values()])
         if 2 * len(known) <= self.clock_count:

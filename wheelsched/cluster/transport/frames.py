@@ -76,7 +76,7 @@ class Hello(FrameBody, frozen=True, array_like=True, gc=False):
     `settings`: the (key, value) pairs of the cluster-wide settings, in the order of the settings tree.
     `bulk`: the connection is for a snapshot.
     `proof`: proves knowledge of the shared secret. Only `WELCOME` has it.
-    `era`: the latest forced promotion that the sender took part in or joined after, or 0 if there was none.
+    `era`: the number of the latest forced promotion (a failover to the standby nodes) that the sender took part in or joined after, or 0.
     """
 
     magic: Short
@@ -108,8 +108,8 @@ class HandshakeConfirm(FrameBody, frozen=True, array_like=True, gc=False):
 class Refusal(FrameBody, frozen=True, array_like=True, gc=False):
     """Tells the peer why its handshake was rejected, just before the connection closes.
 
-    With the code "other-raft-id", `raft_id` is the id that the cluster has for the receiver's name. With the code "removed", `era` is
-    set if the cause was a forced promotion.
+    `raft_id`: with the code "other-raft-id", the id that the cluster has recorded for the rejected peer's name.
+    `era`: with the code "removed", the number of the forced promotion (a failover to the standby nodes) that excluded the peer, if any.
     """
 
     code: Short

@@ -41,9 +41,9 @@ class HandshakeIdentity:
     `cluster_id`: empty until the node joins a cluster. Until then it can exchange RPCs, but no Raft data.
     `settings`: the cluster-wide settings, from `core.settings.shared_settings`.
     `secret`: the shared secret that each side proves to the other. If it is empty, no proof is required.
-    `versions`: the lowest and highest supported protocol version. These are format numbers, from the data directory's format to the newest
-        that the node offers.
-    `era`: see `Hello`.
+    `versions`: the lowest and highest supported protocol version. Protocol versions are storage format numbers. The lowest is the data
+        directory's current format, and the highest is the newest format that the node offers.
+    `era`: the number of the latest forced promotion (a failover to the standby nodes) that this node took part in or joined after, or 0.
     """
 
     cluster_name: str
@@ -71,9 +71,10 @@ class HandshakeIdentity:
 
 @dataclass(frozen=True, slots=True)
 class PromotionFence:
-    """The nodes that a forced promotion has shut out of the cluster.
+    """The nodes that may no longer connect, because the standby nodes took over the cluster without them (a forced promotion).
 
-    `is_final`: the promotion is complete. Until then they are only rejected, because they may be all that is left if it fails.
+    `is_final`: the promotion is complete, so these nodes are told that they were removed. Until then their connections are merely rejected,
+        because they may hold the only usable data if the promotion fails.
     """
 
     excluded: Collection[int] = ()
@@ -82,9 +83,9 @@ class PromotionFence:
     def refusal(self, era: int, theirs: Hello, *, is_peer: bool) -> Refusal | None:
         """Return a refusal if a forced promotion has excluded the node that sent the hello `theirs`, or else None.
 
-        `era` is the number of this node's latest forced promotion. A current peer (`is_peer`) and a node without a cluster are never
-        refused here. A node that `excluded` does not list is refused if its era is lower: it joined the old cluster too late for the
-        standby nodes to hear of it.
+        The nodes in `excluded` are refused. So is any node whose latest promotion number is lower than this node's (`era`): such a node
+        joined the old cluster too late for the standby nodes to hear of it. A current peer (`is_peer`) and a node without a cluster are
+        never refused here.
         """
         if not theirs.cluster_id or is_peer or (theirs.raft_id not in self.excluded and theirs.era >= era):
             return None
@@ -172,11 +173,11 @@ def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
 
 
 def is_expected_by_name(newcomer: Hello, member: Hello) -> bool:
-    """Return whether `newcomer` has no cluster yet, and expects the raft id that is derived from `member`'s name.
+    """Return whether `newcomer` has no cluster yet, and expects to be talking to the raft id that is derived from `member`'s name.
 
-    If so, it has reached the node that it meant, even if that node's actual raft id differs. A newcomer can only derive ids from the names
-    in its settings, but a member that was replaced or added again has a different id. After two promotions, that can be true of every
-    member.
+    If so, the newcomer has reached the node that it meant to, even if that node's actual raft id is different. A newcomer can only derive
+    ids from the names in its settings, whereas a member that was replaced or added again has a new id. After two promotions of standby
+    nodes, every member may have a new id.
     """
     return not newcomer.cluster_id and bool(member.cluster_id) and newcomer.expects == raft_id_of(member.name)
 

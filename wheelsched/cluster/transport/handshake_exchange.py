@@ -156,7 +156,8 @@ class HandshakeExchange:
         """Check the peer's certificate and membership, and call the `admit` handler, which may wait for the disk.
 
         If a check fails or `refusal` is already set, send the refusal and raise `ConnectionEnded`. `node` is the raft id under which this
-        node knows the peer, which differs from the peer's own only as `is_expected_by_name` describes.
+        node knows the peer. It differs from the peer's actual id only if this node has no cluster yet, and so had to derive the id from the
+        peer's name.
         """
         link.hello = theirs
         if refusal is None and self._local.tls is not None:
@@ -208,7 +209,7 @@ class HandshakeExchange:
 def _check_open(connection: PeerConnection) -> None:
     """Raise `ConnectionEnded` if the connection closed during an await.
 
-    Its `on_end` callback has already run, so if it were recorded as connected, nothing would ever clear that record.
+    A closed connection must not be recorded as established. Its `on_end` callback has already run, so nothing would clear that record.
     """
     if not connection.is_open:
         raise ConnectionEnded(connection.ended_because)

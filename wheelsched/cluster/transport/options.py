@@ -41,7 +41,8 @@ class TransportCallbacks:
     `on_not_connected(node, reason)`: reports each failed connection attempt, so that bootstrap can tell who rejects this node and why.
     `admit(hello)`: returns a reason to reject the peer, or None. Both sides call it before any traffic is exchanged. This is where a node
         durably records the id of a peer's data directory, and rejects a peer whose id has changed.
-    `on_superseded(reason)`: reports that an authenticated peer was promoted without this node, which must never run again.
+    `on_superseded(reason)`: reports that, according to an authenticated peer, the standby nodes have taken over the cluster without this
+        node. This node must then never run again.
     """
 
     on_raft: OnRaft

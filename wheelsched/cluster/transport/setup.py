@@ -41,7 +41,7 @@ def make_transport(
 
     `rng`: also generates handshake nonces, so it must be unpredictable.
     `raft_id`: the id of a node that replaced another of the same name, or 0 to derive the id from the name.
-    `formats`: see `HandshakeIdentity.versions`.
+    `formats`: the lowest and highest storage format that this node supports, which the handshake offers as its protocol versions.
 
     Raise `ValueError`, naming the setting, if a file cannot be used.
     """

@@ -64,7 +64,8 @@ class OutgoingSnapshot:
     """The sending side of one snapshot transfer.
 
     `result`: resolves to whether the peer installed the snapshot. Cancelling it abandons the transfer.
-    `dial(attempt)`: backs off according to `attempt`, which counts from 0, then returns a connection, or None on failure.
+    `dial(attempt)`: connects to the peer and returns the connection, or None on failure. `attempt` counts from 0, and determines how long
+        it backs off first.
     """
 
     def __init__(
@@ -152,9 +153,10 @@ class OutgoingSnapshot:
         self._wake.set()
 
     def sweep(self, now_mono_ms: int) -> None:
-        """Fail the transfer if nothing was acknowledged for too long, or the peer has been away so long that it dropped the chunks.
+        """Fail the transfer if it has stalled.
 
-        A stalled transfer is costly: the group's log cannot be compacted, and other snapshots wait for their turn.
+        It has stalled if no chunk was acknowledged for too long, or if the peer has been disconnected for so long that it has discarded the
+        chunks it received. A stalled transfer is costly: the group's log cannot be compacted, and other snapshots wait for their turn.
         """
         if self._is_waiting or self._verdict is not None:
             return

@@ -168,9 +168,11 @@ class Transport:
             self._outbound_rpcs.fail_all(peer, "this node stops")
 
     def adopt(self, cluster_id: bytes, *, era: int = 0) -> None:
-        """Set the cluster's id and era, and close all connections, so that new handshakes announce them.
+        """Record that this node has joined the cluster `cluster_id`, and close all connections so that new handshakes announce that.
 
-        They must change together, because peers take an unknown member of an earlier era for a node of a side that was replaced.
+        `era` is the number of the cluster's latest forced promotion (a failover to the standby nodes). It must be set together with the id.
+        If this node announced the id with an older era, peers that do not know it yet would reject it as one of the nodes that the
+        promotion replaced.
         """
         self.identity = replace(self.identity, cluster_id=cluster_id, era=era)
         for connection in list(self._links):
@@ -181,7 +183,10 @@ class Transport:
         self.identity = replace(self.identity, settings=settings)
 
     def set_fence(self, era: int, fence: PromotionFence) -> None:
-        """Announce the era of the latest forced promotion in future handshakes, and reject the nodes that it has shut out."""
+        """Make future handshakes reject the nodes that a forced promotion (a failover to the standby nodes) has excluded.
+
+        `fence` lists those nodes. `era` is the promotion's number, which future handshakes announce.
+        """
         self.identity, self.fence = replace(self.identity, era=era), fence
 
     def require_format(self, format_version: int) -> None:
