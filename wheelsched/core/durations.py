@@ -23,9 +23,11 @@ _PART: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(?: *([^\W\d_]+) *|\Z)")
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration such as `2h30m` into seconds. Raise `ValueError` with a message to append to the input: "is not a duration…".
+    """Parse a duration such as `2h30m` into seconds.
 
-    A number without a unit is seconds if it stands alone or follows minutes (`1m30`). After any other unit, as in `1h30`, it is rejected.
+    A number without a unit means seconds if it stands alone or follows minutes (`1m30`). After any other unit, as in `1h30`, it is
+    rejected. Raise `ValueError` for invalid text. The message has no subject ("is not a duration…"), so that the caller can put the text in
+    front.
     """
     text = text.strip()
     parts = list(_PART.finditer(text)) if len(text) <= _LENGTH_MAX else []

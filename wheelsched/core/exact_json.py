@@ -20,7 +20,7 @@ _MARKED: Final = re.compile(f'"{_MARK}(.*?)"')
 
 
 def read(text: str | bytes) -> Any:
-    """Parse JSON. Raise `ValueError` if it is invalid, which includes `NaN`."""
+    """Parse JSON, using `Decimal` for any number that a `float` or `int` would change. Raise `ValueError` for invalid JSON or `NaN`."""
     try:
         return json.loads(text, **HOOKS)
     except RecursionError:

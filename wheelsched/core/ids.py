@@ -36,8 +36,8 @@ def new_job_id(now_ms: int, rng: Rng) -> bytes:
 class StickyJobIdGenerator:
     """A generator of job ids that puts jobs created together in the same partition, like Kafka's sticky partitioner (KIP-480).
 
-    Such jobs share one log entry when they are created, and usually when they are claimed and completed. This matters because an entry's
-    fixed overhead costs as much as ten jobs.
+    Jobs in one partition share a log entry when they are created, and usually when they are claimed and completed. That saves work, because
+    the fixed overhead of an entry costs as much as ten jobs.
     """
 
     MOST = ENTRY_COMMANDS_MAX
@@ -47,7 +47,11 @@ class StickyJobIdGenerator:
         self._left = self._partition = self._round = 0
 
     def take(self, count: int, now_ms: int, round_number: int) -> list[bytes]:
-        """Return `count` new ids. Ids with the same `round_number` share a partition, up to `MOST` of them."""
+        """Return `count` new job ids.
+
+        Consecutive calls with the same `round_number` get ids in the same partition. The generator moves to another partition when the
+        number changes, or when the current partition would get more ids than fit in one log entry (`MOST`).
+        """
         if count > (most := self.MOST):
             return [job_id for left in range(count, 0, -most) for job_id in self.take(min(left, most), now_ms, round_number)]
         if count > self._left or (count and round_number != self._round):
@@ -59,7 +63,10 @@ class StickyJobIdGenerator:
 
 
 def tenant_key_hash(tenant: str) -> hashlib.blake2b:
-    """Return a new hash object that has been fed the tenant's name, and is ready for one of its idempotency keys."""
+    """Return a new hash object for deriving a job id from one of the tenant's idempotency keys.
+
+    The tenant's name is already hashed in. The caller adds the key with `update`.
+    """
     hashing = _KEYED.copy()  # twice as fast as creating a new hash object
     # A tenant's name cannot contain NUL, so different (tenant, key) pairs never give the same bytes.
     hashing.update(f"{tenant}\0".encode())
@@ -69,8 +76,8 @@ def tenant_key_hash(tenant: str) -> hashlib.blake2b:
 def keyed_job_id(tenant: str, key: str) -> bytes:
     """Derive a job id from an idempotency key, so that a duplicate request reaches the same partition and row as the original.
 
-    The id is normally a hash of the tenant and key. A "placed" key also contains a time and a partition that the server suggested. Its id
-    is that time, 64 bits of the hash, and that partition.
+    The id is normally a hash of the tenant and key. A "placed" key is one in which the client included a time and a partition that the
+    server suggested. For such a key, the id consists of that time, 64 bits of the hash, and that partition.
     """
     hashing = tenant_key_hash(tenant)
     hashing.update(key.encode())
@@ -87,14 +94,18 @@ def keyed_call_id(tenant: str, path: str, key: str) -> bytes:
 
 
 def key_digest(tenant: str, queue: str, job_key: str) -> bytes:
-    """Return a 16-byte hash of a job key within its tenant and queue. The hash also determines the partition of all jobs with this key."""
+    """Return a 16-byte hash of a tenant, a queue and a job key (the client's name for what a job is about).
+
+    The hash also determines the partition of all jobs with this key.
+    """
     return hashlib.blake2b(f"{tenant}\0{queue}\0{job_key}".encode(), digest_size=ID_BYTES, person=b"ws-job-key").digest()
 
 
 def job_id_for_key(digest: bytes, idempotency_key: str, random_id: bytes) -> bytes:
-    """Return the id of a new job that has a job key, in the partition of that key's `digest`.
+    """Return the id for a new job that has a job key (the client's name for what the job is about).
 
-    With an idempotency key, the id is a hash of both keys. Otherwise it is `random_id` with its partition replaced.
+    `digest` is the hash of the job key, from `key_digest`, and determines the id's partition. The rest of the id is a hash of `digest` and
+    `idempotency_key`. If `idempotency_key` is empty, the rest comes from `random_id` instead.
     """
     job_id = random_id
     if idempotency_key:
@@ -109,7 +120,11 @@ def schedule_partition(tenant: str, name: str) -> int:
 
 
 def new_schedule_id(tenant: str, name: str, rng: Rng) -> bytes:
-    """Return a random id in the name's partition. A schedule recreated under the same name thus gets different occurrence ids."""
+    """Return a random id for a new schedule, in the partition that its tenant and name determine.
+
+    The job ids of a schedule's occurrences are derived from this id. Because it is random, a schedule that is deleted and recreated under
+    the same name does not reuse the old job ids.
+    """
     return _in_partition(rng.getrandbits(128), schedule_partition(tenant, name))
 
 
@@ -137,10 +152,10 @@ def moved_to_group(job_id: bytes, group: int, group_count: int) -> bytes:
 
 
 def flow_task_id(flow_id: bytes, serial: int, number: int) -> bytes:
-    """Return the id of the `number`-th job that a flow creates for its tasks. The id is in the flow's partition.
+    """Return the id of the `number`-th job that a flow (a job made of dependent tasks) creates. The id is in the flow's partition.
 
-    After a flow is purged, its idempotency key can produce the same flow id while old task jobs still exist. The flow's serial number,
-    `serial`, keeps the ids distinct.
+    The flow's serial number, `serial`, is hashed in because `flow_id` can be reused. After a flow is purged, its idempotency key can create
+    a new flow with the same id while the old flow's task jobs still exist.
     """
     digest = hashlib.blake2b(flow_id + struct.pack(">QQ", serial, number), digest_size=ID_BYTES, person=b"ws-flow-task").digest()
     return _in_partition(int.from_bytes(digest, "big"), partition_of(flow_id))
@@ -151,7 +166,10 @@ def _in_partition(number: int, partition: int) -> bytes:
 
 
 def spread_hash(job_id: bytes) -> int:
-    """Return a stable 64-bit hash of a job id, independent of its partition. It spreads jobs evenly over their start windows."""
+    """Return a stable 64-bit hash of a job id, independent of its partition.
+
+    A job with flexible timing may start anywhere in a time window. The hash spreads such jobs evenly over their windows.
+    """
     return int.from_bytes(hashlib.blake2b(job_id, digest_size=8, person=b"ws-spread").digest(), "big")
 
 
@@ -161,10 +179,12 @@ def partition_of(job_id: bytes) -> int:
 
 
 def serial_of(order: int, job_id: bytes) -> int:
-    """Return a job's serial number: `order`, a counter of job creation, in the high 54 bits, and the job's partition in the low 10.
+    """Return a job's serial number, which is unique in the cluster and sorts jobs by creation.
 
-    Serials are unique in a cluster, because a group never uses an `order` twice and a partition belongs to one group. So (fire_at, serial)
-    identifies a job's row (`model/keys.py`), and jobs due at the same instant sort by creation.
+    The high 54 bits are `order`, the value of the job creation counter. The low 10 bits are the job's partition. The result is unique
+    because a partition belongs to one group, and a group never uses an `order` twice.
+
+    A job's row is keyed by (fire_at, serial) (`model/keys.py`), so jobs due at the same instant sort by creation.
     """
     return order << 10 | partition_of(job_id)
 

@@ -27,7 +27,9 @@ def parse_instant(text: str) -> int:
     """Parse an RFC 3339 timestamp (section 5.6), which must have an offset or `Z`, into Unix milliseconds.
 
     Fractions of a millisecond are rounded up, so that a job never starts before the requested instant. A leap second counts as the
-    following second. Raise `ValueError` with a message that is worded to follow the input, as in "<text> is not…".
+    following second.
+
+    Raise `ValueError` for invalid text. The message has no subject ("is not…"), so that the caller can put the text in front.
     """
     match = _INSTANT.fullmatch(text)
     if match is None:
@@ -57,10 +59,12 @@ def parse_instant(text: str) -> int:
 
 
 def parse_timestamp(text: str, local: Callable[[int], int] | None = None) -> int:
-    """Return the Unix milliseconds of a timestamp that a person typed or another program wrote. It may be before 1970.
+    """Parse a timestamp that a person typed or another program wrote into Unix milliseconds. It may be before 1970.
 
     This accepts RFC 3339 and the other common forms of ISO 8601: no seconds, `+0530`, `+01`, or `UTC` for `Z`. A timestamp without an
-    offset needs `local`, which converts seconds on the wall clock to Unix seconds. Rounding and errors are those of `parse_instant`.
+    offset is accepted only if `local` is given. That function converts a local time, in seconds since 1970, to Unix seconds.
+
+    Fractions of a millisecond are rounded up. Raise `ValueError` for invalid text, with a message such as "is not a timestamp…".
     """
     match = _TIMESTAMP.fullmatch(text.strip())
     if match is None:
@@ -114,7 +118,10 @@ def _why_not_rfc_3339(text: str) -> str:
 
 
 def format_instant(ms: int) -> str:
-    """Format Unix milliseconds as RFC 3339 in UTC, without a fraction if it is zero. A recently formatted second is cached (0.2 us)."""
+    """Format Unix milliseconds as RFC 3339 in UTC. The fraction of a second is omitted if it is zero.
+
+    The text of recently used seconds is cached, so a call within such a second takes 0.2 us.
+    """
     return _second_text(ms // 1000) + _MILLISECONDS[ms % 1000]
 
 
@@ -130,8 +137,9 @@ def _second_text(second: int) -> str:
 def to_ms(seconds: float) -> int:
     """Convert a non-negative duration to milliseconds, rounding up.
 
-    Floating-point error, as in 0.1 + 0.2, does not round up: an excess is ignored if it is below a millionth of a millisecond, or below two
-    units in the last place. `native/batches.pyx` must compute the same result.
+    A tiny excess over a whole millisecond is taken for floating-point error and ignored, so 0.1 + 0.2 gives 300 and not 301. The tolerance
+    is a millionth of a millisecond or two units in the float's last place, whichever is larger. `native/batches.pyx` must compute the same
+    result.
     """
     exact = seconds * 1000
     return math.ceil(exact - max(1e-6, exact * 2.0**-51))

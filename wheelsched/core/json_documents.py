@@ -123,7 +123,11 @@ def _skip_space(text: str, at: int) -> int:
 
 
 def load_one_json(text: str, *, first_line: int = 1, allow_repeats: bool = False) -> Any:
-    """Parse `text` as `load_json` does, and return its one document. Raise `InputError` if it has none or several."""
+    """Parse a text that holds exactly one JSON document, and return its value.
+
+    Raise `InputError` if the text is invalid JSON, or holds no document or several. A repeated key is also an error, unless `allow_repeats`
+    is set. Line numbers in errors count from `first_line`.
+    """
     values: list[Any] = []
     for line, value in load_json(text, first_line=first_line, allow_repeats=allow_repeats):
         if values:

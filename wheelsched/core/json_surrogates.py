@@ -28,9 +28,10 @@ _HALF: Final = re.compile(rb"\\u(?:(?=[dD][89abAB][0-9a-fA-F]{2}(?!%b))|(?=[dD][
 
 
 def hide_halves(body: bytes) -> bytes:
-    """Return the JSON `body` with the backslash of each lone surrogate escape replaced, so that msgspec does not reject it.
+    """Disguise the lone surrogates (unpaired halves of UTF-16 pairs) in the JSON `body`, so that msgspec does not reject it.
 
-    The length is unchanged. This takes linear time, and runs no Python code per match.
+    The backslash of each such escape is replaced by a marker byte, so the length is unchanged. This takes linear time, and runs no Python
+    code per match.
     """
     if b"\\\\" not in body:
         return _HALF.sub(_HIDDEN + b"u", body)
@@ -39,14 +40,17 @@ def hide_halves(body: bytes) -> bytes:
 
 
 def decode_with_halves(decode: Callable[[bytes], T], body: bytes) -> T:
-    """Call a msgspec `decode` function on UTF-8 `body`, allowing lone surrogates inside `Raw` values. Its errors propagate."""
+    """Decode the UTF-8 JSON `body` with a msgspec `decode` function, tolerating lone surrogates inside `Raw` values.
+
+    A lone surrogate is an unpaired half of a UTF-16 pair, which msgspec would otherwise reject. Errors from `decode` propagate.
+    """
     return _unhide(decode(hide_halves(body)))  # type: ignore[no-any-return]
 
 
 def _unhide(value: Any) -> Any:
-    """Undo `hide_halves` in every `msgspec.Raw` within `value`, by restoring the backslashes of lone surrogate escapes.
+    """Restore the lone surrogate escapes that `hide_halves` disguised, in every `msgspec.Raw` within the decoded `value`.
 
-    Even frozen structs are changed in place, as they are not yet shared.
+    Structs are changed in place, even frozen ones. That is safe because they were just decoded, so no other code has seen them.
     """
     if isinstance(value, Raw):
         text = bytes(value)

@@ -27,23 +27,26 @@ def process_name(machine: str, number: int) -> str:
 
 
 def split_process_name(name: str) -> tuple[str, int]:
-    """Return the machine's name and the process's number. This reverses `process_name`."""
+    """Split a node id such as `n1-p2` into the machine's name and the process's number. An id without the suffix is process 1."""
     found = _LATER_PROCESS.fullmatch(name)
     return (found[1], int(found[2])) if found else (name, 1)
 
 
 def process_names(machines: Iterable[str], count: int) -> list[str]:
-    """Return the node ids of all processes of these machines, if each runs `count`."""
+    """Return the node ids of all processes on the named machines, given that each machine runs `count` processes."""
     return [process_name(machine, number) for machine in machines for number in range(1, count + 1)]
 
 
 def own_http_port(shared_port: int, number: int) -> int:
-    """Return the HTTP port that reaches only the process `number` of a machine whose processes share `shared_port`."""
+    """Return the HTTP port that belongs to one process of a machine alone.
+
+    `number` is the process's number, from 1. `shared_port` is the port on which all of the machine's processes accept requests.
+    """
     return shared_port + number
 
 
 def process_peer_address(first: str, number: int) -> str:
-    """Return a process's peer address, given that of the machine's first process."""
+    """Return the address at which other nodes reach process `number` of a machine. `first` is the address of its process 1."""
     return _with_port(first, split_address(first)[1] + number - 1)
 
 
@@ -61,7 +64,11 @@ def process_addresses(machine: NodeAddress, count: int) -> list[NodeAddress]:
 
 
 def machines_of(settings: Settings) -> tuple[NodeAddress, ...]:
-    """Return the machines of the cluster. Without `cluster.nodes` that is only this one, whose processes meet on loopback."""
+    """Return the addresses of the cluster's machines, as listed in `cluster.nodes`.
+
+    If that list is empty, return only this machine. Its processes then connect to each other over loopback, unless `node.peer_listen` is
+    set.
+    """
     if settings.cluster.nodes:
         return settings.cluster.nodes
     host, port = settings.http.host, settings.http.port
@@ -102,7 +109,10 @@ def process_errors(settings: Settings) -> Iterator[tuple[str, str]]:
 
 
 def _port_problems(settings: Settings, machines: tuple[NodeAddress, ...]) -> Iterator[str]:
-    """Yield the ports that are out of range or used twice, among the listed addresses and among those that this machine listens on."""
+    """Yield an error message for each port that the machines' processes need but that is out of range or used twice.
+
+    This checks both the addresses in `machines` and the addresses that this machine actually listens on, which may differ.
+    """
     count = settings.cluster.processes
     listening = [
         NodeAddress(id=own.id, http=_with_port(own.http, settings.http.port), peer=settings.node.peer_listen or own.peer)

@@ -39,16 +39,19 @@ def read_place(header: str | None) -> str:
 
 
 def new_key(place: str) -> str:
-    """Return a random idempotency key that the server remembers only briefly, for retrying one request.
+    """Return a random idempotency key for retrying one request. The server remembers such a key only briefly.
 
-    `place`, from a `Wheelsched-Place` response header, goes into the key and chooses the job's partition. If `place` is empty, the key is
-    an ordinary one that every release accepts.
+    `place` is the value of a `Wheelsched-Place` response header. It becomes part of the key, and tells the server in which partition to
+    store the job. If `place` is empty, return an ordinary key, which servers of every release accept.
     """
     return f"{RETRY_KEY_PREFIX}{place} {os.urandom(_RANDOM_BYTES).hex()}" if place else RETRY_KEY_PREFIX + os.urandom(16).hex()
 
 
 def new_keys(place: str, count: int) -> list[str]:
-    """Return `count` keys as `new_key` makes them, at a fraction of the cost per key. No key needs escaping in JSON."""
+    """Return `count` random idempotency keys, much faster than calling `new_key` for each. No key needs escaping in JSON.
+
+    `place` is empty, or the value of a `Wheelsched-Place` response header, which chooses the jobs' partition.
+    """
     if count <= 0:
         return []
     prefix, size = (f"{RETRY_KEY_PREFIX}{place} ", _RANDOM_BYTES) if place else (RETRY_KEY_PREFIX, 16)

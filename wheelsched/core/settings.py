@@ -32,7 +32,7 @@ Network = Annotated[str, Meta(pattern=r"^[0-9A-Fa-f.:]+/[0-9]{1,3}$")]
 
 @dataclass(frozen=True, slots=True)
 class SettingProblem:
-    """One thing wrong. `where` is `FILE:LINE`, `environment` or `command line`."""
+    """One error in the settings. `where` says where the faulty value was set: `FILE:LINE`, `environment` or `command line`."""
 
     where: str
     message: str
@@ -350,7 +350,7 @@ def peer_listener(settings: Settings) -> str:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split an `Address` into host and port, removing the brackets of an IPv6 address."""
+    """Split `host:port` into host and port, removing the brackets of an IPv6 address."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 

@@ -1,8 +1,8 @@
 """Read files that people write, however their editor or shell saved them.
 
 `decode` turns bytes into text. It never fails on a byte that is not UTF-8, because such a byte is harmless in a comment. The byte
-becomes a lone surrogate instead, and the caller passes the parts that it uses to `check_encoding`. `core/json_documents.py` parses JSON and
-YAML from that text.
+becomes a lone surrogate instead, and the caller passes the parts that it uses to `check_encoding`. `core/json_documents.py` and
+`core/yaml_documents.py` parse that text.
 """
 
 from __future__ import annotations
@@ -68,7 +68,10 @@ def read_bytes(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MA
 
 
 def read_text(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MAX) -> str:
-    """Return the text of a file or stream; see `read_bytes` and `decode`."""
+    """Read a file or stream in UTF-8, UTF-16 or UTF-32, and return its text with LF line ends and no byte order marks.
+
+    Raise `OSError` if it cannot be read. Raise `InputError` if it is too large, or is damaged UTF-16 or UTF-32.
+    """
     return decode(read_bytes(source, bytes_max=bytes_max))
 
 
@@ -91,9 +94,9 @@ def decode(data: bytes) -> str:
 
 
 def normalise(text: str) -> str:
-    """Return the text with LF line ends and without byte order marks, including those that `cat` leaves between files.
+    """Convert line ends to LF and remove byte order marks, including those that `cat` leaves between concatenated files.
 
-    A lone CR ends a line only if the text has no LF. Otherwise it may be data, so it is left to the caller.
+    A CR that is not followed by LF counts as a line end only if the text has no LF at all. Otherwise it may be data, so it is kept.
     """
     if "\r" in text:
         text = "\n".join(line.rstrip("\r") for line in text.split("\n")) if "\n" in text else text.replace("\r", "\n")

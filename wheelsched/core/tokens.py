@@ -22,7 +22,8 @@ def new_token() -> str:
 def secret_of(content: bytes) -> bytes:
     """Return the secret in a file's `content`, without surrounding whitespace.
 
-    Printable ASCII that was saved with a byte order mark is returned as plain ASCII. Other content, such as random bytes, is not decoded.
+    Some editors save text with a byte order mark, or as UTF-16. If the content starts with such a mark and decodes to printable ASCII,
+    return that ASCII. Any other content, such as random bytes, is not decoded.
     """
     with suppress(InputError):
         text = decode(content).strip()
@@ -32,9 +33,9 @@ def secret_of(content: bytes) -> bytes:
 
 
 def tokens_of(content: bytes) -> tuple[str, ...]:
-    """Return the tokens of a file in order, ignoring blank lines, comments and the space around a token.
+    """Return the API tokens in a token file, which has one per line. Blank lines, comments and surrounding whitespace are ignored.
 
-    Raise `ValueError` if there is no token, or a line that is not one. The message never shows a token.
+    Raise `ValueError` if the file has no token, or if any other line is not a valid token. The message never shows a token.
     """
     tokens = []
     for number, line in enumerate(decode(content).split("\n"), 1):

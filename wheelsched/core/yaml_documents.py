@@ -153,7 +153,7 @@ def _syntax_error(error: Exception, text: str) -> InputError:
 
 @dataclass(slots=True)
 class _Subtree:
-    """A node, with its size and height once aliases are expanded."""
+    """A YAML node, with the number of nodes and the nesting depth that it would have if all aliases in it were expanded."""
 
     node: yaml.Node
     anchor: str | None

@@ -37,13 +37,15 @@ class Translation:
 
 
 def translate(text: str, *, seconds: SecondsField | None = None) -> Translation:
-    """Rewrite a schedule from another cron dialect in our syntax.
+    """Translate a schedule from another cron dialect into our syntax.
 
     This handles a `TZ=` prefix, `@every`, a seconds field of 0, `?`, ranges that wrap around, and croniter's `L5` (the last Friday).
-    Anything that has no exact equivalent is left as it is, for `parse` to reject.
+    Anything that has no exact equivalent is left unchanged, so that the cron parser rejects it later.
 
-    `seconds` is where the source's dialect has its optional seconds field. A year of `*` may follow as a seventh field. Raise
-    `InvalidSchedule` for a bad `@every` or nonzero seconds.
+    `seconds` says whether the dialect puts its optional seconds field first or last, and is None if it has no such field. If it has one, a
+    seventh field for the year is accepted too, provided that it is `*` or `?`.
+
+    Raise `InvalidSchedule` if `@every` is invalid or the seconds field is not 0.
     """
     zone, rest = split_zone(text)
     if every := _EVERY.fullmatch(rest):
@@ -184,7 +186,10 @@ def _layouts(parts: list[str]) -> Iterator[tuple[str, str, list[str], str, str]]
 
 
 def _from_sunday_1(fields: list[str]) -> list[str]:
-    """Replace weekday numbers that count from Sunday = 1 with names. A number out of range makes the field invalid."""
+    """Return the five cron fields with weekday numbers replaced by names, for a dialect in which Sunday is 1.
+
+    A number that is out of range becomes `!`, so that parsing fails later.
+    """
     names = {str(number): name for number, name in enumerate(_WEEKDAYS, 1)}
     return [*fields[:4], _WEEKDAY_NUMBER.sub(lambda found: names.get(found[0], "!"), fields[4])]
 

@@ -82,7 +82,7 @@ def parse(text: str, *, name: str | None = None) -> CronExpression:
 
 
 def _replacement(text: str, name: str | None) -> str | None:
-    """Return what to write instead of another dialect's expression, if there is an exact equivalent."""
+    """Translate an expression from another cron dialect, to suggest in an error message. Return None if it has no exact equivalent."""
     try:
         found = translate(text)
         if found.cron is None:
@@ -156,7 +156,10 @@ def _expand_macro(tokens: list[tuple[str, int]]) -> str:
 
 
 def _check_count(tokens: list[tuple[str, int]]) -> None:
-    """Raise unless there are exactly five fields. Other crontab syntax is recognised, so that the error can say what to do with it."""
+    """Raise `InvalidSchedule` unless the expression's `tokens`, given as (text, column), are exactly five fields.
+
+    Quotes, a variable assignment or a comment copied from a crontab each get a specific message that says what to do.
+    """
     first, column = tokens[0]
     if first[0] in "'\"`":
         fault("the expression begins with a quote; remove the quotes", column)

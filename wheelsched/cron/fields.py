@@ -66,9 +66,11 @@ class DayRuleKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DayRule:
-    """A day that depends on the month, such as its last Friday.
+    """A cron item that selects a different day in each month, such as the last Friday.
 
-    `number` is the n in `L-n` and `nW`, or the weekday w in `wL` and `w#k`. `nth` is the k in `w#k`, the month's k-th such weekday.
+    `number` is the count of days in `L-3` (three days before the last), the day in `15W` (the weekday nearest the 15th), or the weekday in
+    `5L` (the last Friday) and `5#2` (the second Friday).
+    `nth` is the number after the `#`.
     """
 
     rule: DayRuleKind

@@ -49,7 +49,10 @@ def next_after(expression: CronExpression, zone: Zone, after_ms: int) -> int | N
 
 
 def last_before(expression: CronExpression, zone: Zone, before_ms: int) -> int | None:
-    """Return the last run strictly before `before_ms`, or None if there was none since 1970. The cost is that of `next_after`."""
+    """Return the last run strictly before `before_ms`, or None if there was none since 1970.
+
+    This takes well under a millisecond, or a few milliseconds to prove that there was no run.
+    """
     until_s = -(-before_ms // 1000) - 1
     if until_s < 0:
         return None
@@ -102,8 +105,8 @@ def between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) ->
 def nominal_reading(expression: CronExpression, zone: Zone, at_ms: int) -> str:
     """Return the local time that the run at `at_ms` was scheduled for, such as `2026-03-08 02:30`, even if DST skipped that time.
 
-    If several skipped times were merged into one run, return the first, unless the actual local time matches too. For example,
-    `0 2,3 * * *` is reported as 03:00 on the day that skips 02:00.
+    Matching times that DST skips are merged into one run right after the jump. For such a run, return the first skipped time. But if the
+    run's actual local time also matches the expression, return that instead: `0 2,3 * * *` gives 03:00 on the day that skips 02:00.
     """
     jumped = jumped_reading(expression, zone, at_ms)
     return text_of((at_ms // 1000 + zone.offset_s(at_ms // 1000)) // 60 if jumped is None else jumped)
@@ -124,9 +127,10 @@ def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | 
 
 
 def reading_beyond(zone: Zone, at_s: int) -> int:
-    """Return the earliest local time, in minutes since 1970, that the zone's clock has not yet shown or jumped past at `at_s`.
+    """Return the first local minute that the zone's clock has not yet reached at the Unix second `at_s`, in minutes since 1970.
 
-    A fixed-time schedule, which runs once for each matching local time, searches for its next run from there.
+    A minute counts as reached if DST skipped it, or if the clock showed it before being set back. A schedule that runs once for each
+    matching local time starts the search for its next run at this minute.
     """
     index = bisect_right(zone.starts_s, at_s) - 1
     # Skip every reading that the clock has shown or jumped past. During a repeated hour, that is the whole hour.

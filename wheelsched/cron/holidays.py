@@ -38,9 +38,10 @@ def day_of(at_ms: int, zone: Zone | None) -> int:
 
 
 def spans_of(day: int, zone: Zone | None) -> Iterator[tuple[int, int]]:
-    """Yield the ranges [from_ms, to_ms) during which the local date in `zone` is `day`, one for each UTC offset on that day.
+    """Yield the ranges [from_ms, to_ms) during which the local date in `zone` is `day`, given in days since 1970-01-01.
 
-    They need not be adjacent, because a clock may be set back across midnight. A day that the zone skipped has none.
+    There is one range for each UTC offset in use on that day. The ranges may have gaps between them, because a clock can be set back across
+    midnight. Nothing is yielded if the zone skipped the whole day.
     """
     earliest_ms, latest_ms = (day - 1) * DAY_MS, (day + 2) * DAY_MS
     changes = [] if zone is None else [change.at_ms for change in zone.transitions(earliest_ms, latest_ms)]

@@ -49,7 +49,7 @@ def next_reading(expression: CronExpression, reading: int) -> int:
 def previous_reading(expression: CronExpression, reading: int) -> int:
     """Return the last matching local time at or before `reading`. Both are in minutes since 1970-01-01 00:00 local.
 
-    The cost is that of `next_reading`.
+    This takes 12 steps per year searched, for at most `YEARS_MAX` years.
     """
     day, minute_of_day = divmod(reading, DAY_MINUTES)
     today = date.fromordinal(day + EPOCH_ORDINAL)
@@ -71,9 +71,10 @@ def previous_reading(expression: CronExpression, reading: int) -> int:
 
 
 def count_readings(expression: CronExpression, low: int, high: int) -> int:
-    """Count the matching local times in [low, high), given in minutes since 1970. If `high` is below `low`, the count is negative.
+    """Count the matching local times in [low, high), given in minutes since 1970. The cost is linear in the years covered.
 
-    Counts of adjacent ranges therefore add up even if the clock was set back between them. The cost is linear in the years covered.
+    If `high` is below `low`, as after the clock is set back, the count is negative. That way, the counts from a to b and from b to c always
+    add up to the count from a to c.
     """
     low_day, low_minute = divmod(low, DAY_MINUTES)
     high_day, high_minute = divmod(high, DAY_MINUTES)
@@ -112,7 +113,7 @@ def _locate_day(expression: CronExpression, day: int) -> tuple[int, int, int]:
 def _days_in_years(expression: CronExpression, first: int, end: int) -> int:
     """Count the matching dates in the years [first, end).
 
-    Years with the same length and first weekday are identical, so only 14 are computed.
+    Years with the same length and first weekday have the same count. There are only 14 such kinds of year, and each is computed once.
     """
     known: dict[int, int] = {}
     total = 0

@@ -19,7 +19,10 @@ _JITTER_PERSON = b"ws-cron-jitter"  # changing this would move the runs of exist
 
 
 def jitter_of(name: str, jitter_ms: int) -> int:
-    """Return the delay, in [0, `jitter_ms`), of every run of the named schedule. It never changes, and is 0 if `jitter_ms` is 0."""
+    """Return a schedule's jitter: the delay, in [0, `jitter_ms`), that is added to each of its runs.
+
+    The delay is a hash of the schedule's name, so it is the same for every run. It is 0 if `jitter_ms` is 0.
+    """
     assert jitter_ms >= 0
     if jitter_ms == 0:
         return 0
@@ -96,9 +99,9 @@ class Timing:
         return -1 if at_ms is None or at_ms < self._first_ms() else at_ms
 
     def stretch_from(self, at_ms: int) -> int:
-        """Return the time of the occurrence before the run at `at_ms`, even if that is before `start_at_ms`.
+        """Return the start of the data interval of the run at `at_ms`: the period whose data the run is meant to process.
 
-        This is the start of the run's data interval: the period whose data the run is meant to process.
+        That period starts at the schedule's previous occurrence, even if that is before the schedule's own start, `start_at_ms`.
         """
         at_ms = self._match_before(at_ms)
         while self.skip_days and at_ms and (span := self._skipped_span(at_ms)) is not None:

@@ -22,7 +22,11 @@ Change = tuple[int, int]  # (instant, offset from then on)
 
 @dataclass(frozen=True, slots=True)
 class ZoneFile:
-    """A parsed TZif file. `first_offset_s` applies before the first of `changes`, and `rule` applies after the last."""
+    """A parsed TZif time zone file.
+
+    `changes` lists the changes of UTC offset. `first_offset_s` is the offset before the first change. `rule` gives the yearly DST changes
+    after the last one, and is None if the offset stays fixed.
+    """
 
     first_offset_s: int
     changes: tuple[Change, ...]
@@ -60,7 +64,10 @@ class DstTransitionDate:
 
 @dataclass(frozen=True, slots=True)
 class FooterRule:
-    """The rule for the start and end of DST in every year. A zone without DST has None instead."""
+    """The yearly rule for when DST starts and ends, from the footer of a TZif file. It applies after the file's last listed transition.
+
+    A zone without DST has no such rule.
+    """
 
     standard_s: int
     daylight_s: int
@@ -102,9 +109,9 @@ _FOOTER = re.compile(rf"{_NAME}({_TIME})(?:{_NAME}({_TIME})?,([^,/]+)(?:/({_TIME
 
 
 def parse_footer(footer: str) -> FooterRule | None:
-    """Parse the rule that applies after the last listed transition.
+    """Parse the footer of a TZif file: the yearly DST rule that applies after the last listed transition.
 
-    Return None for a fixed offset, and raise `ValueError` if it is invalid.
+    Return None if the zone has a fixed offset from then on. Raise `ValueError` if the footer is invalid.
     """
     if not footer:
         return None

@@ -49,11 +49,14 @@ class Transition:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Zone:
-    """The UTC offsets of one time zone, as parallel tuples with one item per segment of constant offset.
+    """The UTC offsets of one time zone over time.
 
-    `offsets_s[i]`, in seconds east of UTC, applies from the Unix second `starts_s[i]` until `ends_s[i]`.
-    `shown_s[i]` is the highest local time (in seconds, exclusive) shown before `ends_s[i]`. It never decreases, even when the clock is set
-    back. So a local time is first shown, or skipped, in the first segment whose `shown_s` exceeds it.
+    Time is divided into segments of constant offset, and each tuple has one item per segment. Segment i lasts from the Unix second
+    `starts_s[i]` until `ends_s[i]`, and its offset is `offsets_s[i]` seconds east of UTC.
+
+    `shown_s[i]` is the high-water mark of the local clock at the end of segment i, in local seconds since 1970 (exclusive). It never
+    decreases, even when the clock is set back. The clock therefore first reaches or skips a local time in the first segment whose `shown_s`
+    exceeds that time.
     """
 
     name: str
@@ -170,10 +173,10 @@ def build_zone(name: str, data: bytes) -> Zone:
 
 
 def changed_zones(old: ZoneData, new: ZoneData, names: Iterable[str]) -> list[str]:
-    """Return the zones in `names`, in order, whose files differ between `old` and `new`.
+    """Return the zones in `names`, in order, whose files differ between the databases `old` and `new`.
 
-    A zone that only one version knows counts as changed. So does one that `old` never loaded before its files were replaced: the old
-    contents are unknown, and recomputing a schedule is harmless.
+    A zone that exists in only one database counts as changed. A zone also counts as changed if its old file was overwritten before `old`
+    loaded it. It cannot be compared then, and recomputing its schedules needlessly is harmless.
     """
     if old.fingerprint() == new.fingerprint():
         return []
@@ -245,7 +248,7 @@ def _meant_zone(name: str, names: frozenset[str]) -> str | None:
 
 
 def _is_one_slip(typed: str, known: str) -> bool:
-    """Return whether one character was added, left out, replaced, or swapped with its neighbour."""
+    """Return whether `typed` is `known` with one typo: a character added, left out, replaced, or swapped with its neighbour."""
     same = next((at for at, (one, other) in enumerate(zip(typed, known, strict=False)) if one != other), min(len(typed), len(known)))
     typed, known = typed[same:], known[same:]
     return typed[1:] in (known, known[1:]) or typed == known[1:] or typed[1::-1] + typed[2:] == known

@@ -15,7 +15,7 @@ _READS_MAX: Final = 16
 
 
 class BlobUnavailable(Exception):
-    """The node could not supply the blob. This does not count as a failure of the receiver."""
+    """The node could not supply the blob (large payload) that a callback sends. The callback's receiver is not blamed for this failure."""
 
 
 class BlobSource:
@@ -43,7 +43,11 @@ class BlobSource:
 
 
 class BlobBody(aiohttp.Payload):
-    """An aiohttp request body that streams a blob. `read` is `BlobSource.read` with the tenant and reference bound."""
+    """An aiohttp request body that streams a blob (a large payload) of `size` bytes.
+
+    `read` fetches the blob, and passes each piece to the function that it is given. It is `BlobSource.read` with the first two arguments
+    bound.
+    """
 
     def __init__(self, read: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[int]], size: int) -> None:
         super().__init__(read)

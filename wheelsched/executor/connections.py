@@ -31,7 +31,7 @@ _HANDLER_NAMES: Final = ("set_response_params", "should_close", "abort", "_buffe
 
 
 class _BoundedHandler(ResponseHandler):
-    """A connection on which a receiver cannot exhaust the executor's memory.
+    """An aiohttp protocol handler that limits what one connection buffers, so that a receiver cannot exhaust the executor's memory.
 
     By itself, aiohttp buffers 128 headers of the maximum size and any number of unsolicited responses, even on an idle connection.
     """
@@ -64,7 +64,10 @@ class _BoundedHandler(ResponseHandler):
 
 
 class BoundedConnector(aiohttp.TCPConnector):
-    """A connector that keeps about `open_max` connections open at most. It raises `RuntimeError` if aiohttp lacks a name that it needs."""
+    """An aiohttp connector that limits open connections, including idle ones, to roughly `open_max`.
+
+    It relies on private attributes of aiohttp. The constructor raises `RuntimeError` if the installed version lacks any of them.
+    """
 
     def __init__(self, open_max: int, **options: Any) -> None:
         super().__init__(**options)

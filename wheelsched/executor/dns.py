@@ -52,7 +52,10 @@ class DnsResolver:
         self._known: OrderedDict[tuple[str, str], tuple[float, Addresses]] = OrderedDict()
 
     async def addresses(self, tenant: str, host: str) -> Addresses:
-        """Return a host's addresses, or raise `OSError`. Tenants do not share lookups, so one never waits in another's queue."""
+        """Return a host's IP addresses, or raise `OSError`.
+
+        Each tenant has its own lookups, even for the same host, so a tenant never waits behind another tenant's slow lookups.
+        """
         key = (tenant, host)
         fresh_until_s, found = self._known.get(key, (0.0, ()))
         if fresh_until_s > asyncio.get_running_loop().time():

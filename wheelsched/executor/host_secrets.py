@@ -83,9 +83,10 @@ class HostSecretStore:
 
 
 def _read(folder: Path, before: HostSecrets) -> HostSecrets:
-    """Read a host's directory.
+    """Load one host's secret header values and TLS certificates from `folder`.
 
-    If the certificates are unchanged, reuse the TLS context of `before`, because connections are pooled by context.
+    `before` is the result of the previous load. If the certificates are unchanged, its TLS context is reused. Connections are pooled by
+    context, so a new context could not use the existing ones.
     """
     try:
         names = [path.name for path in folder.iterdir()]
@@ -107,9 +108,10 @@ def _read(folder: Path, before: HostSecrets) -> HostSecrets:
 
 
 def _unusable(folder: Path, error: OSError | ValueError) -> HostSecrets:
-    """Return secrets that fail every request, for a host whose files cannot be read (for example, when file descriptors run out).
+    """Log that a host's files cannot be read or used, and return a `HostSecrets` that makes every request to the host fail.
 
-    Falling back to the system's CAs would be unsafe for a host that has its own. The path appears in the log, but not in the job's error.
+    This happens, for example, when file descriptors run out. The host may have its own CA, so falling back to the system's CAs would be
+    unsafe. The path appears in the log, but not in the job's error.
     """
     log.error("host_files_unusable", folder=str(folder), error=str(error))
     why = error.strerror if isinstance(error, OSError) else error
@@ -118,7 +120,7 @@ def _unusable(folder: Path, error: OSError | ValueError) -> HostSecrets:
 
 @cache
 def system_tls() -> ssl.SSLContext:
-    """Return the TLS context for hosts without files of their own."""
+    """Return the default TLS context, which trusts the system's CAs. It is used for hosts that have no certificates configured."""
     return _new_context(None)
 
 

@@ -69,9 +69,9 @@ class CallReport(Completion, frozen=True):
     has_timed_out: bool = False
 
     def body(self) -> dict[str, Any]:
-        """Return the completion as plain values.
+        """Return the report's fields as a dict of plain values, to be encoded as JSON for the node.
 
-        The base class encodes each value separately, which costs a tenth of a callback's CPU time.
+        This overrides the base class, which encodes each value separately. That would take a tenth of a callback's CPU time.
         """
         fields = {name: value for name, value in asdict(self).items() if value is not None}
         if fields.pop("has_timed_out"):

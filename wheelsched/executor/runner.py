@@ -130,8 +130,8 @@ class Executor:
     def _lease_s(job: ClaimedCallback) -> float:
         """Return the seconds left on a newly claimed job's lease, erring on the short side.
 
-        The result is kept between `LEASE_S_MIN` and the default lease length, because the node's clock may be virtual and so differ from
-        this process's.
+        The expiry time comes from the node's clock, which may be virtual and far from this process's clock. The result is therefore clamped
+        between `LEASE_S_MIN` and the default lease length.
         """
         left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
@@ -176,10 +176,10 @@ class Executor:
         return [InvalidRequest("the executor could not send the report")] * len(completions)
 
     def is_held(self, token: str) -> bool:
-        """Tell the SDK's `Reporter` whether the lease of `token` is certainly still held. The executor always answers False.
+        """Return False, meaning that the executor cannot be sure that it still holds the lease of `token`.
 
-        The reporter, which sends outcomes to the node, therefore stops retrying an unacknowledged report after a while. The lease then
-        expires by itself.
+        The SDK's `Reporter`, which sends outcomes to the node, calls this to decide whether to keep retrying an unacknowledged report.
+        False makes it give up after a while, and the lease then expires by itself.
         """
         return False
 

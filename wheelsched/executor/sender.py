@@ -206,7 +206,11 @@ class CallbackSender:
         return BlobBody(read, size)
 
     def _headers(self, job: OutgoingCall, host: HostSecrets | None, now_s: float) -> CIMultiDict[str]:
-        """Build the request's headers. `host` has the secrets that may be sent, and is None if the connection is not encrypted."""
+        """Build the HTTP headers of a callback or sink request.
+
+        `host` supplies the values of secret headers. It is None if the connection is not encrypted, and a secret header then raises
+        `SecretMissing`.
+        """
         headers = CIMultiDict({"User-Agent": self._agent})
         if job.target.method not in METHODS_WITHOUT_BODY:
             headers["Content-Type"] = _default_content_type(job)
@@ -269,9 +273,10 @@ class _NotRetried(Exception):
 
 
 async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Stop aiohttp from repeating an idempotent request after a disconnect.
+    """Run a request as aiohttp middleware, and wrap any connection error so that aiohttp does not retry the request.
 
-    It does so even on a new connection, which would call a receiver twice in one attempt.
+    aiohttp normally repeats an idempotent request after a disconnect, even if the connection was new. That would call a receiver twice in
+    one attempt.
     """
     try:
         return await handler(request)

@@ -23,7 +23,10 @@ _RETRY_S: Final = 0.5
 
 
 async def send_batches(client: AsyncClient, caller: CallbackSender) -> None:
-    """Fetch batches from the node, send them and report the results, until cancelled."""
+    """Deliver events to sinks (URLs that subscribe to them) until cancelled.
+
+    Fetch batches of events from the node, send each batch to its sink, and report the result to the node.
+    """
 
     async def send(number: int, raw: msgspec.Raw) -> None:
         report = _report(number, INTERNAL_ERROR)

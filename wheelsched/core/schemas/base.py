@@ -60,7 +60,10 @@ TimeoutS = Annotated[float, Meta(ge=limits.TIMEOUT_S_MIN, le=limits.TIMEOUT_S_MA
 
 
 def batch_item(model_name: str) -> Meta:
-    """Name the model of a batch's items, for the OpenAPI document. Items are decoded one by one, so that an invalid one fails alone."""
+    """Return an annotation that tells the OpenAPI document which model the items of a batch have.
+
+    The items themselves are declared as raw JSON and decoded one by one, so that an invalid item does not fail the whole batch.
+    """
     return Meta(extra_json_schema={"$ref": f"#/components/schemas/{model_name}"})
 
 

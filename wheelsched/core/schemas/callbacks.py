@@ -77,7 +77,7 @@ class StoredTarget(msgspec.Struct, frozen=True, gc=False):
 
 
 class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that the executor needs to send one signed request, for either a sink's batch or a callback."""
+    """Everything that the executor needs to send one signed HTTP request: a job's callback, or a batch of events for a sink."""
 
     tenant: str
     target: StoredTarget
@@ -99,14 +99,18 @@ def decode_target(row: bytes) -> StoredTarget:
 
 
 def has_body(row: bytes) -> bool:
-    """Return whether a job's stored target, which may be empty, has a text body."""
+    """Return whether a job's HTTP target sets `body`, a text to send instead of the payload.
+
+    `row` is the target as it is stored. It is empty for a job without an HTTP target.
+    """
     return bool(row) and decode_target(row).body is not UNSET
 
 
 def check_payload_allowed(row: bytes, payload: bytes | None) -> None:
-    """Raise `InvalidRequest` if a payload is given for a stored target with a text body. An empty payload stands for a `payload_ref`.
+    """Raise `InvalidRequest` if a job is given a payload although its HTTP target has a `body`, which would be sent instead.
 
-    Null is accepted, because it is what such a job shows as its payload.
+    `row` is the target as it is stored. `payload` is None if none was given, and empty if a `payload_ref` was given. A payload of JSON
+    `null` is accepted, because the API reports `null` as the payload of a job whose target has a body.
     """
     if payload not in (None, b"null") and has_body(row):
         field = "payload" if payload else "payload_ref"
@@ -136,14 +140,14 @@ def origin_of(url: str) -> Origin:
 
 
 def host_of(text: str) -> str:
-    """Normalise a bare host name or address as `Origin.host` does. Raise `ValueError` with the reason if it is invalid."""
+    """Return a bare host name or IP address in lower case, without IPv6 brackets. Raise `ValueError` with the reason if it is invalid."""
     if _HOST.match(text) is None:
         raise ValueError("is not a host name; omit the scheme, port and path, like api.example.com")
     return origin_of(f"http://[{text.strip('[]')}]/" if ":" in text else f"http://{text}/").host
 
 
 def _fault_of(url: str) -> str:
-    """Explain why a URL does not match `_URL`."""
+    """Return an error message that explains why a callback URL is malformed."""
     scheme, separator, rest = url.partition("://")
     if not separator or scheme.lower() not in _PORTS:
         return "is not an absolute URL; it must start with http:// or https://"
@@ -230,8 +234,9 @@ class SigningRotation(Model, kw_only=True):
 
 
 class TargetInfo(ResponseModel, kw_only=True):
-    """A callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs that are
-    waiting for it."""
+    """The health of a callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs
+    that are waiting for this target.
+    """
 
     target: str
     state: TargetStateName

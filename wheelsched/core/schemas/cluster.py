@@ -51,7 +51,7 @@ class GroupTransfer(Model, kw_only=True):
 
 
 class PromotionRequest(Model, kw_only=True):
-    """How to promote the standby nodes. `without` and `hold` need `force`."""
+    """A request to make the standby nodes the active ones. `without` and `hold` are allowed only together with `force`."""
 
     force: Annotated[bool, Meta(description="Take over without the active side, and lose what has not arrived from it.")] | UnsetType = (
         UNSET
@@ -70,7 +70,9 @@ class PromotedGroup(msgspec.Struct, kw_only=True):
 
 
 class PromotionInfo(msgspec.Struct, kw_only=True):
-    """The result of a promotion. `groups` is empty for a planned one, which loses nothing."""
+    """The result of promoting the standby nodes. After a forced promotion, `groups` says up to what time each group's data is complete.
+    After a planned promotion it is empty, because nothing is lost.
+    """
 
     era: int
     held: Annotated[bool, Meta(description="Whether the cluster is on hold. Repeating a finished promotion does not set the hold.")]
@@ -78,9 +80,15 @@ class PromotionInfo(msgspec.Struct, kw_only=True):
 
 
 class ClusterMember(msgspec.Struct, kw_only=True):
-    """A node of the cluster. `leaves` means that it is removed once it has no replicas, and `lost` that it is permanently gone. `leads` and
-    `holds` count groups, excluding the meta group. `clock_offset_s` is how far its clock is ahead of the responding node's. `ready` and
-    `reasons` come from its `/readyz`. A replaced node's `id` ends in its generation, such as `n3/1`."""
+    """A node of the cluster.
+
+    - `id` ends in a generation number if the node was replaced, as in `n3/1`.
+    - `leads` and `holds` count the groups that the node leads and has replicas of, excluding the meta group.
+    - `leaves` is true if the node will be removed once it has no replicas.
+    - `lost` is true if the node is permanently gone.
+    - `clock_offset_s` is how far the node's clock is ahead of the responding node's.
+    - `ready` and `reasons` come from the node's `/readyz`.
+    """
 
     id: str
     state: Literal["joining", "active", "draining", "removed"]
@@ -142,7 +150,7 @@ class ClusterGroup(msgspec.Struct, kw_only=True):
 
 
 class ClusterInfo(msgspec.Struct, kw_only=True):
-    """`version` counts the changes of members and groups."""
+    """The state of the cluster, with its nodes and groups. `version` counts the changes to its members and groups."""
 
     name: str
     id: str
@@ -177,8 +185,9 @@ class BackupRequest(Model, kw_only=True):
 
 
 class BackupInfo(msgspec.Struct, kw_only=True):
-    """A backup. `groups` includes the meta group, and `error` says why it failed. `id` is stored in the manifest and identifies clusters
-    restored from it."""
+    """A backup and its progress. `groups` counts the groups to back up, including the meta group. `error` says why the backup failed, if it
+    did. `id` is stored in the backup's manifest, and identifies the clusters that are restored from this backup.
+    """
 
     id: str
     path: str
@@ -197,6 +206,6 @@ class BackupList(msgspec.Struct, kw_only=True):
 
 
 class HoldReleased(msgspec.Struct, kw_only=True):
-    """The result of a release. `was_held` is false if the cluster was not on hold."""
+    """The result of releasing the cluster's hold, which keeps jobs from starting. `was_held` is false if the cluster was not on hold."""
 
     was_held: bool

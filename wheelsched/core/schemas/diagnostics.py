@@ -38,7 +38,7 @@ class WorkerPage(ResponseModel, kw_only=True):
 
 
 class JobMatches(ResponseModel, kw_only=True):
-    """The result of a search for jobs. `is_exact` is false if jobs other than these may have the job key too."""
+    """The result of a search for jobs. `is_exact` is false if a search by job key was cut short, so that more jobs may have the key."""
 
     jobs: list[Job]
     is_exact: bool
@@ -65,8 +65,10 @@ class LatenessByTiming(ResponseModel):
 
 
 class HistoryInfo(ResponseModel):
-    """The last hour, with one value per step, or null if unknown. `ready` and `running` count jobs. The other series count the attempts
-    started, the attempts failed and the jobs that died in each step."""
+    """Job statistics for the last hour, as time series with one value per `step_s` seconds. An unknown value is null. `ready` and `running`
+    count the jobs in those states. `started` and `failed` count the attempts that started and failed in each step, and `dead` counts the
+    jobs that died in it.
+    """
 
     from_: Instant = msgspec.field(name="from")
     step_s: int
@@ -114,7 +116,9 @@ class DeadLetterGroup(ResponseModel, kw_only=True):
 
 
 class DeadLetterSummary(ResponseModel, kw_only=True):
-    """Dead letters grouped by error. `jobs` is the total of all groups, and `is_exact` is false if there are more."""
+    """Dead letters grouped by error. `jobs` is the total of all groups. `is_exact` is false if there are more dead letters than the summary
+    covers.
+    """
 
     groups: list[DeadLetterGroup]
     jobs: int
@@ -122,7 +126,9 @@ class DeadLetterSummary(ResponseModel, kw_only=True):
 
 
 class BulkFilter(Model, kw_only=True):
-    """Set at least one field. `status` defaults to those that the action applies to. `from` (inclusive) and `to` bound `fire_at`."""
+    """Selects the jobs for a bulk action. Set at least one field. `status` defaults to the statuses that the action applies to. `from`
+    (inclusive) and `to` limit the jobs' `fire_at`.
+    """
 
     queue: Name | UnsetType = UNSET
     status: Annotated[list[StatusName], Meta(min_length=1)] | UnsetType = UNSET
@@ -165,7 +171,9 @@ class BulkRedrive(BulkRequest, kw_only=True):
 
 
 class BulkResult(ResponseModel, kw_only=True):
-    """The counts for this request only. `refused` maps error codes to numbers of jobs."""
+    """The result of a bulk action. The counts cover only this request, not earlier pages. `refused` counts the jobs that could not be
+    changed, by error code.
+    """
 
     matched: int
     is_exact: bool

@@ -35,7 +35,9 @@ class JobEventData(ResponseModel, kw_only=True):
 
 
 class TroubleEventData(ResponseModel, kw_only=True):
-    """A queue problem. `until` is null when it begins. The event for its end has the same `since`."""
+    """The data of an event that reports the start or the end of a problem with a queue. Both events have the same `since`. `until` is null
+    in the event for the start.
+    """
 
     queue: Name
     code: str
@@ -73,7 +75,9 @@ class EventPage(ResponseModel, kw_only=True):
 
 
 class SinkPut(Model, kw_only=True):
-    """A sink's settings. If `types` or `queues` is omitted or null, it does not filter."""
+    """The settings of a sink, which is a URL that receives events. `types` and `queues` filter the events. Omit a filter, or set it to
+    null, to allow all values.
+    """
 
     url: TargetUrl
     types: Annotated[list[EventTypeName], Meta(min_length=1, max_length=limits.FILTER_NAMES_MAX)] | UnsetType | None = UNSET

@@ -38,7 +38,10 @@ class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
-    """The fields of `CallbackInfo` that the executor reads. Timestamps stay strings, because they are copied into headers."""
+    """A claimed callback job as the executor decodes it, with only the fields that it needs.
+
+    The node sends the fuller `CallbackInfo`. Timestamps stay strings, because they are copied into request headers.
+    """
 
     job_id: str
     queue: str
@@ -69,7 +72,10 @@ class CallbackClaim(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
-    """The outcome of one callback attempt. `http_status` is repeated inside `result` or `error`, which is what the node stores."""
+    """The outcome of one callback attempt, as the executor reports it to the node.
+
+    The node stores only `result` or `error`, so those contain a copy of `http_status`.
+    """
 
     token: str
     outcome: Literal["succeeded", "retryable_failure", "fatal_failure", "timed_out"]
@@ -99,7 +105,10 @@ class CallbackHeartbeats(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class BatchReport(msgspec.Struct, forbid_unknown_fields=True):
-    """The result of sending batch `number` to a sink. `error` is empty after a 2xx response, and a missing value is 0."""
+    """The result of sending one batch of events to a sink, as the executor reports it to the node.
+
+    `number` identifies the batch. `error` is empty after a 2xx response. `http_status` and `retry_after_s` are 0 if there was none.
+    """
 
     number: int
     error: str

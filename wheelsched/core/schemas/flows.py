@@ -34,7 +34,10 @@ class FlowTask(JobContent, kw_only=True):
 
 
 class FlowTasks(Model, kw_only=True):
-    """A job's `tasks`, which are decoded one by one: msgspec does not say in which member of a mapping it found a fault."""
+    """The `tasks` of a flow by name, each still as raw JSON.
+
+    The tasks are decoded one by one so that an error can name its task. msgspec does not say which value of a mapping is invalid.
+    """
 
     tasks: Annotated[dict[str, Raw], Meta(min_length=1, max_length=FLOW_TASKS_MAX)]
 

@@ -100,7 +100,7 @@ PayloadRef = Annotated[str, Meta(description="A blob uploaded within the last 24
 
 
 class JobContent(Model, kw_only=True):
-    """What a job and a task of a flow have alike."""
+    """The fields that a job and a flow's task have in common."""
 
     timing: Timing | UnsetType = UNSET
     priority: PriorityName | UnsetType = UNSET
@@ -142,7 +142,7 @@ TasksJson = Annotated[
 
 
 class JobTemplate(JobContent, kw_only=True):
-    """The fields of a job, without a time."""
+    """The definition of a job, without the time at which it runs."""
 
     queue: Name
     tasks: TasksJson | UnsetType = UNSET
@@ -204,7 +204,7 @@ NominalReading = Annotated[str, Meta(description="The intended local time, if a 
 
 
 class IntervalInfo(ResponseModel, kw_only=True):
-    """The time range that a run covers, from the previous occurrence to its own."""
+    """The time range that a scheduled run covers: from the schedule's previous occurrence to the occurrence of this run."""
 
     from_: Instant = msgspec.field(name="from")
     to: Instant

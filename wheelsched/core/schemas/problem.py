@@ -38,7 +38,10 @@ class Problem(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc=False
 
 
 def problem_of(error: WheelschedError, request_id: str) -> Problem:
-    """Return the response body for an error. `errors` is set only if specific fields are at fault, and `quota` if one was exceeded."""
+    """Return the response body for an error.
+
+    Its `errors` field is set only if specific request fields are invalid. Its `quota` field is set only if a quota was exceeded.
+    """
     faults = [FaultInfo(pointer=_printable(fault["pointer"]), detail=_printable(fault["detail"])) for fault in error.errors]
     return Problem(
         type=_TYPE + error.code,
@@ -77,7 +80,10 @@ def invalid(pointer: str, detail: str) -> InvalidRequest:
 
 @contextmanager
 def inside(pointer: str, words: str = "") -> Iterator[None]:
-    """Prefix `pointer` to the field pointers of any error raised in the block, and `words` to its message."""
+    """Make API errors raised in the `with` block refer to a nested part of the request, such as one item of a batch.
+
+    `pointer` is the JSON pointer of that part, and is put before each of the error's field pointers. `words` is put before its message.
+    """
     try:
         yield
     except WheelschedError as error:
@@ -95,7 +101,7 @@ def refuse(faults: Sequence[Fault]) -> InvalidRequest:
 
 
 class Refused(Protocol):
-    """A reply that can be a rejection, in which case `refusal` holds the error code."""
+    """A reply to a command that may have been rejected. If it was, `refusal` holds the error code and `detail` the message."""
 
     @property
     def refusal(self) -> str: ...
@@ -105,7 +111,7 @@ class Refused(Protocol):
 
 
 def refusal(reply: Refused) -> WheelschedError:
-    """Return the exception that corresponds to a rejected reply."""
+    """Return the API error to raise for a command that was rejected, based on the error code and message in its `reply`."""
     if pointer := getattr(reply, "pointer", ""):
         return invalid(pointer, reply.detail)
     return BY_CODE.get(reply.refusal, WheelschedError)(reply.detail or reply.refusal)

@@ -24,7 +24,7 @@ StartingDeadlineS = Annotated[
 
 
 class MissedRuns(Model, kw_only=True):
-    """What to do with occurrences that were due while nothing could fire."""
+    """What to do with occurrences that could not be fired when they were due, for example during an outage."""
 
     policy: Annotated[MissedPolicy, Meta(extra_json_schema={"default": "run_latest"})] | UnsetType = UNSET
     starting_deadline_s: StartingDeadlineS | UnsetType | None = UNSET
@@ -37,7 +37,7 @@ SkipDates = Annotated[
 
 
 class _ScheduleFields(Model, kw_only=True):
-    """What a schedule has beside its name and template. `null` is the default."""
+    """The fields of a schedule other than its name and job template. Setting a field to `null` selects its default."""
 
     cron: (
         Annotated[
@@ -186,7 +186,9 @@ class MissedRunsInfo(ResponseModel, kw_only=True):
 
 
 class JobTemplateInfo(ResponseModel, kw_only=True):
-    """A job template, in a form that can be sent back. A flow has `tasks` instead of `target`, `retry` and `timeout_s`."""
+    """A schedule's job template, in a form that is also valid in a request. The template of a flow has `tasks` instead of `target`, `retry`
+    and `timeout_s`.
+    """
 
     queue: str
     timing: Timing
@@ -301,7 +303,9 @@ class QueueDue(ResponseModel, kw_only=True):
 
 
 class MinuteDue(ResponseModel, kw_only=True):
-    """The jobs due in the minute that starts at `at`. With `top`, `other_jobs` sums the queues that are not listed."""
+    """The jobs due in the minute that starts at `at`. If the request's `top` parameter limits the list of queues, `other_jobs` counts the
+    jobs of the queues that are not listed.
+    """
 
     at: Instant
     jobs: int

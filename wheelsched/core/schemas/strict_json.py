@@ -80,7 +80,11 @@ def _decoder(kind: type[T]) -> msgspec.json.Decoder[T]:
 
 
 def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> T:
-    """Decode like `decode`, but leave the UTF-8 and depth checks to the caller. Fields named in `opaque` may contain duplicate keys."""
+    """Decode and validate part of a request body as `kind`. Raise `InvalidRequest` if it is invalid.
+
+    The caller must check that the body is UTF-8 and is not nested too deeply. Duplicate keys are rejected, except inside the fields named
+    in `opaque`, which hold the client's own JSON.
+    """
     if _has_too_many_values(body):
         raise PayloadTooLarge(f"this part of the request has {len(body)} bytes, but the limit is {REQUEST_BYTES_MAX}; send less")
     decoder: msgspec.json.Decoder[T] = _decoder(kind)
@@ -100,10 +104,13 @@ def decode_part(kind: type[T], body: bytes, opaque: frozenset[str] = OPAQUE) -> 
 
 
 def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
-    """Decode a large body whose one field in `opaque` is a list of `Raw` items. Raise `PayloadTooLarge` at the first item too many.
+    """Decode the body of a batch request as `kind`, leaving its items as `Raw` JSON.
 
-    Time and memory do not depend on how many values the body holds: it is only split into fields and items, and the fields around the items
-    are then decoded as a small body of their own.
+    `opaque` must name the field that holds the items. Raise `PayloadTooLarge` as soon as the decoder finds more items than a batch may
+    have.
+
+    Time and memory do not depend on how many JSON values the body holds, because it is only split into fields and items. The remaining
+    fields are then decoded as a small body of their own.
     """
     field = next(name for name in kind.__struct_fields__ if name in opaque)
     decoder = _decoder(_outline_of(kind, field))
@@ -132,7 +139,10 @@ def decode_batch(kind: type[T], body: bytes, opaque: frozenset[str]) -> T:
 
 @cache
 def _outline_of(kind: type[Struct], field: str) -> type[Struct]:
-    """Return a model with the fields of `kind` left as `Raw`, and `field` as an array of at most `BATCH_ITEMS_MAX` items."""
+    """Return a model that splits the body of a batch into its fields and items without decoding them.
+
+    The model has the fields of `kind`, each as `Raw` JSON. `field` holds the items, and accepts at most `BATCH_ITEMS_MAX` of them.
+    """
     # msgspec checks the length of a list only at its end, but stops at once at an item that an array-like struct has no field for.
     slots = [(f"item_{place}", Raw, Raw()) for place in range(BATCH_ITEMS_MAX)]
     items = msgspec.defstruct("Items", slots, array_like=True, forbid_unknown_fields=True)
@@ -141,7 +151,10 @@ def _outline_of(kind: type[Struct], field: str) -> type[Struct]:
 
 
 def _validation_error(error: msgspec.ValidationError, body: bytes, kind: type[Struct], field: str) -> InvalidRequest | PayloadTooLarge:
-    """Return the error to raise for a body that does not fit its model. `field` names the items of a batch, if the model is an outline."""
+    """Convert msgspec's validation error into the API error to raise.
+
+    For a batch, `field` names the list of items, and too many items give `PayloadTooLarge`. For any other body, `field` is empty.
+    """
     if not (field and str(error).startswith(f"Expected `array` of at most length {BATCH_ITEMS_MAX}")):
         return refuse([explain(str(error), body, kind)])
     detail = f"{field} has more than {BATCH_ITEMS_MAX} items; send several batches"
@@ -151,7 +164,10 @@ def _validation_error(error: msgspec.ValidationError, body: bytes, kind: type[St
 def _decode_with_halves(
     kind: type[Struct], decoder: msgspec.json.Decoder[T], body: bytes, error: msgspec.DecodeError, field: str = ""
 ) -> T:
-    """Retry a failed decode, allowing lone surrogates in the client's own values. Names and labels must still be valid Unicode."""
+    """Decode a body that msgspec rejected with `error` again, this time tolerating lone surrogates (halves of UTF-16 pairs).
+
+    They are allowed only in the client's own JSON, such as a payload. Names and labels must still be valid Unicode.
+    """
     if b"\\u" not in body:
         raise _malformed(error, body) from None
     try:
@@ -170,9 +186,10 @@ _COLON_ESCAPED: Final = re.compile(rb"\\u003[aA]")
 
 
 def _colons(value: Any) -> int:
-    """Count the colons that the JSON of a decoded model has if no field was dropped and no colon was escaped.
+    """Return the number of colons that the JSON of the decoded `value` should contain.
 
-    This relies on every omitted field being `UNSET`, so no request model may have another default.
+    A body with more colons probably has a duplicate field, which decoding dropped. The count assumes that no colon in a string was escaped.
+    It also assumes that every omitted field is `UNSET`, so request models must not have any other default.
     """
     kind = type(value)
     if isinstance(value, str):
@@ -381,7 +398,10 @@ def shown(value: object) -> str:
 
 
 def _unknown_field_remedy(model: type[Struct], document: Any, steps: Sequence[str]) -> str:
-    """Say what to do about the unknown field at `steps`, suggesting the most similar field that is allowed in its place."""
+    """Return advice on an unknown field in a request, such as the most similar field that is allowed in its place.
+
+    `steps` is the path from the root of `document` to that field.
+    """
     *parents, name = steps
     if "job_template" in parents and name in _JOB_ONLY_FIELDS:
         return _JOB_ONLY_FIELDS[name]
@@ -401,7 +421,11 @@ def _type_of(model: type[Struct]) -> inspect.Type:
 
 
 def _field_names(kind: inspect.Type, value: Any, steps: Sequence[str]) -> set[str]:
-    """Return the fields allowed in the object at `steps` below `value`. In a tagged union, only the variant that was sent counts."""
+    """Return the field names that are allowed in a nested object of a request.
+
+    `value` is parsed JSON of the type `kind`, and `steps` is the path from there to the object. In a tagged union, only the variant that
+    was sent counts.
+    """
     members = value if isinstance(value, dict) else {}
     match kind:
         case inspect.Metadata():

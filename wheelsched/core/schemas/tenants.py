@@ -22,7 +22,9 @@ ExpiresAt = Annotated[
 
 
 class TokenCreate(Model, kw_only=True):
-    """A new token. `tenant` defaults to the request's tenant. A cluster token can set it to null to create another cluster token."""
+    """A new API token. `tenant` defaults to the request's tenant. Set it to null to create a cluster token, which belongs to no tenant.
+    Only a caller with a cluster token may do that.
+    """
 
     name: Name
     scopes: Annotated[list[ScopeName], Meta(min_length=1, max_length=5, extra_json_schema={"uniqueItems": True})]
@@ -43,7 +45,7 @@ class TokenCreate(Model, kw_only=True):
 
 
 class TokenRotate(Model, kw_only=True):
-    """Options for a rotation. Without `expires_at`, the new token gets the same lifetime as the old one."""
+    """Options for replacing a token with a new one. Without `expires_at`, the new token gets the same lifetime as the old one."""
 
     overlap_s: (
         Annotated[

@@ -55,7 +55,10 @@ class _Dag:
 
 
 def read_airflow(text: str, settings: ImportSettings) -> Plan:
-    """Return the plan of all DAGs in a DAG file or in JSON documents. Raise `InvalidRequest` if the text is neither."""
+    """Convert the Airflow DAGs in `text` into a plan of schedules to import.
+
+    The text is a Python DAG file or a JSON export. Raise `InvalidRequest` if it is neither.
+    """
     collector = PlanBuilder("airflow", settings)
     export = _without_log_lines(normalise(text))
     if export is None:
@@ -329,9 +332,10 @@ def _add(collector: PlanBuilder, dag: _Dag) -> None:
 
 
 def _agreeing(collector: PlanBuilder, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
-    """Return the schedule, aligned with `run_ms`, the next run that Airflow's export reports.
+    """Make a schedule agree with `run_ms`, the time of the next run according to Airflow's export, and return the schedule.
 
-    An interval gets its anchor moved to `run_ms` if necessary. For a cron expression, raise `Rejected` unless it runs at `run_ms`.
+    An interval schedule gets its anchor moved to `run_ms` if necessary. A cron schedule cannot be adjusted, so raise `Rejected` unless it
+    already runs at `run_ms`.
     """
     timing = timing_of(replace(schedule, start_at_ms=None, end_at_ms=None), collector.settings.zones, anchor_ms=run_ms)
     if schedule.cron is None:

@@ -76,9 +76,10 @@ def _is_airflows(name: str) -> bool:
 
 
 class _DagReader(ModuleReader):
-    """A `ModuleReader` that recognises Airflow's DAGs.
+    """Reads a Python module without running it, and collects the Airflow DAGs that the module creates.
 
-    `dags` pairs each DAG with the value that stands for it in the module. `called` has the `@dag` functions that were called.
+    `dags` pairs each DAG with the placeholder that represents the DAG object in the module's variables. `called` has the `@dag` functions
+    that the module calls.
     """
 
     def __init__(self) -> None:

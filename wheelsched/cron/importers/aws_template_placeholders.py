@@ -28,11 +28,11 @@ _FREE_FORM_KEYS: Final = ("Environment", "environment", "Tags", "tags", "Metadat
 
 @dataclass(frozen=True, slots=True)
 class Unresolved:
-    """A placeholder for a template value that cannot be determined from the file, such as a deployment parameter.
+    """A placeholder for a value in an AWS template that cannot be determined from the file, such as a deployment parameter.
 
-    `cause` says why, worded to follow the property's name: "depends on the parameter Stage, ...".
-    `remedy` is set if the file itself is wrong. Otherwise the user can get the value by exporting the deployed schedules.
-    `pattern` is what is known of a string, with `GAP` for each unknown part.
+    `cause` says why. In an error message it follows the property's name, as in "depends on the parameter Stage, ...".
+    `remedy` says how to fix the file, if the file is wrong. If it is empty, the user is advised to export the deployed schedules instead.
+    `pattern` is the value as a partly known string, with the marker `GAP` in place of each unknown part.
     `resource` is the resource's name, if the value is the ARN of a resource.
     """
 
@@ -147,7 +147,11 @@ def require_value(value: Any, path: str, export: str) -> Any:
 
 
 def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True) -> Any:
-    """Return the value, or raise `Rejected` if any part of it is unresolved or ambiguous."""
+    """Return a template value after checking that it and everything nested in it is known.
+
+    Raise `Rejected` if any part is `Unresolved`, or is an unquoted number that YAML parsers read in different ways. Unquoted dates are
+    rejected too if `allow_dates` is false. `path` names the value in the message, and `export` is advice on how to get its deployed value.
+    """
     for one in walk(value):
         is_ambiguous = isinstance(one, AmbiguousNumber) or (isinstance(one, UnquotedDate) and not allow_dates)
         require_value(_ambiguous(one) if is_ambiguous else one, path, export)
@@ -155,14 +159,17 @@ def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True)
 
 
 def require_object(value: Any, path: str, export: str) -> TypedFieldReader:
-    """Return a mapping as a `TypedFieldReader`, which is empty for None. Raise `Rejected` if the value is unresolved or not a mapping."""
+    """Wrap a mapping from a template in a `TypedFieldReader`. None counts as an empty mapping.
+
+    Raise `Rejected` if the value cannot be determined from the file, or is not a mapping.
+    """
     if not isinstance(require_value(value, path, export), dict | None):
         raise Rejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
     return TypedFieldReader({} if value is None else value)
 
 
 def check_members(item: TypedFieldReader, *known: str) -> None:
-    """Raise `Rejected` for a member that is not `known`, since ignoring a misspelt one would change the schedule."""
+    """Raise `Rejected` if the object has a property that is not in `known`. It may be a typo, and ignoring it would change the schedule."""
     for name in item.others(*known):
         spellings = {one.lower(): one for one in known}
         close = difflib.get_close_matches(name[:60].lower(), spellings, 1, 0.8)
@@ -174,7 +181,8 @@ def check_members(item: TypedFieldReader, *known: str) -> None:
 
 
 def mentions_schedule(value: Any) -> bool:
-    """Return whether a value holds what looks like a schedule, apart from free-form data such as environment variables."""
+    """Return whether anything nested in a template value looks like a schedule. Free-form data, such as environment variables, is ignored.
+    """
     pending = [value]
     for one in pending:
         if isinstance(one, dict):

@@ -89,9 +89,9 @@ class _Entry:
 
 
 def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
-    """Plan the import of a beat schedule.
+    """Convert the Celery beat configuration in `text` into a plan of schedules to import.
 
-    The text is JSON if it begins with `{` or `[`, and otherwise Python. Raise `InvalidRequest` if it cannot be parsed.
+    The text is read as JSON if it begins with `{` or `[`, and otherwise as Python. Raise `InvalidRequest` if it cannot be parsed.
     """
     collector = PlanBuilder("celery-beat", settings)
     if text.lstrip("\ufeff \t\r\n")[:1] in ("{", "["):
@@ -447,9 +447,10 @@ def translate(fields: Mapping[str, Any]) -> str:
 
 
 def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
-    """Format a set of values as a cron field. If `source`, the field as written for Celery, is `*/step`, return it unchanged.
+    """Format a set of values as a cron field, keeping the form `*/step` if the user wrote it that way.
 
-    A minute or hour that begins with `*` makes the schedule follow elapsed time across DST, which a list of values would not.
+    `source` is the field as it was written for Celery. The form matters at DST changes: if the minute or hour begins with `*`, the schedule
+    follows elapsed time. With a list of the same values, it would follow the local clock.
     """
     if values == kind.everything:
         return "*"
@@ -483,7 +484,8 @@ def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
 def _starred(kind: FieldKind, values: frozenset[int]) -> str:
     """Format a set of values as a cron field that begins with `*`. The set must include the field's lowest value.
 
-    If a day field begins with `*`, a date must match both day fields, as it must in Celery.
+    Celery runs on dates that match both the day of month and the day of week. Cron does so only if one of those fields begins with `*`, and
+    otherwise accepts a match of either.
     """
     step = next(iter(sorted(values - {kind.low})), kind.high + 1) - kind.low
     if len(values) > 2 and values == frozenset(range(kind.low, kind.high + 1, step)):

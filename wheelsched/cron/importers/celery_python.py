@@ -139,10 +139,10 @@ class _CeleryReader(ModuleReader):
         return [one for key in table if key.upper() in ("CELERY", "CELERY_CONFIG") for one in self._tables(table, key)]
 
     def _tables(self, table: DictValue, key: str) -> list[DictValue]:
-        """Return `[table[key]]` if that value is a dict or namespace, which could hold Celery settings, and otherwise an empty list.
+        """Return the variable or item `table[key]` as a candidate for the Celery configuration, in a list of at most one item.
 
-        The value may also be `Unknown` (only running the code would tell) and possibly contain a beat schedule. The list then has a
-        stand-in dict whose schedule is unknown.
+        A dict or namespace is returned as it is. A value that is only known at run time, but may contain a beat schedule, is represented by
+        a stand-in dict whose schedule is `Unknown`. Any other value gives an empty list.
         """
         value = table[key]
         if isinstance(value, Unknown) and any(isinstance(one, DictValue) and _schedule_keys(one) for one in value.aliases):
@@ -152,9 +152,10 @@ class _CeleryReader(ModuleReader):
         return [value] if isinstance(value, DictValue) else []
 
     def is_entry_point(self, function: Function) -> bool:
-        """Return whether the function is an application factory: it calls `Celery(...)` or `Flask(...)`, and no Celery app exists yet.
+        """Return whether a function is the application factory, and so can be assumed to run although the module does not call it.
 
-        Such a function is assumed to run, because there would be no app otherwise.
+        That is the case if the function calls `Celery(...)` or `Flask(...)` and the module has not created a Celery app yet. Without the
+        function, there would be no app.
         """
         calls = (node for node in ast.walk(function.node) if isinstance(node, ast.Call))
         return not self.app_lines and any(source_of(call.func).rpartition(".")[2] in ("Celery", "Flask") for call in calls)

@@ -82,7 +82,10 @@ class CelerySettings:
             collector.note(self.places["beat_scheduler"], "beat_scheduler keeps entries in a database, which may have more", remedy)
 
     def zone(self, collector: PlanBuilder) -> str:
-        """Return the time zone of `crontab` entries. Raise `Rejected` if it is computed and `--zone` is not given."""
+        """Return the name of the time zone in which Celery evaluates `crontab` entries.
+
+        If the setting's value cannot be determined from the file, use the `--zone` option, or raise `Rejected` if that was not given.
+        """
         name = "timezone" if self.values.get("timezone") else "TIME_ZONE"
         value = self.values.get(name) or None
         if isinstance(value, ZoneName | str):

@@ -41,10 +41,10 @@ def is_cloudformation(document: Mapping[str, Any]) -> bool:
 
 
 def read_cloudformation(collector: PlanBuilder, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
-    """Add every scheduled resource of a template to `collector`, as schedules, as a problem or as a skipped entry.
+    """Find the scheduled resources of a CloudFormation template, and add them to the import plan in `collector`.
 
-    `line` is where the template starts. `export`, if given, replaces the default advice on how to get values that are only known at deploy
-    time.
+    Each resource is recorded as schedules, as a problem or as skipped. `line` is where the template starts. If a value is only known at
+    deploy time, the error advises the user how to get it. `export`, if given, replaces that advice.
     """
     evaluator = TemplateEvaluator(template)
     transforms = template.get("Transform") or []
@@ -66,7 +66,7 @@ def read_cloudformation(collector: PlanBuilder, template: Mapping[str, Any], lin
 
 
 class _Resource:
-    """Read one resource of a template."""
+    """A reader for one resource of a CloudFormation template, which adds the resource's schedules to the import plan."""
 
     def __init__(self, collector: PlanBuilder, evaluator: TemplateEvaluator, logical_id: str, line: int, export: str) -> None:
         self._collector = collector

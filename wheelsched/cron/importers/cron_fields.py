@@ -69,9 +69,10 @@ def items_of(kind: FieldKind, text: str, dialect: str) -> list[Item]:
 
 
 def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
-    """Rewrite `?`, ranges that wrap around, and `L5` (the last Friday) in one field in our syntax, and return the field.
+    """Translate one field from another cron dialect into our syntax, and return it.
 
-    Notes on the changes are appended to `warnings`. Weekday numbers must already count from Sunday = 0.
+    This rewrites `?`, ranges that wrap around, and `L5` (the last Friday). Notes on the changes are appended to `warnings`. Weekday numbers
+    must already count from Sunday = 0.
     """
     text, changes = translate_field(grammar.FIELDS[FIELDS.index(kind)], text)
     warnings += changes
@@ -79,7 +80,7 @@ def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
 
 
 def check_plain(kind: FieldKind, item: Item) -> None:
-    """Reject syntax that plain cron lacks: our extensions (H, L, W, #) and those of other crons."""
+    """Raise `Rejected` if an item of a cron field uses an extension to standard cron: ours (H, L, W, #) or another dialect's."""
     values = [item.first] if item.last is None else [item.first, item.last]
     for value in values:
         if value.isdecimal() or (value == "*" and item.last is None):

@@ -67,10 +67,10 @@ class _ParserState:
 
 
 def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = None, path: str | None = None) -> Plan:
-    """Plan the import of a crontab.
+    """Convert the entries of a crontab into a plan of schedules to import.
 
-    `system` says whether entries have a user column. If it is None, the format is inferred from the text and the absolute `path`, and the
-    plan gets a note if that is ambiguous.
+    `system` says whether the entries have a user column, as in `/etc/crontab`. If it is None, this is guessed from the text and from the
+    file's absolute `path`. The plan gets a note if the guess is uncertain.
     """
     collector = PlanBuilder("crontab", settings)
     lines = [line.strip() for line in normalise(text).split("\n")]
@@ -307,10 +307,12 @@ def _user_and_command(reading: _ParserState, rest: str, line: str) -> tuple[str 
 
 
 def split_percent(text: str) -> tuple[str, str | None]:
-    """Split a crontab command into the command and its stdin. The first unescaped `%` separates them, and later ones are newlines.
+    """Split the text after a crontab entry's time into the command and its standard input, which is None if there is none.
 
-    `\\%` is a literal percent sign. In the command, two backslashes before a `%` escape each other, so the `%` still ends it
-    (`do_command.c` in all crons). In stdin, the second backslash escapes the `%`.
+    The first unescaped `%` ends the command, and each later one is a newline in the input. `\\%` is a literal percent sign.
+
+    Two backslashes before a `%` are read as all crons read them (`do_command.c`). In the command, they escape each other, so the `%` ends
+    the command. In the input, the second backslash escapes the `%`.
     """
     match = _COMMAND.match(text)
     assert match is not None
@@ -322,10 +324,11 @@ def split_percent(text: str) -> tuple[str, str | None]:
 
 
 def first_of(name: str) -> str | None:
-    """Return a schedule name without the `-2`, `-3`, ... that a command gets if it is repeated in a crontab, or None for other names.
+    """Strip the suffix `-2`, `-3`, ... from the name of an imported schedule. Return None if the name has no such suffix.
 
-    If one repeat is removed from the crontab, the next import renumbers the rest. The existing schedule with the highest number is then
-    left over, and duplicates one of the others. This function helps to recognise it.
+    The importer adds these suffixes when a command appears several times in a crontab. If the user removes one of those lines, the next
+    import renumbers the rest. The schedule with the highest number is then a leftover duplicate, which the stripped name helps to
+    recognise.
     """
     match = _NUMBERED.fullmatch(name)
     return None if match is None else match["first"]

@@ -28,10 +28,10 @@ _SHOWN_MAX, _LISTED_MAX = 3, 100  # how many instants a warning shows, and how m
 
 @dataclass(frozen=True, slots=True)
 class DstRules:
-    """How a scheduler handles DST transitions.
+    """A pair of rules for runs whose local time DST skips or repeats.
 
-    `jumped` says when a skipped local time runs: never, later by the length of the gap, or at the gap's end.
-    `repeated` says which occurrences of a repeated local time run.
+    `jumped` says when a run at a skipped time happens: never, later by the length of the gap, or at the gap's end.
+    `repeated` says whether a run at a repeated time happens the first time, the second time or both.
     """
 
     jumped: Literal["never", "later", "at_the_end"]
@@ -40,9 +40,10 @@ class DstRules:
 
 @dataclass(frozen=True, slots=True)
 class DstBehaviour:
-    """How one scheduler treats the local times that DST skips or repeats.
+    """A model of another scheduler, such as Airflow, with which to predict its runs around DST changes.
 
-    `by_croniter` is true if that scheduler uses the croniter library to decide which local times match an expression.
+    `rules` say how it treats the local times that DST skips or repeats. `by_croniter` is true if the croniter library is used to decide
+    which local times match an expression.
     """
 
     name: str
@@ -89,7 +90,11 @@ class Divergence:
 
 @lru_cache(maxsize=256)
 def divergence(dialect: DstBehaviour, source: str, ours: Timing, zones: ZoneData, now_ms: int) -> Divergence | None:
-    """Compare the old scheduler's expression `source` with its translation. Return None if they agree or croniter cannot parse it."""
+    """Find the instants in the coming year at which only one of the old scheduler and wheelsched would run a schedule.
+
+    `dialect` describes the old scheduler, `source` is its cron expression, and `ours` is the translated schedule. Return None if there are
+    no such instants, or if the comparison needs croniter and croniter cannot parse `source`.
+    """
     expression, zone = ours.expression, ours.zone
     assert expression is not None and zone is not None
     from_ms, to_ms = max(now_ms + 1, ours.start_at_ms), min(now_ms + YEAR_MS, ours.end_at_ms)

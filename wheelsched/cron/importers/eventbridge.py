@@ -31,7 +31,11 @@ _PROGRAMS: Final = (
 
 
 def read_eventbridge(text: str, settings: ImportSettings) -> Plan:
-    """Return the plan for all documents in a text. Raise `InvalidRequest` if it is neither JSON nor YAML."""
+    """Convert the EventBridge rules and schedules in `text` into a plan of schedules to import.
+
+    The text is AWS CLI output, a CloudFormation or SAM template, or a Serverless Framework file. Raise `InvalidRequest` if it is neither
+    JSON nor YAML.
+    """
     collector = PlanBuilder("eventbridge", settings)
     with whole_file():
         documents = _documents(normalise(text))

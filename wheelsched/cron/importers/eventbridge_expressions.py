@@ -28,7 +28,10 @@ _YEAR: Final = FieldKind("year", _YEARS[0], _YEARS[-1], {})
 
 @dataclass(frozen=True, slots=True)
 class ExpressionTiming:
-    """A translated expression: `cron` or `every_s`, and the start and end that its year field implies."""
+    """An EventBridge schedule expression, translated into either `cron` or `every_s`.
+
+    Our cron has no year field, so the expression's years become the bounds `start_ms` and `end_ms`.
+    """
 
     cron: str | None = None
     every_s: int | None = None
@@ -37,7 +40,10 @@ class ExpressionTiming:
 
 
 def read_expression(expression: str, zone: Zone, warnings: list[str]) -> ExpressionTiming:
-    """Return when an expression runs. Raise `Rejected` if it is invalid, runs only once, or has no exact equivalent."""
+    """Translate an EventBridge `cron(...)` or `rate(...)` expression into our cron expression or interval.
+
+    Raise `Rejected` if the expression is invalid, runs only once, or has no exact equivalent.
+    """
     if len(expression) > _LENGTH_MAX:
         raise Rejected(f"the expression has {len(expression)} characters, and EventBridge allows {_LENGTH_MAX}", REWRITE)
     if foreign := re.search(r"[^\0-\x7f]", expression):
@@ -128,7 +134,7 @@ def _item(kind: FieldKind, item: Item, warnings: list[str]) -> str:
 
 
 def _number(kind: FieldKind, text: str, item: Item) -> int:
-    """Convert a value to our numbering. In EventBridge, Sunday is 1."""
+    """Parse a number or name in an EventBridge cron field. Weekdays are converted from its numbering (Sunday = 1) to ours (Sunday = 0)."""
     if text.upper() in kind.names:
         return kind.names[text.upper()]
     shift = 1 if kind is WEEKDAY else 0

@@ -101,10 +101,10 @@ def add_rule(collector: PlanBuilder, item: TypedFieldReader, origin: RuleSource)
 
 
 def _check_members(item: TypedFieldReader, origin: RuleSource) -> list[str]:
-    """Check a rule or schedule for unknown properties, and return warnings.
+    """Check an EventBridge rule or schedule for unknown properties, and return the warnings about them.
 
-    In a template, raise `Rejected`, as AWS would reject them too. In output of the AWS CLI, only warn, because a newer version may have
-    added them, unless one looks like a misspelling.
+    In a template, an unknown property raises `Rejected`, because AWS would reject it too. In output of the AWS CLI, it is only a warning,
+    because a newer CLI version may have added it. But a property that looks like a misspelling raises `Rejected` there too.
     """
     if origin.is_template:
         check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
@@ -213,7 +213,10 @@ def _zone(collector: PlanBuilder, item: TypedFieldReader) -> Zone:
 
 
 def _instant(item: TypedFieldReader, name: str) -> int | None:
-    """Parse a timestamp from the AWS CLI: ISO 8601, or Unix seconds in version 1."""
+    """Return the timestamp field `name` in Unix milliseconds, or None if it is missing.
+
+    The field holds ISO 8601 text, or Unix seconds if version 1 of the AWS CLI wrote it.
+    """
     value = item.get(name)
     if value is not None and not isinstance(value, str):
         seconds = item.number(name) or 0
@@ -278,9 +281,10 @@ def _check_target(target: TypedFieldReader, origin: RuleSource, warnings: list[s
 
 
 def _address_and_queue(target: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> tuple[str, str]:
-    """Return the target's ARN, and the name of the queue for its jobs.
+    """Return the ARN of an EventBridge target, and the name of the queue for its jobs.
 
-    In a template, the ARN is usually only known at deploy time. Return the target's name in its place then.
+    In a template, the ARN is usually only known at deploy time. In that case, return the target's name instead of the ARN, and append a
+    warning.
     """
     arn = target.get("Arn")
     if isinstance(arn, Unresolved):

@@ -45,7 +45,10 @@ _CONTAINER_EXTRAS: Final = ("envFrom", "volumeMounts", "resources", "securityCon
 
 
 def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
-    """Return the plan of all CronJobs in a YAML or JSON text. Raise `InvalidRequest`, with the line, if it is neither."""
+    """Convert the Kubernetes CronJobs in `text` into a plan of schedules to import.
+
+    Raise `InvalidRequest`, with the line number, if the text is neither YAML nor JSON.
+    """
     collector = PlanBuilder("k8s-cronjob", settings)
     for manifest in manifests(text):
         with collector.entry(manifest.place):
@@ -93,7 +96,11 @@ def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedFieldReade
 
 
 def _check_members(members: TypedFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
-    """Reject a misspelt field, whose author expects it to apply, and warn about any other field that is not imported."""
+    """Check one object of a CronJob manifest for fields that are not in `known`.
+
+    Raise `Rejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that are not
+    imported in a warning.
+    """
     others = members.others(*known, *_HOUSEKEEPING)
     spellings = {name.lower(): name for name in known}
     for name in others:
@@ -151,7 +158,7 @@ def _labels(labels: TypedFieldReader) -> dict[str, str]:
 
 
 def _zone_of(collector: PlanBuilder, spec: TypedFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
-    """Return the time zone, and the schedule without its zone prefix."""
+    """Return a CronJob's time zone, and its cron expression `source` without any `TZ=` or `CRON_TZ=` prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
     if zone is not None:
@@ -173,10 +180,13 @@ def _time(text: str, warnings: list[str]) -> cron.Translation:
 
 
 def translate(text: str, warnings: list[str]) -> str:
-    """Translate five fields of robfig/cron into our grammar.
+    """Translate a Kubernetes cron expression, as the robfig/cron library reads it, into our syntax.
 
-    In robfig/cron, both day fields must match if either contains the item `*` or `?`, but not `*/2`. In Vixie cron and in our grammar, both
-    must match if either begins with `*`. So `0 0 */2 * MON` there means every odd day and every Monday, which is `0 0 1-31/2 * MON` here.
+    Both dialects run on dates that match either day field, unless one of those fields is a wildcard, in which case both must match. They
+    disagree on what a wildcard is. For robfig/cron, it is a field with the item `*` or `?`, so `*/2` is not one. For Vixie cron and for us,
+    it is any field that begins with `*`.
+
+    So in Kubernetes, `0 0 */2 * MON` runs on every odd day and on every Monday. It translates to `0 0 1-31/2 * MON`.
     """
     parts = text.split()
     if len(parts) != 5:

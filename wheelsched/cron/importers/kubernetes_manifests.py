@@ -49,7 +49,7 @@ def placeholder_in(value: Any) -> str | None:
 
 
 def manifests(text: str) -> Iterator[ManifestObject]:
-    """Yield every object. Raise `InvalidRequest` if the text is neither JSON nor YAML."""
+    """Yield every Kubernetes object in the text of a manifest file. Raise `InvalidRequest` if the text is neither JSON nor YAML."""
     with whole_file():
         documents = _documents(normalise(text))
     for number, (line, document) in enumerate(documents, 1):

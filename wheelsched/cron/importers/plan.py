@@ -45,7 +45,8 @@ class ImportProblem:
 
     `place`: the location in the source.
     `what`, `remedy`: the message, and the advice that goes with it.
-    `names`: the schedules that a failed entry would have become. Without names, any schedule of the source may be the affected one.
+    `names`: the names of the schedules that a failed entry would have become. It is empty if they are unknown, and the error may then
+    concern any schedule from this source.
     """
 
     place: str
@@ -69,13 +70,14 @@ class Rejected(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ImportSettings:
-    """The options that all readers take.
+    """The options that all importers take.
 
     `now_ms` is the time from which upcoming runs are computed.
-    `queue` replaces the source's queues.
-    `prefix` is added to every name.
-    `zone` is used if the source names none. If it is None, UTC is assumed and a note says so.
-    `origin` names the source, if known. Schedules are labelled with it, so that a later import can tell which ones were removed.
+    `queue`, if set, is the queue for all jobs, instead of the queues that the input names.
+    `prefix` is added to every schedule's name.
+    `zone` is the time zone to use if the input names none. If it is None, UTC is assumed and the plan gets a note.
+    `origin` identifies the imported file, if known. Schedules are labelled with it, so that a later import can find those that were removed
+    from the file.
     """
 
     zones: ZoneData
@@ -189,8 +191,9 @@ class Plan:
 class PlanBuilder:
     """Builds a `Plan` from what an importer finds, and validates each schedule as the server would.
 
-    A reader handles each entry of its input inside `with collector.entry(place)`, and calls `identify` as soon as it knows the name. The
-    entry must end in `add`, `skip` or a problem. If it ends in none, that is a problem too, so no entry is lost silently.
+    An importer handles each entry of its input, such as a crontab line, inside `with builder.entry(place)`. It calls `identify` as soon as
+    it knows the schedule's name. The block must then call `add` or `skip`, or report a problem. If it does none of these, the builder
+    records a problem itself, so that no entry is lost silently.
     """
 
     source: str
@@ -237,10 +240,12 @@ class PlanBuilder:
             self._place, self._names = outer
 
     def identify(self, *names: str, place: str | None = None) -> None:
-        """Record the names of the schedules that the current entry will become, as `full_name` returns them.
+        """Record the names of the schedules that the current entry will become. Pass the final names, as `full_name` returns them.
 
-        If the entry then fails to import, `--prune` does not take the existing schedules with these names for removed ones. Call this only
-        if the names are certain. `place` replaces the entry's location in messages.
+        The import option `--prune` acts on existing schedules that are missing from the plan. If this entry fails to import, its schedules
+        will be missing too, and the recorded names tell `--prune` to leave them alone. Call this only if the names are certain.
+
+        `place`, if given, replaces the entry's location in messages.
         """
         self._place, self._names = place or self._place, names
 
@@ -275,7 +280,10 @@ class PlanBuilder:
         return self.settings.queue if self.settings.queue is not None else default
 
     def full_name(self, text: str) -> str:
-        """Return a valid, prefixed schedule name for what the source calls `text`. Different texts give different names."""
+        """Convert `text`, a name in the old scheduler, to a valid schedule name with the import's prefix.
+
+        Different texts give different names.
+        """
         return valid_name(text, prefix=self.settings.prefix)
 
     def is_taken(self, name: str) -> bool:
@@ -384,7 +392,10 @@ def valid_name(text: str, *, prefix: str = "") -> str:
 
 
 def name_with_digest(text: str, identity: str, *, prefix: str = "") -> str:
-    """Return a deterministic name made from `text`, with a hash of `identity` to distinguish it."""
+    """Return a valid schedule name that consists of `prefix`, a sanitised form of `text`, and a short hash of `identity`.
+
+    The hash keeps names distinct even if their texts are the same after sanitising.
+    """
     digest = hashlib.blake2b(identity.encode("utf-8", "surrogatepass"), digest_size=_DIGEST_CHARACTERS // 2).hexdigest()
     length_max = NAME_LENGTH_MAX - len(prefix) - len(digest) - 1
     slug = re.sub(r"[^A-Za-z0-9._]+", "-", text).strip("-._")[: max(0, length_max)].rstrip("-._")
@@ -399,7 +410,7 @@ def capped_attempts(retries: int) -> tuple[int, tuple[str, ...]]:
 
 
 def capped_timeout(seconds: float) -> tuple[float, tuple[str, ...]]:
-    """Return `timeout_s` for a time limit, and a warning if the value had to be capped."""
+    """Cap a time limit at the longest `timeout_s` that a job may have. Return the result, and a warning if it was capped."""
     if seconds <= TIMEOUT_S_MAX:
         return seconds, ()
     return TIMEOUT_S_MAX, (f"a time limit of {seconds:g} s becomes {TIMEOUT_S_MAX} s, the longest an attempt can run",)

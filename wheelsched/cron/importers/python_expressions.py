@@ -29,9 +29,10 @@ class StaticExpressionEvaluator(ReaderState, ABC):
     """The part of `ModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an `Unknown`."""
 
     def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
-        """Hook for a call of something that the module does not define, such as `celery.schedules.crontab`, given as `name`.
+        """Evaluate a call of a function or class that the module does not define. Subclasses override this to recognise their library.
 
-        A subclass returns the call's result, or `NotImplemented` for the default handling.
+        `name` is the dotted name of what is called, such as `celery.schedules.crontab`. Return the call's result, or `NotImplemented` for
+        the default handling.
         """
         return NotImplemented
 
@@ -40,7 +41,10 @@ class StaticExpressionEvaluator(ReaderState, ABC):
         return NotImplemented
 
     def on_member(self, owner: Any, key: str) -> Any:
-        """Hook that lets a subclass redirect `owner.key` or `owner[key]` to another object. Return that object; by default, `owner`."""
+        """Return the object on which to look up `key` when the module uses `owner.key` or `owner[key]`.
+
+        By default this is `owner`. A subclass can override this to substitute another object.
+        """
         return owner
 
     def on_load(self, owner: Any, key: str, value: Any, line: int) -> Any:
@@ -49,7 +53,8 @@ class StaticExpressionEvaluator(ReaderState, ABC):
 
     @abstractmethod
     def _run(self, function: Function, given: dict[str, Any]) -> Any:
-        """Read the body of a function with the arguments in `given`, and return its result."""
+        """Follow the body of a function without running it, and return the value that it would return. `given` has the arguments by name.
+        """
 
     # Assignments
 

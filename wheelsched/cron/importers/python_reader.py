@@ -38,14 +38,17 @@ def parse_module(text: str, remedy: str) -> ast.Module:
 
 
 class ModuleReader(StaticExpressionEvaluator):
-    """A reader that follows the statements of one module in order and tracks their values."""
+    """Reads a Python module without running it: follows its statements in order and tracks the values of its variables."""
 
     def is_entry_point(self, function: Function) -> bool:
         """Return whether a function certainly runs, although the module does not call it."""
         return False
 
     def read(self, tree: ast.Module) -> None:
-        """Read the module, and then the functions that it does not call, because other code may call them."""
+        """Follow the module's top-level statements.
+
+        Then follow the bodies of the functions that the module defines but never calls, because other code may call them.
+        """
         try:
             self._block(tree.body)
             for function in self.functions:

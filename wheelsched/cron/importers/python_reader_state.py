@@ -54,8 +54,11 @@ class Function:
 class _Branch:
     """A block of code that may or may not run, such as the body of an `if`.
 
-    `writes`: the keys that the block changed in dicts and namespaces older than itself. Their values become unknown after the block.
-    `serial`: identifies those older ones. Dicts and namespaces are numbered as they are created, and theirs are at most `serial`.
+    If the block changes a dict or namespace that existed before it, the changed values are unknown after the block.
+
+    `writes` records those changes.
+    `serial` tells which dicts and namespaces existed before the block. They are numbered as they are created, and `serial` is the highest
+    number at the start of the block.
     """
 
     where: str
@@ -111,7 +114,7 @@ class ReaderState:
         table.stale.pop(key, None)
 
     def merge(self, table: DictValue, other: Any, node: ast.expr) -> None:
-        """Do what `table.update(other)` does."""
+        """Simulate `table.update(other)`. If the contents of `other` are unknown, record that any key of `table` may have been set."""
         if not isinstance(other, DictValue):
             table.add_gap(other if isinstance(other, Unknown) and not other.name else self._unknown(node, other))
         elif other is not table:
@@ -132,7 +135,7 @@ class ReaderState:
             self._branches[-1].writes.append((table, key, line, table.get(key)))
 
     def _invalidate(self, value: Any, line: int, why: str) -> None:
-        """Forget the contents of a value that a statement may have changed in any way."""
+        """Mark the contents of a dict or list as unknown at every depth, because the statement on `line` may have changed them."""
         change, pending, seen = Unknown(line, why), [value], set()
         for one in pending:
             if id(one) in seen:

@@ -31,10 +31,11 @@ _DAYS_BACK: Final = {"now", "utcnow", "today", "yesterday", "days_ago"}
 
 @dataclass(eq=False, repr=False)
 class Unknown:
-    """A placeholder for a value that cannot be determined without running the module. `why` gives the reason, found on `line`.
+    """A placeholder for a Python value that cannot be determined without running the module.
 
+    `why` gives the reason, and `line` is the line that it refers to.
     `name` is the dotted name, if the value is something imported or undefined.
-    `aliases` are the dicts and lists that the value may be, or be a part of, so a change to it may change them.
+    `aliases` are known dicts and lists that this value may be identical to or nested in. Code that changes this value may change them too.
     `assigned` maps each attribute that the module sets on the value to the line that does so.
     """
 
@@ -49,10 +50,11 @@ class Unknown:
 
 
 class DictValue(dict[str, Any]):
-    """A dict, or the variables of a module, class or function, as known without running the code.
+    """A dict, or the variables of a module, class or function, as far as they are known without running the code.
 
-    `lines` has the line that set each key. `gaps` are the statements that could not be followed and may have set any key, such as
-    `update(load())`. `stale` maps each key that such a statement may have overwritten to that statement.
+    `lines` has the line that set each key.
+    `gaps` lists the statements that could not be followed and may have set any key, such as `update(load())`.
+    `stale` has the keys that were set before such a statement, and so may have been overwritten. It maps each key to that statement.
     """
 
     def __init__(self, serial: int = 0, *, is_namespace: bool = False) -> None:
@@ -113,7 +115,10 @@ class StaticDatetime:
 
 
 def contents(value: Any) -> Iterator[Any]:
-    """Yield a value and everything nested in it. Raise `Rejected` after `SIZE_MAX` values, so a value that contains itself ends too."""
+    """Yield a value and everything nested in it.
+
+    Raise `Rejected` if there are more than `SIZE_MAX` values. This also prevents an endless loop if the value contains itself.
+    """
     pending = [value]
     for one in pending:
         yield one

@@ -23,11 +23,11 @@ EARLY_MS_MAX: Final = 5_000
 
 @dataclass(frozen=True, slots=True)
 class PlannedRuns:
-    """The instants, without jitter, at which a schedule would have fired.
+    """The instants, without jitter, at which one imported schedule would have fired, for comparison with the old scheduler's log.
 
-    `keys` are the names that a log may use for it.
-    `slack_ms` is how late a run may start by design, through jitter or a flexible window.
-    `user` restricts matching to one user's lines, if the log has users.
+    `keys` are the names under which the log may list the schedule.
+    `slack_ms` is how late a run may start by design, because of jitter or a flexible start window.
+    `user`, if set, means that log entries of other users do not match.
     """
 
     name: str
@@ -90,10 +90,12 @@ class Comparison:
 def planned_runs(
     schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: ZoneData, *, from_ms: int, to_ms: int, tolerance_ms: int
 ) -> list[PlannedRuns]:
-    """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by the tolerance on both sides.
+    """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by `tolerance_ms` on both sides.
 
-    An interval schedule without an anchor would count from the time of the import, so it is aligned with its first run in the log,
-    `entries`, instead. Raise `InvalidRequest` if there are more than `RUNS_MAX` runs.
+    `entries` is the old scheduler's log. An interval schedule without an anchor is aligned with its first run in that log. It would
+    otherwise count from the time of the import, which is unrelated to the logged runs.
+
+    Raise `InvalidRequest` if there are more than `RUNS_MAX` runs.
     """
     found = []
     left = RUNS_MAX
@@ -149,10 +151,12 @@ class RecordedRunRange:
 
 
 def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *, from_ms: int, to_ms: int) -> PlannedRuns:
-    """Return `planned` with only the runs that a node recorded for the schedule in shadow mode.
+    """Narrow a schedule's `planned` runs to those that a node recorded in shadow mode, in which it notes runs but starts no jobs.
 
-    The node stores each series of consecutive runs as a `RecordedRunRange`: its first time, last time and count. The times in between come
-    from `planned`, which must be complete in `[from_ms, to_ms)`. Raise `InvalidRequest` if a stretch in that range disagrees with it.
+    `stretches` are the node's records. Each has only the first time, the last time and the count of a series of consecutive runs. The times
+    in between are taken from `planned`, which must have every run in `[from_ms, to_ms)`.
+
+    Raise `InvalidRequest` if a record in that range disagrees with `planned`.
     """
     found: set[int] = set()
     for stretch in stretches:
@@ -169,13 +173,16 @@ def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *
 
 
 def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int) -> Comparison:
-    """Find a maximum one-to-one matching between planned runs and log entries, in O(n log n).
+    """Compare the planned runs with the runs in the old scheduler's log, and report which are matched, missing or extra.
 
-    An entry matches a run if it is less than `tolerance_ms` later, or earlier by no more than both `tolerance_ms` and `EARLY_MS_MAX`.
+    This finds a maximum one-to-one matching, in O(n log n). A log entry can match a run if it is less than `tolerance_ms` late, beyond the
+    schedule's own `slack_ms`. It may also be early, by at most `tolerance_ms` or `EARLY_MS_MAX`, whichever is less.
 
-    `planned` should extend one tolerance beyond `[from_ms, to_ms)`, because an entry near the edge may belong to a run outside. Only runs
-    and entries inside the range are counted. Schedules that share a name in the log (one command on two crontab lines) share its entries,
-    and extra entries are reported for the first of them.
+    Only runs and entries in `[from_ms, to_ms)` are counted. `planned` should extend one tolerance beyond that range, because an entry near
+    the edge may belong to a run outside it.
+
+    Several schedules can have the same name in the log, such as one command on two crontab lines. They share its entries, and extra entries
+    are reported for the first of those schedules.
     """
     by_key: dict[str, list[int]] = defaultdict(list)
     for index, schedule in enumerate(planned):
@@ -230,9 +237,12 @@ def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
 
 
 def _match(members: Sequence[tuple[PlannedRuns, _Outcome]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int) -> None:
-    """Pair the planned runs of some schedules with the sorted log `times`, and record the result in each schedule's `_Outcome`.
+    """Pair the planned runs of some schedules with the sorted `times` of log entries.
 
-    In order of latest allowed start, each run takes the earliest unmatched log entry in its window. This gives a maximum matching.
+    `members` has each schedule's runs, and the object in which to record its matched, missing and extra runs.
+
+    The algorithm is greedy, and gives a maximum matching. Runs are sorted by their latest allowed start, and each takes the earliest
+    unmatched log entry in its allowed time window.
     """
     runs = sorted((at_ms + schedule.slack_ms, at_ms, number) for number, (schedule, _) in enumerate(members) for at_ms in schedule.runs_ms)
     # A union-find with path halving: `following` leads from an index to the next unmatched entry.

@@ -37,7 +37,10 @@ _EPOCH: Final = datetime(1970, 1, 1)
 
 @dataclass(frozen=True, slots=True)
 class LoggedRun:
-    """One run in a log. `name` is what the old scheduler calls it; for cron, that is the command, and `user` is its owner."""
+    """One run in the old scheduler's log.
+
+    `name` is the old scheduler's name for the schedule. In cron's log, `name` is the command and `user` is the account that ran it.
+    """
 
     name: str
     at_ms: int
@@ -45,11 +48,13 @@ class LoggedRun:
 
 
 def read_log(text: str, *, zone: Zone, until_ms: int, form: LogFormat | None = None) -> list[LoggedRun]:
-    """Parse a log and return its runs, oldest first. Raise `InvalidRequest` with the number of any unreadable line.
+    """Parse the old scheduler's log and return its runs, oldest first.
 
     `zone` applies to times without an offset.
-    `until_ms` is when the log was taken. Syslog dates have no year, so they get the latest year that is not after it.
-    `form` is detected from the text if it is None.
+    `until_ms` is when the log was saved. Syslog dates have no year, so each gets the latest year that does not put it after that time.
+    `form` is the log's format. If it is None, it is detected from the text.
+
+    Raise `InvalidRequest`, with the line number, if a line is unreadable.
     """
     text = normalise(text)
     with whole_file():

@@ -47,7 +47,10 @@ def is_serverless(document: Mapping[str, Any]) -> bool:
 
 
 def read_serverless(collector: PlanBuilder, service: Mapping[str, Any], line: int) -> None:
-    """Add every scheduled event and resource of a Serverless service to `collector`, as schedules, a problem or a skipped entry."""
+    """Find the scheduled events and resources in a Serverless Framework file, and add them to the import plan in `collector`.
+
+    Each is recorded as schedules, as a problem or as skipped. `service` is the parsed file, which starts on `line`.
+    """
     with collector.at(f"line {line}"):
         _Service(collector, service, line).read()
 
@@ -140,7 +143,10 @@ class _Service:
         return _Target(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
     def _obstacle(self, key: str, function: TypedFieldReader) -> Rejected | None:
-        """Return a `Rejected` if a condition, plugin or overriding resource may change the function's schedules on deployment, or None."""
+        """Return the error that prevents importing a Lambda function's schedules, or None if there is none.
+
+        They cannot be imported if deployment may change them: through a condition, a plugin, or a resource that overrides a generated rule.
+        """
         package = "import the CloudFormation template that `serverless package` writes"
         if function.get("condition") is not None and self._evaluator.condition(function.get("condition")) is not True:
             return Rejected("the function has a condition, so whether it exists is only known at deploy time", _EXPORT)

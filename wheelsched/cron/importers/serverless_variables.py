@@ -21,7 +21,7 @@ _OPTIONS: Final = ("provider.stage", "provider.region")
 
 
 class VariableResolver:
-    """A resolver for the variables of one service file."""
+    """A resolver for the `${...}` variables in one Serverless Framework file."""
 
     def __init__(self, service: Mapping[str, Any]) -> None:
         self._service = service
@@ -29,7 +29,8 @@ class VariableResolver:
         self._open: set[str] = set()
 
     def resolve(self, value: Any) -> Any:
-        """Return the value with each variable replaced by its value or by an `Unresolved`."""
+        """Return `value` with every `${...}` variable in it substituted. A variable that the file does not determine becomes `Unresolved`.
+        """
         self._budget.spend(value)
         if isinstance(value, dict):
             return map_members(value, self.resolve)
