@@ -238,7 +238,7 @@ cdef inline Py_ssize_t bin_size(bytes value) noexcept:
 
 
 cdef bytes done_row(bytes state_row, bytes job, bytes result):
-    """Encode a `DoneRow`: the format byte, then an array of the state, the job row, an empty error and the result."""
+    """Encode a `FinishedJobRow`: the format byte, then an array of the state, the job row, an empty error and the result."""
     cdef Py_ssize_t packed_size = PyBytes_GET_SIZE(state_row) - 1
     cdef bytes row = PyBytes_FromStringAndSize(NULL, 2 + packed_size + bin_size(job) + bin_size(b"") + bin_size(result))
     cdef Bytes at = new_bytes(row)

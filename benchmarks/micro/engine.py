@@ -30,7 +30,7 @@ from benchmarks.harness.client import run_loop
 from benchmarks.harness.common import BenchmarkFailed, Row, main_of, row, temporary_directory
 from wheelsched.core.ids import new_job_id
 from wheelsched.core.settings import Settings, StoreSettings
-from wheelsched.engine import GroupMachine, JobCache, Transaction
+from wheelsched.engine import GroupStateMachine, JobCache, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -111,7 +111,7 @@ class Group:
     def __init__(self, store: RocksStore) -> None:
         self.rows = Rows()
         self.state = GroupState(format=NEWEST_FORMAT)
-        self.machine = GroupMachine(0)
+        self.machine = GroupStateMachine(0)
         self.cpu_ns = 0
         self.write_ns = 0
         self.counts: dict[tuple[str, str], QueueCounts] = {}

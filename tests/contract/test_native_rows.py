@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.apply import Applier, GroupApplyState, PendingEntry
+from wheelsched.cluster.replication.apply import LogEntryApplier, GroupApplyState, UnappliedEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.core.ids import group_of, order_at
@@ -135,7 +135,7 @@ class Group:
         self.store = WrittenStore()
         self.log = RaftLog(self.store, (GROUP,))
         self._effects: list[Effect] = []
-        self.applier = Applier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
+        self.applier = LogEntryApplier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
         self.member = GroupApplyState(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
         self._keeps_cache = keeps_cache
@@ -154,7 +154,7 @@ class Group:
         with pytest.MonkeyPatch.context() as patch:
             if self._one_by_one:
                 patch.setattr(fast_path, "COMPILED_RULES", None)
-            self.applier.apply(PendingEntry(self.member, index, 1, entry, (told,)))
+            self.applier.apply(UnappliedEntry(self.member, index, 1, entry, (told,)))
         assert before == {job_id: encode_row(state) for job_id, state in states.items()}, "a state that others hold was written to"
         job_cache.check(self.store, lambda _job_id: GROUP)
         if not self._keeps_cache:

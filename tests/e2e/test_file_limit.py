@@ -14,7 +14,7 @@ import pytest
 from http_calls import Http
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.store.disk_space import DiskSpace
+from wheelsched.store.disk_space import DiskSpaceMonitor
 
 FILES_MAX = 256
 
@@ -38,7 +38,7 @@ def test_connections_beyond_what_the_file_limit_leaves_get_503(tmp_path):
 
 
 def test_a_size_that_cannot_be_measured_keeps_its_last_value(tmp_path):
-    disk = DiskSpace(tmp_path, tmp_path / "unreadable", StoreSettings(), lambda _: (2**40, 2**40))
+    disk = DiskSpaceMonitor(tmp_path, tmp_path / "unreadable", StoreSettings(), lambda _: (2**40, 2**40))
     disk.used_bytes = 7
     disk.check()
     assert (disk.used_bytes, disk.writable) == (7, True)

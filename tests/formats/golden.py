@@ -18,12 +18,12 @@ import msgspec
 
 from wheelsched.cluster.replication.checksums import fold
 from wheelsched.core.ids import keyed_job_id
-from wheelsched.engine import GroupMachine, JobCache, Transaction
+from wheelsched.engine import GroupStateMachine, JobCache, Transaction
 from wheelsched.model import commands as c
 from wheelsched.model import keys
-from wheelsched.model.audit import Author
-from wheelsched.model.cluster import GroupRow, MemberRow
-from wheelsched.model.events import EventFilter, SinkProgress, SinkRow, TroubleRow
+from wheelsched.model.audit import AuditAuthor
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow
+from wheelsched.model.events import EventFilter, SinkProgress, SinkRow, QueueTroubleRow
 from wheelsched.model.flows import FlowTask, encode_graph
 from wheelsched.model.rows import (
     GroupState,
@@ -36,7 +36,7 @@ from wheelsched.model.rows import (
     encode_spec,
     status_of,
 )
-from wheelsched.model.schedules import Course, Definition, NextOccurrence, Successor
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, SuccessorOccurrence
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.store.memory import MemoryStore
@@ -57,7 +57,7 @@ class Replica:
 
     def apply(self, group: int, payload: bytes) -> tuple[Line, list[c.Reply]]:
         state, txn = self.states[group], Transaction(group, self.store, None, self._job_cache)
-        replies, _ = GroupMachine(group).apply(state, txn, c.decode_entry(payload))
+        replies, _ = GroupStateMachine(group).apply(state, txn, c.decode_entry(payload))
         txn.finish()
         self.store.write(txn.writes, txn.ranges)
         state.digest = fold(state.digest, txn.writes, txn.ranges)
@@ -137,7 +137,7 @@ class Writer:
                 c.Cancel(course.ahead.job_id, "a"),
                 c.RunNow(course.ahead.job_id, "a"),
                 c.Update(course.ahead.job_id, "a", delay_ms=9),
-                c.Cancel(course.next_job, "a", successor=Successor(1, second.at_ms, third)),
+                c.Cancel(course.next_job, "a", successor=SuccessorOccurrence(1, second.at_ms, third)),
                 c.Fire(self._now_ms),
             )
             self.enter(DATA, commands[kind])
@@ -199,8 +199,8 @@ class Writer:
                 self.enter(DATA, c.Claim([(job.job_id, job.version) for job in tasks], 45_000, "w"))
                 self.enter(DATA, *self._ends(), rng.choice((c.Cancel, c.ClearTasks, c.ClearTasks))(rng.choice(flow_ids), "a"))
 
-    def _author(self) -> Author:
-        return Author("ada", "tok_1", "change", "detail", self._now_ms, self._rng.getrandbits(16))
+    def _author(self) -> AuditAuthor:
+        return AuditAuthor("ada", "tok_1", "change", "detail", self._now_ms, self._rng.getrandbits(16))
 
     def _jobs(self, *statuses: Status) -> list[JobState]:
         watermark_ms = self.replica.states[DATA].watermark_ms
@@ -268,7 +268,7 @@ class Writer:
             yield rng.choice((c.Redrive(*name, 0, author), c.Redrive(*name, 9_000, author), c.Discard(*name, author), c.ClearTasks(*name)))
         for job in self._some(1, *rng.choice(((Status.SCHEDULED,), (Status.RUNNING, Status.RETRYING, Status.SUCCEEDED)))):
             name, course = (job.job_id, job.tenant), self._course(job.run.schedule if job.run else "")
-            successor = course and Successor(course.version, course.next_at_ms, NextOccurrence(course.next_at_ms + MINUTE_MS))
+            successor = course and SuccessorOccurrence(course.version, course.next_at_ms, NextOccurrence(course.next_at_ms + MINUTE_MS))
             update = c.Update(*name, delay_ms=30_000, priority=0, spec_changes={"max_attempts": 2}, payload=b"2", successor=successor)
             yield rng.choice((update, c.Cancel(*name, "ada", successor), c.RunNow(*name, "ada", successor), c.ClearTasks(*name, ["a"])))
 
@@ -310,7 +310,7 @@ class Writer:
 
     def _of_meta(self) -> Iterator[Any]:
         author, digest = self._author(), bytes(32)
-        yield c.ChangeMembers(0, [MemberRow(1, "n1", "h:1", "h:2", 1, b"i" * 16)], [GroupRow(0, (1,))], b"c" * 16, 1, author)
+        yield c.ChangeMembers(0, [MemberRow(1, "n1", "h:1", "h:2", 1, b"i" * 16)], [GroupPlacementRow(0, (1,))], b"c" * 16, 1, author)
         if self._format > 1:
             yield c.ChangeMembers(1, [MemberRow(2, "s1", "s:1", "s:2", zone="b", machine="m", standby=True)], author=author, era=1)
         yield c.PutTenant("b", author, TenantRow(weight=2, max_pending=9))
@@ -328,11 +328,11 @@ class Writer:
         yield c.DropSink("b", "s", author)
         yield c.RecordAudit(author, "b", "thing")
         if self._format > 1:
-            yield c.Promote(2, self._now_ms, (2,), [GroupRow(0, (2,), (), 2)], True, author)
+            yield c.Promote(2, self._now_ms, (2,), [GroupPlacementRow(0, (2,), (), 2)], True, author)
         yield c.ReleaseHold(author)
 
     def _of_upkeep(self) -> Iterator[Any]:
-        trouble = TroubleRow("q", "late", "error", 3, self._now_ms, "detail")
+        trouble = QueueTroubleRow("q", "late", "error", 3, self._now_ms, "detail")
         yield c.ReportTrouble("a", trouble)
         yield c.ReportTrouble("a", msgspec.structs.replace(trouble, until_ms=self._now_ms))
         yield c.NoteSinkProgress("a", "s", SinkProgress((self._now_ms, 1)))

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-from wheelsched.cluster.transport.frames import FrameError, FrameKind, FrameReader, Hello, decode_body
+from wheelsched.cluster.transport.frames import FrameError, FrameKind, FrameReader, HandshakeHello, decode_body
 
 READ_BYTES: Final = 256 * 1024
 HELLO_BYTES_MAX: Final = 64 * 1024
@@ -121,7 +121,7 @@ async def _hello(reader: asyncio.StreamReader) -> tuple[bytes, str]:
         for kind, _, body in frames.feed(data):
             if kind != FrameKind.HELLO:
                 raise FrameError(f"the first frame is of kind {kind}")
-            return read, decode_body(FrameKind.HELLO, body, Hello).name
+            return read, decode_body(FrameKind.HELLO, body, HandshakeHello).name
     raise EOFError
 
 

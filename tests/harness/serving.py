@@ -21,7 +21,7 @@ import pytest
 import uvloop
 
 from tests.harness.node import DirectNode
-from wheelsched.api import Server, serve
+from wheelsched.api import HttpServer, serve
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model.commands import AnyCommand, Reply
 from wheelsched.model.rows import ClaimedJob
@@ -172,7 +172,7 @@ class Wire:
 class Serving:
     """A server over a node, and calls to it; `tls`: by which its certificate is believed."""
 
-    def __init__(self, node: Any, server: Server, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, node: Any, server: HttpServer, tls: ssl.SSLContext | None = None) -> None:
         self.node, self.server, self.tls = node, server, tls
         self._wires: list[Wire] = []
 

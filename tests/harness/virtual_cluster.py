@@ -22,11 +22,11 @@ from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
 from wheelsched.api.codec.job_history import archive_line
-from wheelsched.cluster.replication.apply import GroupApplyState, PendingEntry
+from wheelsched.cluster.replication.apply import GroupApplyState, UnappliedEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
-from wheelsched.cluster.transport.errors import NotConnected
+from wheelsched.cluster.transport.errors import PeerNotConnected
 from wheelsched.cluster.transport.frames import BODY_BYTES_MAX
 from wheelsched.cluster.transport.inbound_rpc import check_request
 from wheelsched.core.clock import Clock
@@ -34,13 +34,13 @@ from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.problem import from_problem
 from wheelsched.core.settings import Settings
-from wheelsched.cron import ZoneData
+from wheelsched.cron import TimeZoneDatabase
 from wheelsched.model import keys
 from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
-from wheelsched.node.clock_skew_check import ClockGuard
-from wheelsched.node.components import Components, PeerNetwork
+from wheelsched.node.clock_skew_check import ClockSkewMonitor
+from wheelsched.node.components import NodeComponents, PeerNetwork
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
 from wheelsched.runtime.clock import JumpGuardedClock
@@ -110,7 +110,7 @@ class CallNetwork(Network):
         cut_us = min((self._cut[link] for link in ((sender, to), (to, sender)) if link in self._cut), default=None)
         if not cluster.nodes[to].is_up or (cut_us is not None and loop.time_us() - cut_us >= cluster.weather.noticed_ms * 1_000):
             await asyncio.sleep(0.001)
-            raise NotConnected(f"n{to} is not connected", retry_after_s=1)
+            raise PeerNotConnected(f"n{to} is not connected", retry_after_s=1)
         answer: asyncio.Future[bytes] = loop.create_future()
         handlers: list[asyncio.Task[bytes]] = []
         self._asked[answer] = sender, to
@@ -222,7 +222,7 @@ class VirtualNode(Machine):
         self.offsets = ClockOffsets(len(cluster.nodes))
         settings: Settings = with_fields(cluster.settings, node=with_fields(cluster.settings.node, id=f"n{self.node_id}"))
         others = [node for node in cluster.nodes if node != self.node_id]
-        network = PeerNetwork(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockGuard(clock, self.offsets))
+        network = PeerNetwork(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockSkewMonitor(clock, self.offsets))
         make_replicas = partial(self._make_replicas, clock, rng)
         node = Node(
             settings,
@@ -245,7 +245,7 @@ class VirtualNode(Machine):
             await node.run()
             pinging.cancel()
 
-    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: Components) -> MultiRaft:
+    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: NodeComponents) -> MultiRaft:
         groups = self.cluster.groups
         return self.cluster.replicas_type(
             self.store,
@@ -276,7 +276,7 @@ class VirtualNode(Machine):
                 self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[1])
             return done
 
-        def watched(item: PendingEntry) -> None:
+        def watched(item: UnappliedEntry) -> None:
             apply(item)
             if self.life == life:
                 if not item.index % (CHECK_CACHE_EVERY << min(len(applier.job_cache.by_id) // 500, 6)):  # it reads every page
@@ -286,7 +286,7 @@ class VirtualNode(Machine):
         applier.apply = watched  # type: ignore[method-assign]
         applier._run = ran  # type: ignore[method-assign]
 
-    def _watch_audit(self, node: Components) -> None:
+    def _watch_audit(self, node: NodeComponents) -> None:
         """What the audit repairs is a fault, and the repair would hide it from every check that comes later."""
         repair = node.dispatcher.audit.repair
 
@@ -301,16 +301,16 @@ class VirtualNode(Machine):
         if self.life == life:
             self.cluster.watcher.on_wall(self.node_id, wall_ms - self.cluster.true_ms())
 
-    def _on_effects(self, node: Components, group: int, effects: Sequence[Effect]) -> None:
+    def _on_effects(self, node: NodeComponents, group: int, effects: Sequence[Effect]) -> None:
         if group != keys.META_GROUP:
             self.cluster.watcher.on_effects(self, group)
         node.on_effects(group, effects)
 
-    def _on_lead(self, node: Components, group: int) -> None:
+    def _on_lead(self, node: NodeComponents, group: int) -> None:
         self.cluster.watcher.on_leadership(self.node_id, group, True)
         node.on_lead(group)
 
-    def _on_follow(self, node: Components, group: int) -> None:
+    def _on_follow(self, node: NodeComponents, group: int) -> None:
         self.cluster.watcher.on_leadership(self.node_id, group, False)
         node.on_follow(group)
 
@@ -402,7 +402,7 @@ class VirtualCluster(World[VirtualNode]):
     watcher: Watcher = field(default_factory=Watcher)
     replicas_type: type[MultiRaft] = MultiRaft
     configurations: Mapping[int, Configuration] = field(default_factory=dict)  # of groups in which not all nodes vote
-    read_zones: Callable[[], ZoneData] | None = None  # in the place of each node's own `zones`
+    read_zones: Callable[[], TimeZoneDatabase] | None = None  # in the place of each node's own `zones`
     nodes: dict[int, VirtualNode] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:

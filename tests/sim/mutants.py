@@ -37,8 +37,8 @@ from tests.sim.raft_plans import run_plan
 from tests.sim.raft_scenarios import load_scenarios, run_scenario
 from tests.sim.raft_sim import run_seed as run_raft_seed
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.api.forwarding import Forwarder
-from wheelsched.cluster.replication.apply import Applier
+from wheelsched.api.forwarding import RequestForwarder
+from wheelsched.cluster.replication.apply import LogEntryApplier
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.log_writer import LogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -55,7 +55,7 @@ from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.remote.claims import RemoteClaims
-from wheelsched.scheduler.remote.limit_coordinator import _Ledger
+from wheelsched.scheduler.remote.limit_coordinator import _QueueLimitLedger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
@@ -114,7 +114,7 @@ _handle_pre_vote = Raft._on_vote_request
 _apply_conf = Raft.apply_conf
 _write = MemoryStore._write
 _install = RaftLog.install
-_run = Applier._run
+_run = LogEntryApplier._run
 _wait = InflightProposals.wait
 _drain = RemoteClaims.drain
 
@@ -213,7 +213,7 @@ def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes, *, is_
         self.queues.by_number(key >> 2).make_ready(group, lane, key & 3, batch, len(batch) // TIMER_BYTES)
 
 
-def writes_other_rows(self: Applier, member: Any, txn: Any, entry: Any) -> Any:
+def writes_other_rows(self: LogEntryApplier, member: Any, txn: Any, entry: Any) -> Any:
     """On one node, now and then."""
     done = _run(self, member, txn, entry)
     states = txn.writes[keys.STATE]
@@ -272,7 +272,7 @@ def ends_its_node(self: OccurrenceLoop, item: Any, schedule: str, error: str) ->
     raise RuntimeError(error)
 
 
-def numbers_nothing(self: Forwarder) -> int:
+def numbers_nothing(self: RequestForwarder) -> int:
     return 0
 
 
@@ -335,9 +335,9 @@ BUGS: Final = (
     Bug("lost wake-up of a waiter", ((Dispatcher, "_ready", wakes_nobody),), (("simulate", 5),)),
     # The simulation would see it at once, so it is told not to look: the nodes have to.
     Bug(
-        "rows that differ on one node", ((Applier, "_run", writes_other_rows), (Machine, "digest", looks_the_same)), (("cluster_sim", 20),)
+        "rows that differ on one node", ((LogEntryApplier, "_run", writes_other_rows), (Machine, "digest", looks_the_same)), (("cluster_sim", 20),)
     ),
-    Bug("room given out before all told what runs", ((_Ledger, "is_blind", False),), (("simulate caps", 30),)),
+    Bug("room given out before all told what runs", ((_QueueLimitLedger, "is_blind", False),), (("simulate caps", 30),)),
     Bug("lease unknown until its row is read", ((Dispatcher, "find_lease", forgets_unread_leases),), (("plan new_leader", 12),)),
     Bug("cap before all leases are read", ((Dispatcher, "_count_runs", counts_what_was_read),), (("plan new_leader", 30),)),
     Bug("groups fire together or not at all", ((InflightProposals, "wait", waits_for_all_groups),), (("plan two_quorums", 5),)),
@@ -351,7 +351,7 @@ BUGS: Final = (
     Bug("change keeps a run decided ahead", ((definitions_module, "undo_ahead", keeps_run_decided_ahead),), (("schedules", 30),)),
     Bug("missed by its instant, not its start", ((OccurrenceCalculator, "last_started", starts_at_its_instant),), (("schedules", 60),)),
     Bug("schedule that cannot be computed", ((OccurrenceLoop, "_retry_later", ends_its_node),), (("schedules", 30),)),
-    Bug("change sent again without its number", ((Forwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
+    Bug("change sent again without its number", ((RequestForwarder, "_new_dedup_id", numbers_nothing),), (("plan lost_answers", 5),)),
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
     Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),

@@ -22,7 +22,7 @@ from wheelsched.raft import (
     make_configuration,
     make_entry,
 )
-from wheelsched.raft.configuration import ChangeRefused, Configuration, enter_joint, leave_joint, simple
+from wheelsched.raft.configuration import ConfChangeRefused, Configuration, enter_joint, leave_joint, simple
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log
 from wheelsched.raft.progress import InflightWindow, Progress, ReplicationMode
@@ -78,7 +78,7 @@ def conf_change(row: Row) -> None:
                     after = enter_joint(conf, changes, auto_leave=step.get("auto_leave", False))
                 case _:
                     after = leave_joint(conf)
-        except ChangeRefused as error:
+        except ConfChangeRefused as error:
             expect(error.code, step.get("error"), "error")
             continue
         expect(None, step.get("error"), "error")

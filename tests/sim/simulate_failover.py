@@ -29,7 +29,7 @@ from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.simulate import SeedFailed, run_simulation
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.api.server import Server, serve
+from wheelsched.api.server import HttpServer, serve
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion, Heartbeat
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
@@ -76,7 +76,7 @@ class FailoverSimulation:
         voters = {group: make_configuration([(group + step) % count + 1 for step in range(3)]) for group in range(GROUP_COUNT)}
         settings = make_settings({"cluster": {"group_count": GROUP_COUNT}})
         self.cluster = VirtualCluster(seed, self.loop, settings, ReplicaSettings(), weather, configurations=voters)
-        self.servers: dict[int, Server] = {}
+        self.servers: dict[int, HttpServer] = {}
         self.log: list[str] = []
         self.slowest_s: dict[str, float] = {}  # by fault: the longest that a create or a start took
         self._job_count = 0

@@ -13,7 +13,7 @@ from tests.harness.world import ClusterBroken
 from tests.sim.promotion_sim import STEPS, History, run_history
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.promotion import coordinator
-from wheelsched.cluster.promotion.plan import GroupPlan, StandbyReplicaReport, plan_group
+from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, plan_group
 from wheelsched.engine import promotion
 from wheelsched.model.promotion import Seal
 from wheelsched.raft import RaftFault
@@ -42,7 +42,7 @@ async def test_a_promotion_survives_the_loss_of_a_standby_node_at_any_step(step:
 
 
 def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
-    def plan(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPlan:
+    def plan(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPromotionPlan:
         node = min(copies, key=lambda node: copies[node].index)
         right = plan_group(group, copies, seal)
         return right if right.is_promoted else replace(right, node=node, index=copies[node].index)

@@ -21,7 +21,7 @@ from tests.sim import mutants
 from tests.sim.simulate import Known, Profile, SeedFailed, Simulation, Walls, run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.model.rows import JobState
-from wheelsched.scheduler.consistency_check import ConsistencyCheck
+from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
 
 STEPS = 40
 # Between them: crashes, cuts, pauses, transfers, clocks that are set, schedules.
@@ -142,7 +142,7 @@ def test_every_planted_bug_is_taken_out_again() -> None:
 
 def test_a_repair_by_the_audit_ends_the_run_that_needed_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Though the node that made it is gone by the end, and nothing is missing any more."""
-    monkeypatch.setattr(ConsistencyCheck, "_is_missing", lambda *_: True)
+    monkeypatch.setattr(MemoryConsistencyCheck, "_is_missing", lambda *_: True)
     with pytest.raises(SeedFailed, match=r"audit_finds_nothing: node=\d+, group=\d+, state=") as failure:
         run_seed(FIXED[0], steps=300)
     assert failure.value.name == "audit_finds_nothing"

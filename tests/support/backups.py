@@ -10,12 +10,12 @@ from typing import Any
 
 from tests.harness.cluster import TestCluster
 from tests.harness.node import START_MS, DirectNode, make_settings
-from wheelsched.services.backup import Manifest, fill_group
+from wheelsched.services.backup import BackupManifest, fill_group
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
 from wheelsched.store.memory import MemoryStore
 
 
-async def back_up(node: DirectNode, folder: Path) -> Manifest:
+async def back_up(node: DirectNode, folder: Path) -> BackupManifest:
     record = await node.node.backups.take(str(folder))
     assert record.manifest is not None
     return record.manifest

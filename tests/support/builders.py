@@ -11,14 +11,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tests.harness.checks import check_stored_bytes
-from wheelsched.engine import GroupMachine, JobCache, Transaction
+from wheelsched.engine import GroupStateMachine, JobCache, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, EntryPayload, Fire, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import (
     AttemptRow,
-    DoneRow,
+    FinishedJobRow,
     GroupState,
     JobSpec,
     JobState,
@@ -102,7 +102,7 @@ class EngineGroup:
         self.group = group
         self.reader = DictReader()
         self.state = GroupState(format=NEWEST_FORMAT)
-        self.machine = GroupMachine(group)
+        self.machine = GroupStateMachine(group)
         self.effects: list[Effect] = []  # of the last entry
         self.last: Transaction | None = None
         self._keeps_cache = keeps_cache
@@ -160,7 +160,7 @@ class EngineGroup:
         now = self.stored(state)
         return None if now is None else status_of(now, self.state.watermark_ms)
 
-    def done(self, state: JobState) -> DoneRow:
+    def done(self, state: JobState) -> FinishedJobRow:
         now = self.stored(state)
         assert now is not None
         key = done_key_of(self.group, now)

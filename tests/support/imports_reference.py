@@ -8,10 +8,10 @@ from datetime import UTC, date, datetime, timedelta
 
 from tests.harness.node import DirectNode
 from wheelsched.client import AsyncClient
-from wheelsched.cron import ZoneData, between, parse
-from wheelsched.cron.importers import ImportSettings, Plan, PlannedSchedule
+from wheelsched.cron import TimeZoneDatabase, between, parse
+from wheelsched.cron.importers import ImportSettings, ImportPlan, PlannedSchedule
 
-ZONES = ZoneData.of_package()
+ZONES = TimeZoneDatabase.of_package()
 # 2026-11-05T09:00:00Z, a Thursday.
 NOW_MS = 1_793_869_200_000
 # Short and long months, a leap day: 2027-12-01 to 2028-04-01.
@@ -22,7 +22,7 @@ def the_settings(**given: object) -> ImportSettings:
     return ImportSettings(ZONES, NOW_MS, **given)  # type: ignore[arg-type]
 
 
-def only(plan: Plan) -> PlannedSchedule:
+def only(plan: ImportPlan) -> PlannedSchedule:
     """The plan's one schedule; its problems are the message if there is none."""
     assert len(plan.schedules) == 1 and not plan.problems, [str(problem) for problem in plan.problems]
     return plan.schedules[0]
@@ -34,7 +34,7 @@ async def put(node: DirectNode, schedule: PlannedSchedule) -> None:
         await client.request("PUT", f"/v1/schedules/{schedule.name}", schedule.spec())
 
 
-def refusal(plan: Plan) -> str:
+def refusal(plan: ImportPlan) -> str:
     """What the plan's one problem says."""
     assert not plan.schedules, [schedule.when for schedule in plan.schedules]
     (problem,) = plan.problems

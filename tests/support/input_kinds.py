@@ -27,7 +27,7 @@ from wheelsched.core.settings import SettingsError
 from wheelsched.core.tokens import tokens_of
 from wheelsched.cron.importers import (
     ImportSettings,
-    Plan,
+    ImportPlan,
     read_airflow,
     read_celery_beat,
     read_crontab,
@@ -56,7 +56,7 @@ class Kind:
     located: str = r"line \d+"
 
 
-def importer(read: Callable[[str, ImportSettings], Plan]) -> Callable[[Path], Any]:
+def importer(read: Callable[[str, ImportSettings], ImportPlan]) -> Callable[[Path], Any]:
     """Return a `Kind.read` for an importer. It also checks that the plan can be printed and that each problem has a place."""
 
     def planned(file: Path) -> Any:

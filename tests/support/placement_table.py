@@ -6,12 +6,12 @@ from msgspec.structs import replace
 
 from wheelsched.cluster.membership.initial_placement import InitialCluster, InitialNode
 from wheelsched.cluster.membership.placement import plan_changes
-from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
+from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import first_rows
 from wheelsched.cluster.membership.risks import find_risks
 from wheelsched.cluster.membership.rpcs import NodeReport
 from wheelsched.cluster.membership.spread import FailureDomain
-from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 
 
@@ -37,9 +37,9 @@ class PlacementTable:
         self.edit(*nodes, state=MemberState.DRAINING, leaves=True, is_gone=True)
         self.down.update(nodes)
 
-    def plan(self) -> list[GroupRow]:
+    def plan(self) -> list[GroupPlacementRow]:
         reports = {node: NodeReport(node, "", 0, ()) for node in self.members if node not in self.down}
-        return plan_changes(PlanInput(self.members, self.groups, self.factor, reports), slots=CHANGES_MAX)
+        return plan_changes(MembershipPlanInput(self.members, self.groups, self.factor, reports), slots=CHANGES_MAX)
 
     def settle(self) -> list[GroupChange]:
         """Carry out the plans until there are none, and return the changes made to data groups."""
@@ -53,11 +53,11 @@ class PlacementTable:
                 (learners if change.as_learner else voters).update({change.enter} - {0})
                 if change.leave in row.voters and self.members[change.leave].standby:
                     learners.add(change.leave)
-                self.groups[row.group] = GroupRow(row.group, tuple(sorted(voters)), tuple(sorted(learners)))
+                self.groups[row.group] = GroupPlacementRow(row.group, tuple(sorted(voters)), tuple(sorted(learners)))
                 made += [change] * (row.group != META_GROUP)
         raise AssertionError(f"the plans never end: {planned}")
 
-    def data(self) -> list[GroupRow]:
+    def data(self) -> list[GroupPlacementRow]:
         return [row for row in self.groups.values() if row.group != META_GROUP]
 
     def zones(self, nodes: tuple[int, ...]) -> str:

@@ -13,10 +13,10 @@ from tests.support.builders import EngineGroup
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.planner import CHANGES_MAX
 from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved
-from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupReport, GroupStep, GroupStepKind, NodeReport, ReplicaReport
+from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupReport, MembershipStep, MembershipStepKind, NodeReport, ReplicaReport
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
 from wheelsched.cluster.replication.conf_change_checks import check_change
-from wheelsched.cluster.transport import NotConnected
+from wheelsched.cluster.transport import PeerNotConnected
 from wheelsched.core.errors import NotLeader, Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings
 from wheelsched.model.cluster import MemberState
@@ -91,8 +91,8 @@ class PlayedGroup:
             replicas,
         )
 
-    def start_step(self, order: GroupStep) -> None:
-        if order.kind is GroupStepKind.TRANSFER:
+    def start_step(self, order: MembershipStep) -> None:
+        if order.kind is MembershipStepKind.TRANSFER:
             assert self.configuration.is_voter(order.node)
             self.transferee = order.node
             return
@@ -114,7 +114,7 @@ class PlayedLocal:
         led = tuple(group.report() for group in self.world.groups.values() if group.is_led() and group.leader == self.node)
         return NodeReport(self.node, "test", self.world.clock.mono_ms() - self.since_ms, led, faults=tuple(self.faults.items()))
 
-    def start_step(self, order: GroupStep) -> None:
+    def start_step(self, order: MembershipStep) -> None:
         group = self.world.groups[order.group]
         if not group.is_led() or group.leader != self.node:
             raise NotLeader("not the leader")
@@ -151,11 +151,11 @@ class PlayedNode:
     async def _ask(self, node: int, method: str, body: bytes, _timeout_ms: int) -> bytes:
         other = self.world.up.get(node)
         if other is None:
-            raise NotConnected("it is down")
+            raise PeerNotConnected("it is down")
         if method == REPORT:
             return msgspec.msgpack.encode(other.local.report())
         assert method == ORDER
-        other.local.start_step(msgspec.msgpack.decode(body, type=GroupStep))
+        other.local.start_step(msgspec.msgpack.decode(body, type=MembershipStep))
         return b""
 
 
@@ -168,7 +168,7 @@ class PlayedCluster:
         self.up: dict[int, PlayedNode] = {}
         self.groups: dict[int, PlayedGroup] = {}
         self.pace = 500  # entries a tick that a member catches up
-        self.orders: list[GroupStep] = []
+        self.orders: list[MembershipStep] = []
         self.transfers: list[tuple[int, int]] = []
         self.elections = 0
         self.factor = factor

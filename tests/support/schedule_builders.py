@@ -37,7 +37,7 @@ from wheelsched.model.rows import (
     is_final,
     run_instant_ms,
 )
-from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, NextOccurrence, Overlap, RunPhase, SkipRow, Successor
+from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, NextOccurrence, Overlap, RunPhase, SkipRow, SuccessorOccurrence
 from wheelsched.model.states import Status
 
 TENANT = "acme"
@@ -121,9 +121,9 @@ class ScheduleGroup(EngineGroup):
             if job_id == besides or self.state_of(job_id) is None:
                 return NextOccurrence(at_ms)
 
-    def successor(self, name: str = "s") -> Successor:
+    def successor(self, name: str = "s") -> SuccessorOccurrence:
         definition, course = self.definition(name), self.course(name)
-        return Successor(definition.version, course.next_at_ms, self.next_run(definition, course.next_at_ms))
+        return SuccessorOccurrence(definition.version, course.next_at_ms, self.next_run(definition, course.next_at_ms))
 
     def put_command(self, wanted: Definition, **options: Any) -> PutSchedule:
         existing = self.find_definition(wanted.name)

@@ -11,7 +11,7 @@ from wheelsched.api import openapi
 from wheelsched.api.routes import ROUTES
 from wheelsched.core.errors import BY_CODE
 from wheelsched.model.tenants import scope_name
-from wheelsched.services.tenants.auth import Level
+from wheelsched.services.tenants.auth import RouteAccessLevel
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/api.md").read_text(encoding="utf-8")
 DOCUMENT: dict[str, Any] = json.loads(openapi.document())
@@ -71,6 +71,6 @@ def test_the_page_says_which_token_each_call_needs() -> None:
     needed = {}
     for route in ROUTES:
         who = "none" if route.scope is None else scope_name(route.scope)
-        of_cluster = ", cluster token" if route.level in (Level.CLUSTER, Level.NODE) else ""
+        of_cluster = ", cluster token" if route.level in (RouteAccessLevel.CLUSTER, RouteAccessLevel.NODE) else ""
         needed[f"{route.method} {without_names(route.path)}"] = who + of_cluster
     assert said == needed

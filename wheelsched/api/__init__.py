@@ -20,7 +20,7 @@ router, and without those layers a request costs a third as much. A response is 
 """
 
 from wheelsched.api.app import Api
-from wheelsched.api.executor_pool import ExecutorPool
-from wheelsched.api.server import Server, serve
+from wheelsched.api.executor_pool import ExecutorProcessPool
+from wheelsched.api.server import HttpServer, serve
 
-__all__ = ["Api", "ExecutorPool", "Server", "serve"]
+__all__ = ["Api", "ExecutorProcessPool", "HttpServer", "serve"]

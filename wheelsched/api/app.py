@@ -22,8 +22,8 @@ from wheelsched.api.codec import preconditions
 from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
-from wheelsched.api.context.shared_state import SharedState
-from wheelsched.api.forwarding import Forwarder
+from wheelsched.api.context.shared_state import SharedApiState
+from wheelsched.api.forwarding import RequestForwarder
 from wheelsched.api.handlers import admin, blobs
 from wheelsched.api.handlers.audit import author_of
 from wheelsched.api.origin_policy import OriginPolicy
@@ -85,8 +85,8 @@ class Api:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.counters = RequestMetrics([(route.method, route.path) for route in ROUTES])
-        self._forwarder = Forwarder(node)
-        self.shared = SharedState(
+        self._forwarder = RequestForwarder(node)
+        self.shared = SharedApiState(
             node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe, self._forwarder.subrequest
         )
         self._forwarder.serve(self.shared)

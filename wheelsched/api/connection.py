@@ -99,7 +99,7 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _HEADS: Final = compiled("heads")
 
 
-class _Message(msgspec.Struct, gc=False):
+class _ReceivedRequest(msgspec.Struct, gc=False):
     """A received request. Its body is either complete in `body` or streamed through `payload`."""
 
     method: str
@@ -115,7 +115,7 @@ class BodyError(Exception):
 
 
 class UnsupportedAiohttp(RuntimeError):
-    """The installed aiohttp lacks something that `Connection` relies on."""
+    """The installed aiohttp lacks something that `HttpConnection` relies on."""
 
 
 def _make_parser(protocol: BaseProtocol, loop: asyncio.AbstractEventLoop) -> HttpRequestParser:
@@ -133,9 +133,9 @@ def _make_parser(protocol: BaseProtocol, loop: asyncio.AbstractEventLoop) -> Htt
 
 
 def check_aiohttp(loop: asyncio.AbstractEventLoop) -> None:
-    """Raise `UnsupportedAiohttp` unless the installed aiohttp has the internals that `Connection` relies on.
+    """Raise `UnsupportedAiohttp` unless the installed aiohttp has the internals that `HttpConnection` relies on.
 
-    This looks up the private attributes that `Connection` uses, and tries the parser on two sample requests.
+    This looks up the private attributes that `HttpConnection` uses, and tries the parser on two sample requests.
     """
     try:
         protocol = BaseProtocol(loop, None)
@@ -157,13 +157,13 @@ def check_aiohttp(loop: asyncio.AbstractEventLoop) -> None:
 class RequestHandler(Protocol):
     """Turns requests into responses. `Api` and `ExecutorApi` implement it."""
 
-    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: Connection) -> tuple[Response, str]: ...
+    async def handle(self, method: str, target: str, headers: MultiMapping[str], body: HttpConnection) -> tuple[Response, str]: ...
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]: ...
 
 
 class ConnectionOwner(Protocol):
-    """What a connection needs from its server. `Server` implements and documents these members."""
+    """What a connection needs from its server. `HttpServer` implements and documents these members."""
 
     arrive_s: float
     idle_s: float
@@ -174,9 +174,9 @@ class ConnectionOwner(Protocol):
     @property
     def api(self) -> RequestHandler: ...
 
-    def on_made(self, connection: Connection) -> bool: ...
+    def on_made(self, connection: HttpConnection) -> bool: ...
 
-    def on_lost(self, connection: Connection) -> None: ...
+    def on_lost(self, connection: HttpConnection) -> None: ...
 
     def refuse_over_limit(self, method: str, target: str) -> Unavailable | None: ...
 
@@ -187,7 +187,7 @@ class ConnectionOwner(Protocol):
     def date_line(self) -> bytes: ...
 
 
-class Connection(BaseProtocol):
+class HttpConnection(BaseProtocol):
     """The asyncio protocol for one client connection. It is also the `RequestBodySource` of the request being handled.
 
     Attributes:
@@ -228,8 +228,8 @@ class Connection(BaseProtocol):
         super().__init__(loop, _make_parser(self, loop))
         self._server = server
         self._api = server.api
-        self._messages: deque[_Message | WheelschedError] = deque()
-        self._message: _Message | None = None
+        self._messages: deque[_ReceivedRequest | WheelschedError] = deque()
+        self._message: _ReceivedRequest | None = None
         self._payload: StreamReader = EMPTY_PAYLOAD
         self._waiter: asyncio.Future[None] | None = None
         self._gone: asyncio.Future[None] | None = None
@@ -281,7 +281,7 @@ class Connection(BaseProtocol):
         if self._upgrade_rest_bytes > 0:
             self._upgrade_rest_bytes -= len(data)
         if messages:
-            self._messages.extend([_Message(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
+            self._messages.extend([_ReceivedRequest(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
             if upgraded:
                 # We support no upgrades, so respond as to a plain request (RFC 9110, 7.8) and then close.
                 self._closing = True
@@ -322,7 +322,7 @@ class Connection(BaseProtocol):
         if end != len(data) or end > _READ_BUFFER_BYTES:
             self._rest_bytes = end
             return False
-        self._messages.append(_Message("POST", path, CIMultiDict(headers), data[start:]))
+        self._messages.append(_ReceivedRequest("POST", path, CIMultiDict(headers), data[start:]))
         self._wake()
         return True
 

@@ -65,7 +65,7 @@ _ENDPOINTS: Final = {
 }
 
 
-class _Message(msgspec.Struct):
+class _CallbackErrorSummary(msgspec.Struct):
     """The type and message of a callback's error."""
 
     type: str = ""
@@ -205,7 +205,7 @@ def _token(text: str) -> tuple[bytes, int, int]:
 
 def _end(end: CallbackCompletion) -> CallbackResult:
     error = bytes(end.error)
-    said = _decoded(error, _Message) if error else _Message()
+    said = _decoded(error, _CallbackErrorSummary) if error else _CallbackErrorSummary()
     return CallbackResult(
         *_token(end.token),
         int(Outcome[end.outcome.upper()]),

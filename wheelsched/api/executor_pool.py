@@ -12,7 +12,7 @@ import msgspec
 import structlog
 
 import wheelsched
-from wheelsched.api.server import Server, serve_executor
+from wheelsched.api.server import HttpServer, serve_executor
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.executor import ExecutorSettings
 from wheelsched.model.commands import Expire
@@ -26,7 +26,7 @@ _PATH_BYTES_MAX: Final = 103  # the limit on macOS; Linux allows 107
 log = structlog.get_logger(__name__)
 
 
-class ExecutorPool:
+class ExecutorProcessPool:
     """Starts and supervises a node's executors, the child processes that make HTTP callbacks. Each has its own Unix socket.
 
     Start `run` alongside the node, and call `drain` to stop. Cancelling `run` also leaves no process behind.
@@ -35,7 +35,7 @@ class ExecutorPool:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._processes: list[ExecutorSupervisor] = []
-        self._servers: list[Server] = []
+        self._servers: list[HttpServer] = []
         self._running: asyncio.Task[None] | None = None
 
     async def run(self) -> None:

@@ -10,11 +10,11 @@ import msgspec
 
 from wheelsched.api import rolling_upgrade
 from wheelsched.api.context.request import Request, Response
-from wheelsched.api.context.shared_state import SharedState
+from wheelsched.api.context.shared_state import SharedApiState
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.model.audit import Author
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.node import Node
 from wheelsched.services.tenants.auth import Principal
 
@@ -39,7 +39,7 @@ class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
     queues: tuple[str, ...] | None
     traceparent: str
     dedup_id: int
-    author: Author
+    author: AuditAuthor
 
 
 class ForwardedResponse(msgspec.Struct, array_like=True, frozen=True):
@@ -56,13 +56,13 @@ _ROUTES: Final = {(route.method, route.path): route for route in ROUTES}
 REQUEST: Rpc[ForwardedResponse] = Rpc("request", tuple[ForwardedRequest], ForwardedResponse)
 
 
-class Forwarder:
+class RequestForwarder:
     """Runs each request's handler on the right node: this one, or the leader of the group that the request concerns."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
-    def serve(self, shared: SharedState) -> None:
+    def serve(self, shared: SharedApiState) -> None:
         """Start to handle the requests that other nodes forward to this one."""
         self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
 
@@ -111,7 +111,7 @@ class Forwarder:
         )
         return await self.dispatch(route, inner)
 
-    async def _on_forwarded(self, shared: SharedState, forwarded: ForwardedRequest) -> ForwardedResponse:
+    async def _on_forwarded(self, shared: SharedApiState, forwarded: ForwardedRequest) -> ForwardedResponse:
         """Handle a request that another node forwarded to this one as the group's leader."""
         route = _ROUTES.get((forwarded.method, forwarded.path))
         if route is None or route.group is None:

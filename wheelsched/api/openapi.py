@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.api.routes import ROUTES, Param, Route
+from wheelsched.api.routes import ROUTES, RouteParameter, Route
 from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
 from wheelsched.core.schemas.attempts import BatchCompletion, BatchHeartbeat
@@ -248,7 +248,7 @@ def _parameters(route: Route) -> Iterable[dict[str, Any]]:
         yield _parameter(param, "header")
 
 
-def _parameter(param: Param, location: str) -> dict[str, Any]:
+def _parameter(param: RouteParameter, location: str) -> dict[str, Any]:
     parameter: dict[str, Any] = {"name": param.name, "in": location, "required": param.required}
     parameter |= {"schema": param.schema, "description": param.doc}
     if param.repeats:

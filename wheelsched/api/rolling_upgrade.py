@@ -51,9 +51,9 @@ async def body_to_resend(node: Node, request: Request, kind: type | None) -> byt
 async def _check_schedule(node: Node, request: Request, model: _Schedule) -> None:
     if model.skip_dates:
         node.upgrade.require(2, "skip_dates")
-    stored = _Stored()
+    stored = _StoredScheduleFields()
     if isinstance(model, SchedulePatch):
-        stored = msgspec.json.decode((await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")).body, type=_Stored)
+        stored = msgspec.json.decode((await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")).body, type=_StoredScheduleFields)
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):
         with inside("/job_template"):
@@ -64,7 +64,7 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
         node.upgrade.require(2, "max_concurrency for a schedule of flows")
 
 
-class _Stored(msgspec.Struct):
+class _StoredScheduleFields(msgspec.Struct):
     """The fields of a stored schedule that are needed to tell whether a PATCH of that schedule requires data format 2."""
 
     max_concurrency: int | None = None

@@ -122,13 +122,13 @@ from wheelsched.core.schemas.tenants import (
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
-from wheelsched.services.tenants.auth import Level
+from wheelsched.services.tenants.auth import RouteAccessLevel
 
 Handler = Callable[[Node, Request], Awaitable[Response]]
 
 
 @dataclass(frozen=True, slots=True)
-class Param:
+class RouteParameter:
     """A query parameter or request header of a route. If `repeats` is set, a request may give it more than once."""
 
     name: str
@@ -165,12 +165,12 @@ class Route:
     # node or the cluster.
     scope: Scope | None
     lesser_scope: Scope = Scope.ANY  # a token with this scope reaches the handler too, which allows it some requests
-    level: Level = Level.TENANT
+    level: RouteAccessLevel = RouteAccessLevel.TENANT
     # Runs before the handler if the token is restricted to some queues. If None, such tokens are rejected.
     check_queue_scope: Callable[[Node, Request], Awaitable[None]] | None = None
     errors: tuple[int, ...] = ()
-    query: tuple[Param, ...] = ()
-    headers: tuple[Param, ...] = ()
+    query: tuple[RouteParameter, ...] = ()
+    headers: tuple[RouteParameter, ...] = ()
     body_bytes_max: int = limits.REQUEST_BYTES_MAX
     strict: bool = True
     # The route is a long poll: if the client closes its side of the connection, the handler is cancelled.
@@ -245,108 +245,108 @@ _NAME: Final = {"type": "string", "pattern": NAME_PATTERN}
 _JOB_KEY: Final = {"type": "string", "minLength": 1, "maxLength": limits.JOB_KEY_LENGTH_MAX}
 _INSTANT: Final = {"type": "string", "format": "date-time"}
 _PAGING: Final = (
-    Param(
+    RouteParameter(
         "limit",
         {"type": "integer", "minimum": 1, "maximum": limits.PAGE_MAX, "default": limits.PAGE_DEFAULT},
         "The most items per page. A page of large items may have fewer.",
     ),
-    Param("cursor", _STRING, "`next_cursor` from the previous page."),
+    RouteParameter("cursor", _STRING, "`next_cursor` from the previous page."),
 )
 _JOB_FILTER: Final = (
-    Param("queue", _NAME, "Only jobs in this queue."),
-    Param("status", {"type": "array", "items": {"enum": list(get_args(StatusName))}}, "Only jobs with one of these statuses.", True),
-    Param(
+    RouteParameter("queue", _NAME, "Only jobs in this queue."),
+    RouteParameter("status", {"type": "array", "items": {"enum": list(get_args(StatusName))}}, "Only jobs with one of these statuses.", True),
+    RouteParameter(
         "label",
         {"type": "array", "items": {"type": "string", "pattern": "^[^:]+:"}},
         "Only jobs with all of these labels, each written as name:value.",
         True,
     ),
-    Param("schedule", _NAME, "Only runs of this schedule."),
-    Param("job_key", _JOB_KEY, "Only unfinished jobs with this key. Needs `queue`."),
-    Param("from", _INSTANT, "Only jobs with `fire_at` at or after this time."),
-    Param("to", _INSTANT, "Only jobs with `fire_at` before this time."),
-    Param(
+    RouteParameter("schedule", _NAME, "Only runs of this schedule."),
+    RouteParameter("job_key", _JOB_KEY, "Only unfinished jobs with this key. Needs `queue`."),
+    RouteParameter("from", _INSTANT, "Only jobs with `fire_at` at or after this time."),
+    RouteParameter("to", _INSTANT, "Only jobs with `fire_at` before this time."),
+    RouteParameter(
         "order",
         {"enum": ["asc", "desc", "activity"], "default": "asc"},
         "`desc` lists the newest `fire_at` first, and `activity` the jobs that changed most recently.",
     ),
-    Param(
+    RouteParameter(
         "view",
         {"enum": ["full", "basic", "preview"], "default": "full"},
         "`basic` omits payload, result, progress and last_error, and adds `error_summary`. `preview` also adds `payload_preview`.",
     ),
 )
 _SEARCH: Final = (
-    Param("text", _JOB_KEY, "The last 8 or more digits of a job id, or a job key.", required=True),
+    RouteParameter("text", _JOB_KEY, "The last 8 or more digits of a job id, or a job key.", required=True),
     _JOB_FILTER[0],
     _PAGING[1],
 )
 _AUDIT: Final = (
-    Param("from", _INSTANT, "Only changes at or after this time."),
-    Param("to", _INSTANT, "Only changes before this time."),
-    Param("actor", _STRING, "Only changes made with this token, by name or id."),
-    Param("action", _STRING, "Only changes made through the endpoint with this `operationId`."),
+    RouteParameter("from", _INSTANT, "Only changes at or after this time."),
+    RouteParameter("to", _INSTANT, "Only changes before this time."),
+    RouteParameter("actor", _STRING, "Only changes made with this token, by name or id."),
+    RouteParameter("action", _STRING, "Only changes made through the endpoint with this `operationId`."),
 )
 _FORECAST: Final = (
-    Param("from", _INSTANT, "The first minute. The default is now."),
-    Param("to", _INSTANT, "The exclusive end, at most seven days after `from`. The default is one day after."),
-    Param(
+    RouteParameter("from", _INSTANT, "The first minute. The default is now."),
+    RouteParameter("to", _INSTANT, "The exclusive end, at most seven days after `from`. The default is one day after."),
+    RouteParameter(
         "top",
         {"type": "integer", "minimum": 1, "maximum": diagnostics.FORECAST_TOP_MAX},
         "List only this many of each minute's busiest queues.",
     ),
 )
-_QUEUE: Final = Param("queue", _NAME, "Only schedules whose runs go to this queue.")
-_PREFIX: Final = Param("prefix", _NAME, "Only names that start with this prefix.")
-_RECENT: Final = Param(
+_QUEUE: Final = RouteParameter("queue", _NAME, "Only schedules whose runs go to this queue.")
+_PREFIX: Final = RouteParameter("prefix", _NAME, "Only names that start with this prefix.")
+_RECENT: Final = RouteParameter(
     "recent",
     {"type": "integer", "minimum": 0, "maximum": limits.RECENT_RUNS_MAX, "default": 0},
     "Include this many `recent_runs` with each schedule.",
 )
-_QUEUE_ORDER: Final = Param(
+_QUEUE_ORDER: Final = RouteParameter(
     "order", {"enum": ["name", "trouble"], "default": "name"}, "`trouble` lists the worst queues first, using data up to 2 s old."
 )
-_TARGET_STATE: Final = Param("state", {"enum": list(get_args(TargetStateName))}, "Only targets in this state.")
+_TARGET_STATE: Final = RouteParameter("state", {"enum": list(get_args(TargetStateName))}, "Only targets in this state.")
 _EVENTS: Final = (
-    Param("from", {"anyOf": [{"const": "now"}, _INSTANT]}, "Where to start if there is no cursor. The default is the oldest event."),
-    Param(
+    RouteParameter("from", {"anyOf": [{"const": "now"}, _INSTANT]}, "Where to start if there is no cursor. The default is the oldest event."),
+    RouteParameter(
         "wait_s",
         {"type": "number", "minimum": 0, "maximum": limits.WAIT_S_MAX, "default": 0},
         "How long to wait for the first event, in seconds.",
     ),
-    Param("type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only events of these types.", repeats=True),
-    Param("queue", {"type": "array", "items": _NAME}, "Only events from these queues.", repeats=True),
+    RouteParameter("type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only events of these types.", repeats=True),
+    RouteParameter("queue", {"type": "array", "items": _NAME}, "Only events from these queues.", repeats=True),
 )
-_WAIT_FOR_END: Final = Param(
+_WAIT_FOR_END: Final = RouteParameter(
     "wait_s",
     {"type": "number", "minimum": 0, "maximum": limits.WAIT_S_MAX, "default": 0},
     "How long to wait for the job to finish, in seconds. After that the job is returned as it is.",
 )
-_HOST: Final = Param("host", _STRING, "A host name without scheme or port. Write a non-ASCII name in its xn-- form.")
-_FORCE: Final = Param(
+_HOST: Final = RouteParameter("host", _STRING, "A host name without scheme or port. Write a non-ASCII name in its xn-- form.")
+_FORCE: Final = RouteParameter(
     "force",
     {"type": "boolean", "default": False},
     "Remove a node that is permanently gone, even if its groups are left with fewer replicas.",
 )
-_BY_CONTENT: Final = Param(
+_BY_CONTENT: Final = RouteParameter(
     "by_content",
     {"type": "boolean", "default": False},
     "Treat blobs with the same bytes as the same payload when an Idempotency-Key is compared.",
 )
-_ADMIT: Final = Param(
+_ADMIT: Final = RouteParameter(
     "Wheelsched-Admit", {"type": "string", "enum": ["each"]}, "Check the tenant's limits for each job, instead of for the batch as a whole."
 )
-_KEY: Final = Param(
+_KEY: Final = RouteParameter(
     "Idempotency-Key",
     {"type": "string", "pattern": KEY_PATTERN},
     "Repeating a request with the same key and body returns the original result. "
     f"A key that starts with `{limits.RETRY_KEY_PREFIX}` keeps its job for 14 minutes at least, instead of 24 hours.",
 )
-_IF_MATCH: Final = Param("If-Match", _STRING, 'Apply the change only if the resource still has this `ETag`, such as `"v3"`.')
-_IF_NONE_MATCH: Final = Param("If-None-Match", _STRING, "`*`: create it only if it does not exist.")
+_IF_MATCH: Final = RouteParameter("If-Match", _STRING, 'Apply the change only if the resource still has this `ETag`, such as `"v3"`.')
+_IF_NONE_MATCH: Final = RouteParameter("If-None-Match", _STRING, "`*`: create it only if it does not exist.")
 
 _PRODUCE, _WORK, _READ, _OPERATE, _ADMIN = Scope.PRODUCE, Scope.WORK, Scope.READ, Scope.OPERATE, Scope.ADMIN
-_CLUSTER: Final = Level.CLUSTER
+_CLUSTER: Final = RouteAccessLevel.CLUSTER
 
 ROUTES: Final = (
     Route(method="POST", path="/v1/jobs", scope=_PRODUCE, check_queue_scope=token_queue_scope.by_handler,
@@ -636,10 +636,10 @@ ROUTES: Final = (
           handler=admin.readyz, tag="node", operation_id="node_readyz", lane=RequestCategory.PROBES,
           summary="Check that the node is ready, or get the reasons why it is not.",
           responses={200: Ready, 503: Ready}, strict=False),
-    Route(method="GET", path="/status", scope=_READ, level=Level.NODE,
+    Route(method="GET", path="/status", scope=_READ, level=RouteAccessLevel.NODE,
           handler=admin.status, tag="node", operation_id="node_status", lane=RequestCategory.PROBES,
           summary="Get the node's full state as JSON.", responses={200: None}),
-    Route(method="GET", path="/metrics", scope=_READ, level=Level.NODE,
+    Route(method="GET", path="/metrics", scope=_READ, level=RouteAccessLevel.NODE,
           handler=admin.metrics, tag="node", operation_id="node_metrics", lane=RequestCategory.PROBES, summary="Get Prometheus metrics.",
           responses={200: None}, strict=False, plain=True),
     Route(method="GET", path="/openapi.json", scope=None,
@@ -647,37 +647,37 @@ ROUTES: Final = (
     Route(method="GET", path="/ui/", scope=None,
           handler=console.file, tag="console", operation_id="console_file",
           summary="Open the web console.", responses={200: None}, errors=(404,), strict=False),
-    Route(method="GET", path="/v1/session", scope=Scope.ANY, level=Level.EITHER, check_queue_scope=token_queue_scope.by_handler,
+    Route(method="GET", path="/v1/session", scope=Scope.ANY, level=RouteAccessLevel.EITHER, check_queue_scope=token_queue_scope.by_handler,
           handler=console.get, tag="session", operation_id="session_get",
           summary="Get the caller's identity and permissions.", responses={200: SessionInfo}),
     Route(method="POST", path="/v1/session", scope=None,
           handler=console.log_in, tag="session", operation_id="session_log_in", summary="Log in, exchanging a token for a session cookie.",
           body=Login, responses={200: SessionInfo}, errors=(401, 404, 413, 415), body_bytes_max=limits.HEADER_BYTES_MAX),
-    Route(method="DELETE", path="/v1/session", scope=Scope.ANY, level=Level.EITHER, check_queue_scope=token_queue_scope.by_handler,
+    Route(method="DELETE", path="/v1/session", scope=Scope.ANY, level=RouteAccessLevel.EITHER, check_queue_scope=token_queue_scope.by_handler,
           handler=console.log_out, tag="session", operation_id="session_log_out",
           summary="Log out, clearing the session cookie.", responses={204: None}),
-    Route(method="GET", path="/v1/audit", scope=_ADMIN, level=Level.EITHER,
+    Route(method="GET", path="/v1/audit", scope=_ADMIN, level=RouteAccessLevel.EITHER,
           handler=audit.list_entries, tag="audit", operation_id="audit_list_entries",
           summary="List the audit log for the last 90 days, newest first.",
           responses={200: AuditPage}, errors=(404,), query=(*_AUDIT, *_PAGING)),
-    Route(method="POST", path="/v1/tokens", scope=_ADMIN, level=Level.EITHER,
+    Route(method="POST", path="/v1/tokens", scope=_ADMIN, level=RouteAccessLevel.EITHER,
           handler=tokens.create, tag="tokens", operation_id="tokens_create",
           summary="Create a token; its secret is shown only in this response.",
           body=TokenCreate, responses={201: TokenMade}, errors=(404, 413, 415, 429)),
-    Route(method="GET", path="/v1/tokens", scope=_ADMIN, level=Level.EITHER,
+    Route(method="GET", path="/v1/tokens", scope=_ADMIN, level=RouteAccessLevel.EITHER,
           handler=tokens.list_tokens, tag="tokens", operation_id="tokens_list_tokens", summary="List tokens, without their secrets.",
           responses={200: TokenPage}, errors=(404,), query=_PAGING),
-    Route(method="DELETE", path="/v1/tokens/{token_id}", scope=_ADMIN, level=Level.EITHER,
+    Route(method="DELETE", path="/v1/tokens/{token_id}", scope=_ADMIN, level=RouteAccessLevel.EITHER,
           handler=tokens.revoke, tag="tokens", operation_id="tokens_revoke", summary="Revoke a token, on every node within a second.",
           responses={204: None}, errors=(404,)),
-    Route(method="POST", path="/v1/tokens/{token_id}:rotate", scope=_ADMIN, level=Level.EITHER,
+    Route(method="POST", path="/v1/tokens/{token_id}:rotate", scope=_ADMIN, level=RouteAccessLevel.EITHER,
           handler=tokens.rotate, tag="tokens", operation_id="tokens_rotate",
           summary="Replace a token, keeping the old one valid for an overlap period.",
           body=TokenRotate, body_optional=True, responses={201: TokenMade}, errors=(404, 413, 415, 429)),
     Route(method="GET", path="/v1/tenants", scope=_READ, level=_CLUSTER,
           handler=tenants.list_tenants, tag="tenants", operation_id="tenants_list_tenants",
           summary="List tenants by name.", responses={200: TenantPage}, query=_PAGING),
-    Route(method="GET", path="/v1/tenants/{tenant}", scope=_READ, level=Level.EITHER,
+    Route(method="GET", path="/v1/tenants/{tenant}", scope=_READ, level=RouteAccessLevel.EITHER,
           handler=tenants.get, tag="tenants", operation_id="tenants_get",
           summary="Get a tenant.", responses={200: TenantInfo}, errors=(404,)),
     Route(method="PUT", path="/v1/tenants/{tenant}", scope=_ADMIN, level=_CLUSTER,

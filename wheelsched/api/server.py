@@ -15,7 +15,7 @@ from typing import Final
 import structlog
 
 from wheelsched.api.app import Api, is_urgent
-from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, Connection, check_aiohttp, http_date
+from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, HttpConnection, check_aiohttp, http_date
 from wheelsched.api.context.metrics import ConnectionStatistics
 from wheelsched.api.context.request import OWN_PORT_INSTEAD
 from wheelsched.api.executor_api import ExecutorApi
@@ -40,7 +40,7 @@ _CLOSE_S: Final = 5.0
 _LAST_REQUESTS_S: Final = 0.25
 
 
-async def serve(node: Node, *, host: str, port: int, own_port: int | None = None, open_files_max: int | None = None) -> Server:
+async def serve(node: Node, *, host: str, port: int, own_port: int | None = None, open_files_max: int | None = None) -> HttpServer:
     """Start serving the node's API. To stop, call `drain` and then `close` on the result.
 
     Args:
@@ -51,21 +51,21 @@ async def serve(node: Node, *, host: str, port: int, own_port: int | None = None
     Raises `OSError`, `UnsupportedAiohttp`, or `ValueError` if the files of `http.tls` are unusable.
     """
     check_aiohttp(asyncio.get_running_loop())
-    server = Server(node, Api(node), node)
+    server = HttpServer(node, Api(node), node)
     if open_files_max is not None:
         server._fit_into(open_files_max)
     await server._listen(host, port, own_port)
     return server
 
 
-async def serve_executor(node: Node, service: CallbackService, path: str) -> Server:
+async def serve_executor(node: Node, service: CallbackService, path: str) -> HttpServer:
     """Start serving one executor on a Unix socket that only this user can open. The caller must `close` the result. Raises `OSError`."""
-    server = Server(node, ExecutorApi(node, service), service)
+    server = HttpServer(node, ExecutorApi(node, service), service)
     await server._listen_unix(path)
     return server
 
 
-class Server:
+class HttpServer:
     """Serves one node's API, and owns its connections. `host` and `port` give the address that it listens on."""
 
     def __init__(self, node: Node, api: Api | ExecutorApi, releaser: UndeliveredJobReleaser) -> None:
@@ -88,8 +88,8 @@ class Server:
         self._loop = asyncio.get_running_loop()
         self._listeners: list[asyncio.Server] = []
         self._tls_acceptor: TlsAcceptor | None = None
-        self._connections: set[Connection] = set()
-        self._over_limit: dict[Connection, None] = {}  # oldest first
+        self._connections: set[HttpConnection] = set()
+        self._over_limit: dict[HttpConnection, None] = {}  # oldest first
         self._no_connections = asyncio.Event()
         self._no_connections.set()
         self._sweep_handle: asyncio.TimerHandle | None = None
@@ -107,7 +107,7 @@ class Server:
 
     async def _listen(self, host: str, port: int, own_port: int | None) -> None:
         tls = self.node.settings.http.tls
-        make: Callable[..., asyncio.Protocol] = partial(Connection, self, self._loop)
+        make: Callable[..., asyncio.Protocol] = partial(HttpConnection, self, self._loop)
         if tls.cert_file:
             paths = [file for file in (tls.cert_file, tls.key_file, tls.client_ca_file) if file]
             followed = await asyncio.to_thread(self.node.files.follow, paths, lambda: client_port_context(tls))
@@ -144,7 +144,7 @@ class Server:
             sock.bind(path)
         finally:
             os.umask(before)
-        self._listeners.append(await self._loop.create_unix_server(lambda: Connection(self, self._loop), sock=sock, backlog=_BACKLOG))
+        self._listeners.append(await self._loop.create_unix_server(lambda: HttpConnection(self, self._loop), sock=sock, backlog=_BACKLOG))
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
     def statistics(self) -> ConnectionStatistics:
@@ -193,7 +193,7 @@ class Server:
 
     # --- called by connections --------------------------------------------------------------------------------------------------
 
-    def on_made(self, connection: Connection) -> bool:
+    def on_made(self, connection: HttpConnection) -> bool:
         """Register a new connection. Return False if it was dropped instead."""
         open_count = len(self._connections)
         counters = self.api.counters
@@ -244,7 +244,7 @@ class Server:
         log.info("claim_given_back", job_count=len(jobs))
         self._releaser.give_back(jobs)
 
-    def on_lost(self, connection: Connection) -> None:
+    def on_lost(self, connection: HttpConnection) -> None:
         """Unregister a connection that has closed."""
         self._connections.discard(connection)
         self._over_limit.pop(connection, None)

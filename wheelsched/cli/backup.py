@@ -24,7 +24,7 @@ from wheelsched.runtime.config import Value, load_settings
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from wheelsched.services.backup import Manifest
+    from wheelsched.services.backup import BackupManifest
 
 _POLL_S: Final = 0.2
 # The response comes only when the backup has finished, which can take days for terabytes of data.
@@ -136,7 +136,7 @@ def verify(output: Output, path: Path) -> int:
     from wheelsched.services.backup import verify as verify_backup
 
     faults: list[str] = []
-    manifest: Manifest | None = None
+    manifest: BackupManifest | None = None
     with output.progress() as bar:
         advance = _advancer(bar, "groups", None)
         try:
@@ -236,7 +236,7 @@ def _advancer(bar: Progress | None, what: str, total: int | None) -> Callable[[i
     return lambda count: bar.advance(task, count)
 
 
-def _summary(manifest: Manifest) -> dict[str, Any]:
+def _summary(manifest: BackupManifest) -> dict[str, Any]:
     return {
         "id": manifest.id,
         "cluster": manifest.cluster,

@@ -20,7 +20,7 @@ from wheelsched.client.transport import Headers, Request
 from wheelsched.core import exact_json
 from wheelsched.core.errors import OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import PAGE_MAX
-from wheelsched.core.urls import Address, split_addresses
+from wheelsched.core.urls import NodeEndpoint, split_addresses
 
 TIMEOUT_S: Final = 30.0
 # The retries last a few seconds in total: long enough for an election or a restart, but short enough for a waiting user.
@@ -46,7 +46,7 @@ class _Transport(BlockingTransport):
         self.was_reachable = False
         self._refusals = 0
 
-    async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
         self.answer = b""
         try:
             status, headers, content = await super().exchange(address, request)

@@ -32,14 +32,14 @@ from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
 from wheelsched.core.settings import Settings, own_address
-from wheelsched.node.reload import ReloadHandler
+from wheelsched.node.reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
-from wheelsched.runtime.config import ListElement, Value, data_dir, load_settings
+from wheelsched.runtime.config import ListSettingElement, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.process import allow_open_files
 
 if TYPE_CHECKING:
-    from wheelsched.api import ExecutorPool
+    from wheelsched.api import ExecutorProcessPool
     from wheelsched.node import Node
 
 DEV_GROUP_COUNT: Final = 8
@@ -80,7 +80,7 @@ def dev(
         # Fewer groups give larger log entries. The default of 32 is meant for clusters, and this command's data stays on one node.
         "cluster.group_count": None if "WHEELSCHED_CLUSTER__GROUP_COUNT" in os.environ else DEV_GROUP_COUNT,
         # Allow loopback, so that a new user's first callback can reach a receiver on the same machine.
-        "executor.allow_networks": tuple(ListElement("command line", network) for network in ("127.0.0.0/8", "::1/128")),
+        "executor.allow_networks": tuple(ListSettingElement("command line", network) for network in ("127.0.0.0/8", "::1/128")),
         "scheduler.canary_interval_s": None if "WHEELSCHED_SCHEDULER__CANARY_INTERVAL_S" in os.environ else 0,
         "node.data_dir": None if data_dir is None else str(data_dir),
         "http.port": port,
@@ -199,11 +199,11 @@ def _first(group: BaseExceptionGroup[Any]) -> Exception:
 
 
 async def _serve(settings: Settings, load: Callable[[], Settings], output: Output, without: tuple[str, ...], if_removed: int) -> int:
-    stop, reload = _StopSignal(), ReloadHandler(settings, load)
+    stop, reload = _StopSignal(), ConfigReloadHandler(settings, load)
     stop.listen()
     reload.listen()
     # Import before connecting to peers, because the import blocks the event loop for longer than they should wait.
-    from wheelsched.api import ExecutorPool
+    from wheelsched.api import ExecutorProcessPool
     from wheelsched.api.connection import UnsupportedAiohttp, check_aiohttp
     from wheelsched.node.sibling_auto_join import add_sibling_processes
 
@@ -220,7 +220,7 @@ async def _serve(settings: Settings, load: Callable[[], Settings], output: Outpu
             return OK
     node = await opening
     tune_gc()
-    executors, systemd = ExecutorPool(node), SystemdNotifier()
+    executors, systemd = ExecutorProcessPool(node), SystemdNotifier()
     async with asyncio.TaskGroup() as tasks:
         # `run` closes the store however it ends, even if the port turns out to be in use.
         running = tasks.create_task(node.run(), name="node")
@@ -260,7 +260,7 @@ async def _open(settings: Settings, output: Output, without: tuple[str, ...]) ->
 async def _serve_until_stopped(
     node: Node,
     running: asyncio.Task[None],
-    executors: ExecutorPool,
+    executors: ExecutorProcessPool,
     settings: Settings,
     output: Output,
     stop: _StopSignal,

@@ -27,7 +27,7 @@ from wheelsched.client.transport import (
     unanswered,
 )
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.urls import Address
+from wheelsched.core.urls import NodeEndpoint
 
 T = TypeVar("T")
 
@@ -66,17 +66,17 @@ class BlockingTransport(Transport):
     async def pause(self, wait_s: float) -> None:
         time.sleep(wait_s)  # noqa: ASYNC251  # there is no loop that it holds up
 
-    async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
         return self._exchange(address, request, partial(self._is_silent, address) if self._has_fallback else None)
 
-    def _is_silent(self, address: Address) -> bool:
+    def _is_silent(self, address: NodeEndpoint) -> bool:
         try:
             self._exchange(address, PROBE, None)
         except WheelschedError as error:
             return is_silence(error.__cause__)
         return False
 
-    def _exchange(self, address: Address, request: Request, is_silent: Callable[[], bool] | None) -> tuple[int, Headers, bytes]:
+    def _exchange(self, address: NodeEndpoint, request: Request, is_silent: Callable[[], bool] | None) -> tuple[int, Headers, bytes]:
         if self._closed:
             raise RuntimeError("the client is closed")
         headers = dict(request.headers)
@@ -106,7 +106,7 @@ class BlockingTransport(Transport):
                 connection.socket.close()
         return response.status, response.headers, content
 
-    def _connected(self, address: Address, request: Request) -> _Connection:
+    def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
         if self._pid != os.getpid():
             # After a fork: two processes on one connection would read each other's answers.
             self._pid, self._idle, self._busy = os.getpid(), {url: [] for url in self._idle}, set()

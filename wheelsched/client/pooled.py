@@ -26,7 +26,7 @@ from wheelsched.client.transport import (
     unanswered,
 )
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.urls import Address
+from wheelsched.core.urls import NodeEndpoint
 
 _STREAMED_BYTES_MIN: Final = 256 * 1024
 
@@ -60,7 +60,7 @@ class PooledTransport(Transport):
     async def pause(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s)
 
-    async def exchange(self, address: Address, request: Request) -> Exchanged:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> Exchanged:
         if self._is_closed():
             raise RuntimeError("the client is closed")
         if self._loop is None:
@@ -75,7 +75,7 @@ class PooledTransport(Transport):
         except Silent as error:
             raise unanswered(address, request, error) from error
 
-    async def _is_silent(self, address: Address) -> bool:
+    async def _is_silent(self, address: NodeEndpoint) -> bool:
         if self._probe_session is None:
             self._probe_session = aiohttp.ClientSession()
         loop = asyncio.get_running_loop()
@@ -87,7 +87,7 @@ class PooledTransport(Transport):
             return is_silence(error.__cause__) and loop.time() - began_s < 1.5 * PROBE.timeout_s
         return False
 
-    async def _send(self, address: Address, request: Request) -> Exchanged:
+    async def _send(self, address: NodeEndpoint, request: Request) -> Exchanged:
         if not request.is_claim:
             if self._session is None:
                 self._session = aiohttp.ClientSession(connector=self._connector(), response_class=_SendOnceResponse)
@@ -103,7 +103,7 @@ class PooledTransport(Transport):
             else:
                 self._idle_lines.append(line)
 
-    async def _exchange(self, session: aiohttp.ClientSession, address: Address, request: Request) -> Exchanged:
+    async def _exchange(self, session: aiohttp.ClientSession, address: NodeEndpoint, request: Request) -> Exchanged:
         url, body, headers = address.url + request.target, request.body, dict(request.headers)
         if address.authorization is not None:
             headers["Authorization"] = address.authorization

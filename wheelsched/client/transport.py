@@ -42,7 +42,7 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.schemas.problem import from_problem
-from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, Address, parse_addresses, split_addresses
+from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_addresses, split_addresses
 
 # A wait the server asks for beyond this is the caller's to plan: the error says how long (`retry_after_s`).
 RETRY_AFTER_S_MAX: Final = 30.0
@@ -205,7 +205,7 @@ class Transport(ABC):
         return min(request.timeout_s, CONNECT_S_WITH_FALLBACK if self._has_fallback else CONNECT_S_MAX)
 
     @abstractmethod
-    async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
         """Status, headers and body of whatever the node answers. Raises `Unreachable` where nobody takes the call, `OutcomeUnknown`
         where no answer comes."""
 
@@ -283,7 +283,7 @@ class Transport(ABC):
         """Seconds to wait after the given number of failed tries."""
         return self.backoff.wait_s(tries, self._rng, retry_after_s=retry_after_s)
 
-    async def _try(self, address: Address, request: Request) -> tuple[int, bytes]:
+    async def _try(self, address: NodeEndpoint, request: Request) -> tuple[int, bytes]:
         try:
             status, headers, content = await self.exchange(address, request)
             if 200 <= status < 300:
@@ -313,7 +313,7 @@ def is_silence(error: BaseException | None) -> bool:
     return isinstance(error, TimeoutError) or (isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH))
 
 
-def unanswered(address: Address, request: Request, error: Exception) -> OutcomeUnknown:
+def unanswered(address: NodeEndpoint, request: Request, error: Exception) -> OutcomeUnknown:
     """What is raised where an answer did not come."""
     return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {error or type(error).__name__}")
 

@@ -65,7 +65,7 @@ class NodeAddress(_Section, frozen=True):
     peer: Annotated[Address, _doc("The address that other nodes use, as host:port.")]
 
 
-class TlsSettings(_Section, frozen=True):
+class PeerTlsSettings(_Section, frozen=True):
     """Mutual TLS between nodes. Set all three files or none."""
 
     cert_file: Annotated[str, _doc("This node's certificate and chain (PEM), which must list its id. Empty disables TLS.")] = ""
@@ -109,7 +109,7 @@ class ClusterSettings(_Section, frozen=True):
     secret_file: Annotated[
         str, _doc("File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.")
     ] = ""
-    tls: Annotated[TlsSettings, _doc("Mutual TLS between nodes.")] = TlsSettings()
+    tls: Annotated[PeerTlsSettings, _doc("Mutual TLS between nodes.")] = PeerTlsSettings()
 
 
 class NodeSettings(_Section, frozen=True):

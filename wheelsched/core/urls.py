@@ -15,7 +15,7 @@ URL_VARIABLE: Final = "WHEELSCHED_URL"
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class NodeEndpoint:
     """A node's base URL and the value of its `Authorization` header.
 
     `url` has no trailing slash and no password, because it appears in errors and logs.
@@ -30,7 +30,7 @@ def split_addresses(text: str) -> list[str]:
     return [part.strip() for part in text.split(",") if part.strip()]
 
 
-def parse_address(url: str) -> Address:
+def parse_address(url: str) -> NodeEndpoint:
     """Parse a node's URL, converting any `user:password@` to Basic authentication. Raise `ValueError` if the URL is invalid."""
     try:
         parts = urlsplit(url)
@@ -44,10 +44,10 @@ def parse_address(url: str) -> Address:
     if proof:
         user, _, password = proof.partition(":")
         authorization = "Basic " + b64encode(f"{unquote(user)}:{unquote(password)}".encode()).decode()
-    return Address(f"{parts.scheme}://{host}{quote(parts.path.rstrip('/'), safe='/%')}", authorization)
+    return NodeEndpoint(f"{parts.scheme}://{host}{quote(parts.path.rstrip('/'), safe='/%')}", authorization)
 
 
-def parse_addresses(urls: Sequence[str]) -> tuple[Address, ...]:
+def parse_addresses(urls: Sequence[str]) -> tuple[NodeEndpoint, ...]:
     """Parse each URL with `parse_address`. Raise `ValueError` if the list is empty."""
     if not urls:
         raise ValueError(f"no base_url given; for example {DEFAULT_URL}")

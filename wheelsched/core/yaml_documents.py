@@ -71,7 +71,7 @@ def load_yaml(
     """
     documents = []
     for node in compose(text):
-        value = _Builder(scalars, tags).build(node)
+        value = _YamlToJsonConverter(scalars, tags).build(node)
         if not allow_repeats:
             reject_repeated_keys(value, line_of(node))
         documents.append((line_of(node), value))
@@ -92,7 +92,7 @@ def compose(text: str, *, on_event: Callable[[yaml.Event], None] | None = None) 
 
     A node's `tag` is empty unless the text gives one. `on_event` is called with every parser event.
     """
-    composer = _Composer()
+    composer = _YamlNodeComposer()
     for event in _parse(normalise(text)):
         if on_event is not None:
             on_event(event)
@@ -152,7 +152,7 @@ def _syntax_error(error: Exception, text: str) -> InputError:
 
 
 @dataclass(slots=True)
-class _Subtree:
+class _SizedYamlNode:
     """A YAML node, with the number of nodes and the nesting depth that it would have if all aliases in it were expanded."""
 
     node: yaml.Node
@@ -161,13 +161,13 @@ class _Subtree:
     height: int = 0
 
 
-class _Composer:
+class _YamlNodeComposer:
     """Builds YAML nodes from parser events, and limits how far aliases may expand. PyYAML's composer has no limit, and allows cycles."""
 
     def __init__(self) -> None:
         self.roots: list[yaml.Node] = []
-        self._open: list[_Subtree] = []
-        self._anchors: dict[str, _Subtree] = {}
+        self._open: list[_SizedYamlNode] = []
+        self._anchors: dict[str, _SizedYamlNode] = {}
         self._aliased = 0
 
     def feed(self, event: Any) -> None:
@@ -175,10 +175,10 @@ class _Composer:
             self._anchors.clear()
         elif isinstance(event, yaml.ScalarEvent):
             node = yaml.ScalarNode(event.tag or "", event.value, event.start_mark, event.end_mark, event.style or None)  # type: ignore[arg-type]
-            self._attach(_Subtree(node, event.anchor))
+            self._attach(_SizedYamlNode(node, event.anchor))
         elif isinstance(event, yaml.CollectionStartEvent):
             kind: Any = yaml.MappingNode if isinstance(event, yaml.MappingStartEvent) else yaml.SequenceNode
-            self._open.append(_Subtree(kind(event.tag or "", [], event.start_mark, event.end_mark), event.anchor))
+            self._open.append(_SizedYamlNode(kind(event.tag or "", [], event.start_mark, event.end_mark), event.anchor))
         elif isinstance(event, yaml.CollectionEndEvent):
             done = self._open.pop()
             if isinstance(done.node, yaml.MappingNode):
@@ -187,7 +187,7 @@ class _Composer:
         elif isinstance(event, yaml.AliasEvent):
             self._attach(self._resolve(event))
 
-    def _resolve(self, event: yaml.AliasEvent) -> _Subtree:
+    def _resolve(self, event: yaml.AliasEvent) -> _SizedYamlNode:
         found = self._anchors.get(event.anchor or "")
         if found is None:
             what = f"not YAML (the alias *{event.anchor} has no complete anchor before it)"
@@ -199,7 +199,7 @@ class _Composer:
             raise _too_deep(event)
         return found
 
-    def _attach(self, child: _Subtree) -> None:
+    def _attach(self, child: _SizedYamlNode) -> None:
         if child.anchor:
             self._anchors[child.anchor] = child
         if not self._open:
@@ -212,7 +212,7 @@ class _Composer:
 
 
 @dataclass(frozen=True, slots=True)
-class _Builder:
+class _YamlToJsonConverter:
     """A converter from YAML nodes to JSON values, which applies the caller's rules to unquoted scalars."""
 
     scalars: ScalarRules

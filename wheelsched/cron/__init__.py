@@ -1,7 +1,7 @@
 """Compute when a schedule runs, from a cron expression and time zone or from an interval.
 
 The functions are pure: they use no clock, randomness or `await`. They are kept out of the state machine only because nodes may have
-different time zone data, so the leader computes each instant and puts it in the command. `Timing` combines everything about one schedule in
+different time zone data, so the leader computes each instant and puts it in the command. `ScheduleTiming` combines everything about one schedule in
 a single value.
 
 The rules are published in `tests/vectors/README.md`. Two may surprise. Whether a field counts as unrestricted depends only on whether its
@@ -25,23 +25,23 @@ schedulers' schedules.
 """
 
 from wheelsched.cron.counting import count_between
-from wheelsched.cron.dialect_translation import Translation, translate
+from wheelsched.cron.dialect_translation import CronTranslation, translate
 from wheelsched.cron.expression import CronExpression, DstPolicy, parse
 from wheelsched.cron.fire_times import LIST_MAX, between, last_before, last_few, next_after, nominal_reading, upcoming
 from wheelsched.cron.intervals import count_every, last_every, next_every
 from wheelsched.cron.schedule_warnings import warnings
-from wheelsched.cron.timing import Timing, jitter_of
-from wheelsched.cron.zones import Transition, Zone, ZoneData, changed_zones
+from wheelsched.cron.timing import ScheduleTiming, jitter_of
+from wheelsched.cron.zones import UtcOffsetTransition, Zone, TimeZoneDatabase, changed_zones
 
 __all__ = [
     "LIST_MAX",
     "CronExpression",
     "DstPolicy",
-    "Timing",
-    "Transition",
-    "Translation",
+    "ScheduleTiming",
+    "UtcOffsetTransition",
+    "CronTranslation",
     "Zone",
-    "ZoneData",
+    "TimeZoneDatabase",
     "between",
     "changed_zones",
     "count_between",

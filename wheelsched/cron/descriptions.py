@@ -10,13 +10,13 @@ from typing import Final
 
 from cron_descriptor import Options, get_description
 
-from wheelsched.cron.timing import Timing
+from wheelsched.cron.timing import ScheduleTiming
 
 _OPTIONS: Final = Options(locale_code="en_US", use_24hour_time_format=True)
 _UNITS: Final = (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1_000))
 
 
-def in_words(timing: Timing) -> str:
+def in_words(timing: ScheduleTiming) -> str:
     """Return a description such as `At 07:30, Monday through Friday`, `Every 15 minutes` or `Manual runs only`."""
     if timing.expression is not None:
         return _of_cron(timing.expression.resolved)

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron.fields import DAY, FIELDS, WEEKDAY, Field, parse_field, quoted
+from wheelsched.cron.fields import DAY, FIELDS, WEEKDAY, CronFieldDefinition, parse_field, quoted
 
 SecondsField = Literal["first", "last"]
 
@@ -27,7 +27,7 @@ _WEEKDAYS: Final = tuple(WEEKDAY.names)
 
 
 @dataclass(frozen=True, slots=True)
-class Translation:
+class CronTranslation:
     """A schedule in our syntax: `cron` or `every_s`, and the zone if the text names one. `changes` says what was rewritten."""
 
     cron: str | None = None
@@ -36,7 +36,7 @@ class Translation:
     changes: tuple[str, ...] = ()
 
 
-def translate(text: str, *, seconds: SecondsField | None = None) -> Translation:
+def translate(text: str, *, seconds: SecondsField | None = None) -> CronTranslation:
     """Translate a schedule from another cron dialect into our syntax.
 
     This handles a `TZ=` prefix, `@every`, a seconds field of 0, `?`, ranges that wrap around, and croniter's `L5` (the last Friday).
@@ -49,7 +49,7 @@ def translate(text: str, *, seconds: SecondsField | None = None) -> Translation:
     """
     zone, rest = split_zone(text)
     if every := _EVERY.fullmatch(rest):
-        return Translation(every_s=_every_s(every["duration"]), time_zone=zone)
+        return CronTranslation(every_s=_every_s(every["duration"]), time_zone=zone)
     parts, changes = rest.split(), []
     if seconds is not None and (len(parts) == 6 or (len(parts) == 7 and parts[6] in ("*", "?"))):
         second, parts = (parts[0], parts[1:6]) if seconds == "first" else (parts[5], parts[:5])
@@ -60,7 +60,7 @@ def translate(text: str, *, seconds: SecondsField | None = None) -> Translation:
         translated = [translate_field(field, part) for field, part in zip(FIELDS, parts, strict=True)]
         changes += [change for _, found in translated for change in found]
         parts = [part for part, _ in translated]
-    return Translation(cron=" ".join(parts), time_zone=zone, changes=tuple(changes))
+    return CronTranslation(cron=" ".join(parts), time_zone=zone, changes=tuple(changes))
 
 
 def split_zone(text: str) -> tuple[str | None, str]:
@@ -83,7 +83,7 @@ def _every_s(text: str) -> float:
     return float(max(1, int(duration_s)))
 
 
-def translate_field(field: Field, text: str) -> tuple[str, list[str]]:
+def translate_field(field: CronFieldDefinition, text: str) -> tuple[str, list[str]]:
     """Return one field in our syntax, and a sentence for each change that a reader might not expect."""
     items, changes = [], []
     for item in text.split(","):
@@ -100,12 +100,12 @@ def translate_field(field: Field, text: str) -> tuple[str, list[str]]:
     return ",".join(items), changes
 
 
-def _number(field: Field, text: str) -> int | None:
+def _number(field: CronFieldDefinition, text: str) -> int | None:
     value = int(text) if text.isdigit() else field.names.get(text.upper())
     return value if value is not None and field.low <= value <= field.high else None
 
 
-def _unwrap(field: Field, item: str) -> str | None:
+def _unwrap(field: CronFieldDefinition, item: str) -> str | None:
     """Rewrite a range that wraps around, such as the hours `22-2`, as a list: `22,23,0-2`. Return None for any other item.
 
     A step keeps counting across the end of the field.
@@ -194,7 +194,7 @@ def _from_sunday_1(fields: list[str]) -> list[str]:
     return [*fields[:4], _WEEKDAY_NUMBER.sub(lambda found: names.get(found[0], "!"), fields[4])]
 
 
-def _are_valid(texts: Sequence[str], fields: Sequence[Field]) -> bool:
+def _are_valid(texts: Sequence[str], fields: Sequence[CronFieldDefinition]) -> bool:
     try:
         for field, text in zip(fields, texts, strict=True):
             parse_field(field, text, 1, "")

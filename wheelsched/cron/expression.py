@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron.calendar import LENGTHS, mask_index
 from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, translate
-from wheelsched.cron.fields import DAY, FIELDS, MONTH, FieldValues, day_masks, fault, parse_field, quoted
+from wheelsched.cron.fields import DAY, FIELDS, MONTH, CronFieldValues, day_masks, fault, parse_field, quoted
 
 EXPRESSION_LENGTH_MAX: Final = 1_000
 MACROS: Final = {
@@ -104,7 +104,7 @@ def _parse(text: str, name: str | None) -> CronExpression:
     return _build(text, sets)
 
 
-def _build(text: str, sets: list[FieldValues]) -> CronExpression:
+def _build(text: str, sets: list[CronFieldValues]) -> CronExpression:
     minutes, hours, days, months, weekdays = sets
     allowed = _months(months.mask)
     masks = day_masks(days, weekdays)
@@ -198,7 +198,7 @@ def _too_many(words: list[str]) -> str:
     return f"the expression has {len(words)} fields; expected five: minute hour day-of-month month day-of-week"
 
 
-def _impossible(days: FieldValues, months: FieldValues, weekdays: FieldValues) -> NoReturn:
+def _impossible(days: CronFieldValues, months: CronFieldValues, weekdays: CronFieldValues) -> NoReturn:
     when = f"{DAY.name} {quoted(days.written)} in {MONTH.name} {quoted(months.written)}"
     if weekdays.written != "*":
         when += f" on day of week {quoted(weekdays.written)}"

@@ -29,7 +29,7 @@ _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 
 @dataclass(frozen=True, slots=True)
-class Field:
+class CronFieldDefinition:
     """The definition of one of the five cron fields.
 
     `low`, `high`: the range of valid values.
@@ -46,11 +46,11 @@ class Field:
     names: Mapping[str, int]
 
 
-MINUTE: Final = Field("minute", b"ws-cron-minute", 0, 59, 59, 59, {})
-HOUR: Final = Field("hour", b"ws-cron-hour", 0, 23, 23, 23, {})
-DAY: Final = Field("day of month", b"ws-cron-day", 1, 31, 31, 28, {})
-MONTH: Final = Field("month", b"ws-cron-month", 1, 12, 12, 12, {name: number for number, name in enumerate(_MONTHS, 1)})
-WEEKDAY: Final = Field("day of week", b"ws-cron-weekday", 0, 7, 6, 6, {name: number for number, name in enumerate(_WEEKDAYS)})
+MINUTE: Final = CronFieldDefinition("minute", b"ws-cron-minute", 0, 59, 59, 59, {})
+HOUR: Final = CronFieldDefinition("hour", b"ws-cron-hour", 0, 23, 23, 23, {})
+DAY: Final = CronFieldDefinition("day of month", b"ws-cron-day", 1, 31, 31, 28, {})
+MONTH: Final = CronFieldDefinition("month", b"ws-cron-month", 1, 12, 12, 12, {name: number for number, name in enumerate(_MONTHS, 1)})
+WEEKDAY: Final = CronFieldDefinition("day of week", b"ws-cron-weekday", 0, 7, 6, 6, {name: number for number, name in enumerate(_WEEKDAYS)})
 FIELDS: Final = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 
@@ -103,7 +103,7 @@ class DayRule:
 
 
 @dataclass(frozen=True, slots=True)
-class FieldValues:
+class CronFieldValues:
     """The values that one parsed cron field matches.
 
     Bit n of `mask` is set for the value n, with weekday 7 stored as 0. `rules` add days that depend on the month, such as its last Friday.
@@ -121,7 +121,7 @@ class FieldValues:
         return self.written.startswith("*")
 
 
-def day_masks(days: FieldValues, weekdays: FieldValues) -> tuple[int, ...]:
+def day_masks(days: CronFieldValues, weekdays: CronFieldValues) -> tuple[int, ...]:
     """Combine the day-of-month and day-of-week fields into bit masks of the matching days of a month.
 
     There are 28 masks, one for each month length and first weekday, in the order of `calendar.mask_index`. A mask may be empty.
@@ -147,14 +147,14 @@ def _day_masks(days: int, day_rules: tuple[DayRule, ...], weekdays: int, weekday
     return tuple(masks)
 
 
-def parse_field(field: Field, text: str, column: int, name: str | None) -> FieldValues:
+def parse_field(field: CronFieldDefinition, text: str, column: int, name: str | None) -> CronFieldValues:
     """Parse one cron field, whose `text` starts at `column` of the expression.
 
     The value of an `H` is hashed from `name`, the schedule's name. Raise `InvalidSchedule` with the field, value, allowed range and column.
     """
     if text.startswith("H") and (hashed := _HASHED.fullmatch(text)):
         resolved, mask = _hashed(field, hashed, column, name)
-        return FieldValues(text, resolved, column, mask)
+        return CronFieldValues(text, resolved, column, mask)
     mask, rules = 0, []
     for item, at in _items(text, column):
         rule = _day_rule(field, item, at)
@@ -162,7 +162,7 @@ def parse_field(field: Field, text: str, column: int, name: str | None) -> Field
             rules.append(rule)
         else:
             mask |= _mask(field, _item_values(field, item, at))
-    return FieldValues(text, text, column, mask, tuple(rules))
+    return CronFieldValues(text, text, column, mask, tuple(rules))
 
 
 def _items(text: str, column: int) -> Iterator[tuple[str, int]]:
@@ -171,14 +171,14 @@ def _items(text: str, column: int) -> Iterator[tuple[str, int]]:
         column += len(item) + 1
 
 
-def _mask(field: Field, values: range) -> int:
+def _mask(field: CronFieldDefinition, values: range) -> int:
     mask = 0
     for value in values:
         mask |= 1 << (value % 7 if field is WEEKDAY else value)
     return mask
 
 
-def _item_values(field: Field, item: str, column: int) -> range:
+def _item_values(field: CronFieldDefinition, item: str, column: int) -> range:
     if not item:
         fault(f"{field.name} has an empty item between commas", column)
     base, slash, step_text = item.partition("/")
@@ -200,7 +200,7 @@ def _item_values(field: Field, item: str, column: int) -> range:
     return range(first, last + 1, step)
 
 
-def _step(field: Field, text: str, column: int) -> int:
+def _step(field: CronFieldDefinition, text: str, column: int) -> int:
     if not _STEP.fullmatch(text):
         problem = f"step {quoted(text)} is not a number of one to three digits" if text else "has no step after '/'"
         fault(f"{field.name} {problem}; write */15, 10-40/5 or 5/20", column)
@@ -210,7 +210,7 @@ def _step(field: Field, text: str, column: int) -> int:
     return step
 
 
-def _value(field: Field, text: str, column: int, item: str) -> int:
+def _value(field: CronFieldDefinition, text: str, column: int, item: str) -> int:
     if not _VALUE.fullmatch(text) or (text.isalpha() and text.upper() not in field.names):
         fault(f"{field.name} {_not_a_value(field, text, item)}", column)
     value = int(text) if text.isdigit() else field.names[text.upper()]
@@ -219,7 +219,7 @@ def _value(field: Field, text: str, column: int, item: str) -> int:
     return value
 
 
-def _backwards(field: Field, base: str, first: int, last: int, column: int, step: int = 1) -> NoReturn:
+def _backwards(field: CronFieldDefinition, base: str, first: int, last: int, column: int, step: int = 1) -> NoReturn:
     if step > 1:
         instead = "its values as a list"
     elif field is WEEKDAY and first == 7:
@@ -233,7 +233,7 @@ def _backwards(field: Field, base: str, first: int, last: int, column: int, step
     fault(f"{field.name} range {quoted(base)} runs backwards ({first} is above {last}); write {instead}", column)
 
 
-def _not_a_value(field: Field, text: str, item: str) -> str:
+def _not_a_value(field: CronFieldDefinition, text: str, item: str) -> str:
     """Explain why `text` is not a valid value, and what to write instead."""
     what = f"{quoted(text)} is not a valid value" if text == item else f"{quoted(text)} in {quoted(item)} is not a valid value"
     names = list(field.names)
@@ -241,7 +241,7 @@ def _not_a_value(field: Field, text: str, item: str) -> str:
     return f"{what}; {_advice(field, text.upper(), item.upper())} (allowed: {allowed})"
 
 
-def _advice(field: Field, text: str, item: str) -> str:
+def _advice(field: CronFieldDefinition, text: str, item: str) -> str:
     """Return advice on what to write instead of the invalid value `text`, by guessing what was meant.
 
     `item` is the comma-separated item that contains `text`. Both must be in upper case.
@@ -271,7 +271,7 @@ def _advice(field: Field, text: str, item: str) -> str:
     return "write *, a value, a-b, or one of these with a step, as in */15"
 
 
-def _rule_advice(field: Field, item: str) -> str:
+def _rule_advice(field: CronFieldDefinition, item: str) -> str:
     if field is DAY:
         if "#" in item:
             return "w#k belongs in the day-of-week field"
@@ -283,7 +283,7 @@ def _rule_advice(field: Field, item: str) -> str:
     return "L, W and # belong in the day fields"
 
 
-def _day_rule(field: Field, item: str, column: int) -> DayRule | None:
+def _day_rule(field: CronFieldDefinition, item: str, column: int) -> DayRule | None:
     """Parse an item such as `L`, `15W` or `MON#2`, whose day depends on the month. Return None for any other item."""
     if field is DAY and (found := _DAY_RULES.fullmatch(item)):
         if found["last_weekday"]:
@@ -301,13 +301,13 @@ def _day_rule(field: Field, item: str, column: int) -> DayRule | None:
     return None
 
 
-def _within(field: Field, item: str, value: int, low: int, high: int, column: int) -> int:
+def _within(field: CronFieldDefinition, item: str, value: int, low: int, high: int, column: int) -> int:
     if not low <= value <= high:
         fault(f"{field.name} {quoted(item)}: {value} is out of range {low}-{high}", column)
     return value
 
 
-def _hashed(field: Field, found: re.Match[str], column: int, name: str | None) -> tuple[str, int]:
+def _hashed(field: CronFieldDefinition, found: re.Match[str], column: int, name: str | None) -> tuple[str, int]:
     """Choose the values of an `H` field by hashing the schedule's `name`. Return them as plain cron text and as a bit mask.
 
     The digest has 128 bits, so taking a remainder adds no noticeable bias.

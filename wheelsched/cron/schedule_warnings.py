@@ -11,7 +11,7 @@ from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.fire_times import next_after
 from wheelsched.cron.matching import next_reading
-from wheelsched.cron.zones import Transition, Zone
+from wheelsched.cron.zones import UtcOffsetTransition, Zone
 
 AHEAD_MS: Final = 366 * 86_400_000
 _HOURS_ALL: Final = (1 << 24) - 1
@@ -55,7 +55,7 @@ def _on_zone(name: str) -> Iterator[str]:
         yield f"{name} is UTC{'-' if found[1] == '+' else '+'}{int(found[2]):02}:00, because the sign in these names is reversed"
 
 
-def _on_change(expression: CronExpression, zone: Zone, change: Transition) -> Iterator[str]:
+def _on_change(expression: CronExpression, zone: Zone, change: UtcOffsetTransition) -> Iterator[str]:
     low, high = sorted((change.reading_before, change.reading_after))
     first = next_reading(expression, low)
     if first >= high or _goes_on_evenly(expression, high - low):

@@ -1,4 +1,4 @@
-"""`Timing`, a value that says when one schedule runs: by cron expression, at an interval or never, between its start and end."""
+"""`ScheduleTiming`, a value that says when one schedule runs: by cron expression, at an interval or never, between its start and end."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def jitter_of(name: str, jitter_ms: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
+class ScheduleTiming:
     """The instants at which a schedule runs, without jitter. Create one with `of_cron`, `of_interval` or `none`.
 
     Runs satisfy `start_at_ms <= run < end_at_ms`, and none is before 1970. A bound of -1 means no bound. A method that looks for a run
@@ -48,21 +48,21 @@ class Timing:
     skip_days: tuple[int, ...] = ()
 
     @classmethod
-    def of_cron(cls, expression: CronExpression, zone: Zone, start_at_ms: int = -1, end_at_ms: int = -1) -> Timing:
+    def of_cron(cls, expression: CronExpression, zone: Zone, start_at_ms: int = -1, end_at_ms: int = -1) -> ScheduleTiming:
         return cls(expression, zone, 0, 0, start_at_ms, end_at_ms)
 
     @classmethod
-    def of_interval(cls, every_ms: int, anchor_at_ms: int, start_at_ms: int = -1, end_at_ms: int = -1) -> Timing:
+    def of_interval(cls, every_ms: int, anchor_at_ms: int, start_at_ms: int = -1, end_at_ms: int = -1) -> ScheduleTiming:
         """Return the timing of an interval schedule. Its first run is at `anchor_at_ms`, if that is within the bounds."""
         assert every_ms > 0
         return cls(None, None, every_ms, anchor_at_ms, start_at_ms, end_at_ms)
 
     @classmethod
-    def none(cls) -> Timing:
+    def none(cls) -> ScheduleTiming:
         """Return the timing of a schedule that runs only on demand."""
         return cls(None, None, 0, 0)
 
-    def skipping(self, days: Iterable[int]) -> Timing:
+    def skipping(self, days: Iterable[int]) -> ScheduleTiming:
         """Return this timing without the runs on the given days."""
         return replace(self, skip_days=tuple(sorted(set(days))))
 

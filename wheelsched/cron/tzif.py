@@ -30,7 +30,7 @@ class ZoneFile:
 
     first_offset_s: int
     changes: tuple[Change, ...]
-    rule: FooterRule | None
+    rule: YearlyDstRule | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class DstTransitionDate:
 
 
 @dataclass(frozen=True, slots=True)
-class FooterRule:
+class YearlyDstRule:
     """The yearly rule for when DST starts and ends, from the footer of a TZif file. It applies after the file's last listed transition.
 
     A zone without DST has no such rule.
@@ -108,7 +108,7 @@ _TIME = r"[+-]?\d{1,3}(?::\d{2}(?::\d{2})?)?"
 _FOOTER = re.compile(rf"{_NAME}({_TIME})(?:{_NAME}({_TIME})?,([^,/]+)(?:/({_TIME}))?,([^,/]+)(?:/({_TIME}))?)?", re.ASCII)
 
 
-def parse_footer(footer: str) -> FooterRule | None:
+def parse_footer(footer: str) -> YearlyDstRule | None:
     """Parse the footer of a TZif file: the yearly DST rule that applies after the last listed transition.
 
     Return None if the zone has a fixed offset from then on. Raise `ValueError` if the footer is invalid.
@@ -124,7 +124,7 @@ def parse_footer(footer: str) -> FooterRule | None:
     # POSIX counts west of Greenwich as positive.
     standard_s = -_seconds(standard)
     daylight_s = -_seconds(daylight) if daylight else standard_s + 3_600
-    return FooterRule(standard_s, daylight_s, _rule_date(starts, starts_at), _rule_date(ends, ends_at))
+    return YearlyDstRule(standard_s, daylight_s, _rule_date(starts, starts_at), _rule_date(ends, ends_at))
 
 
 def _rule_date(text: str, time: str | None) -> DstTransitionDate:

@@ -1,9 +1,9 @@
 """Load time zones by IANA name from one pinned copy of the zone database.
 
-`ZoneData.of_package()` reads only the tzdata package. `PYTHONTZPATH` or the operating system's copy, which is often years old, could make
+`TimeZoneDatabase.of_package()` reads only the tzdata package. `PYTHONTZPATH` or the operating system's copy, which is often years old, could make
 two nodes disagree.
 
-A `ZoneData` represents one version. To follow updates, poll `is_current()`. After a change, create new ones until `fingerprint()` is
+A `TimeZoneDatabase` represents one version. To follow updates, poll `is_current()`. After a change, create new ones until `fingerprint()` is
 stable, because an installer writes file by file. `changed_zones` then lists the zones whose schedules must be recomputed.
 """
 
@@ -35,7 +35,7 @@ _NAME_LENGTH_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Transition:
+class UtcOffsetTransition:
     """A change of UTC offset: at `at_ms` the clock jumps from `reading_before` to `reading_after`, both local minutes since 1970."""
 
     at_ms: int
@@ -78,14 +78,14 @@ class Zone:
     def offset_s(self, at_s: int) -> int:
         return self.offsets_s[bisect_right(self.starts_s, at_s - self.fold(at_s)) - 1]
 
-    def transitions(self, from_ms: int, to_ms: int) -> Iterator[Transition]:
+    def transitions(self, from_ms: int, to_ms: int) -> Iterator[UtcOffsetTransition]:
         """Yield the transitions with `from_ms <= at_ms < to_ms`. Finding the first takes O(log n)."""
         folded_s = self.fold(from_ms // 1000)
         index = bisect_right(self.starts_s, -(-from_ms // 1000) - folded_s - 1)
         while index < len(self.starts_s) and (self.starts_s[index] + folded_s) * 1000 < to_ms:
             at_s = self.starts_s[index] + folded_s
             before_s, after_s = at_s + self.offsets_s[index - 1], at_s + self.offsets_s[index]
-            yield Transition(at_s * 1000, before_s // 60, after_s // 60)
+            yield UtcOffsetTransition(at_s * 1000, before_s // 60, after_s // 60)
             index += 1
 
     def local_text(self, at_ms: int) -> str:
@@ -98,7 +98,7 @@ class Zone:
         return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=at_s)).astimezone(offset).isoformat()
 
 
-class ZoneData:
+class TimeZoneDatabase:
     """One version of the time zone database. Zones are loaded on first use and cached."""
 
     def __init__(self, root: Traversable) -> None:
@@ -110,12 +110,12 @@ class ZoneData:
         self._fingerprint = _fingerprint(self.version, index)
 
     @classmethod
-    def of_package(cls) -> ZoneData:
+    def of_package(cls) -> TimeZoneDatabase:
         """Open the database of the installed tzdata package."""
         return cls(importlib.resources.files("tzdata").joinpath("zoneinfo"))
 
     @classmethod
-    def of_folder(cls, folder: Path) -> ZoneData:
+    def of_folder(cls, folder: Path) -> TimeZoneDatabase:
         """Open the database in a directory, for example to test patched data."""
         return cls(folder)
 
@@ -172,7 +172,7 @@ def build_zone(name: str, data: bytes) -> Zone:
     return Zone(name, digest, starts_s, ends_s, offsets_s, shown_s, days_before_year(cycle_from_year) * 86_400)
 
 
-def changed_zones(old: ZoneData, new: ZoneData, names: Iterable[str]) -> list[str]:
+def changed_zones(old: TimeZoneDatabase, new: TimeZoneDatabase, names: Iterable[str]) -> list[str]:
     """Return the zones in `names`, in order, whose files differ between the databases `old` and `new`.
 
     A zone that exists in only one database counts as changed. A zone also counts as changed if its old file was overwritten before `old`
@@ -184,7 +184,7 @@ def changed_zones(old: ZoneData, new: ZoneData, names: Iterable[str]) -> list[st
     return [name for name in names if _has_changed(old, new, name, old_is_there=old_is_there)]
 
 
-def _has_changed(old: ZoneData, new: ZoneData, name: str, *, old_is_there: bool) -> bool:
+def _has_changed(old: TimeZoneDatabase, new: TimeZoneDatabase, name: str, *, old_is_there: bool) -> bool:
     if name not in old.names or name not in new.names:
         return (name in old.names) != (name in new.names)
     if not (old_is_there or name in old._zones):

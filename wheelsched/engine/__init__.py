@@ -18,6 +18,6 @@ one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
 
 from wheelsched.engine.entry_writes import StateReader, Transaction
 from wheelsched.engine.job_cache import JobCache
-from wheelsched.engine.machine import GroupMachine
+from wheelsched.engine.machine import GroupStateMachine
 
-__all__ = ["GroupMachine", "JobCache", "StateReader", "Transaction"]
+__all__ = ["GroupStateMachine", "JobCache", "StateReader", "Transaction"]

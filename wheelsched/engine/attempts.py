@@ -45,7 +45,7 @@ _JITTER_BITS: Final = 32
 _SHIFT_MAX: Final = 40
 
 
-class _Token(Protocol):
+class _LeaseTokenFields(Protocol):
     @property
     def job_id(self) -> bytes: ...
     @property
@@ -253,7 +253,7 @@ def backoff_ms(*, attempt: int, initial_ms: int, max_ms: int, jitter: int) -> in
     return (jitter & 0xFFFF_FFFF) * bound_ms >> _JITTER_BITS
 
 
-def _leased(context: ApplyContext, token: _Token, tenant: str = "") -> JobState | None:
+def _leased(context: ApplyContext, token: _LeaseTokenFields, tenant: str = "") -> JobState | None:
     """Return the job's state if it is leased under this token, or None. An empty `tenant` matches any tenant."""
     state = context.txn.state(token.job_id)
     if (
@@ -267,7 +267,7 @@ def _leased(context: ApplyContext, token: _Token, tenant: str = "") -> JobState 
     return state
 
 
-def _stale(token: _Token) -> Reply:
+def _stale(token: _LeaseTokenFields) -> Reply:
     return Reply(
         "stale-lease", f"attempt {token.attempt} of {format_job_id(token.job_id)} is no longer the current attempt; stop working on the job"
     )

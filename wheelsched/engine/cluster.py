@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import cluster, keys
-from wheelsched.model.cluster import ClusterRow, GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import ClusterIdentityRow, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
 
 _GROUPS_MAX = 256  # 128 data groups, and the meta group
@@ -29,7 +29,7 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
     if before is None:
         if command.if_version != 0:
             return Reply(refusal="version-mismatch", detail="the cluster has not recorded its members yet; retry shortly")
-        after = ClusterRow(1, command.cluster_id, command.replication_factor)
+        after = ClusterIdentityRow(1, command.cluster_id, command.replication_factor)
     elif command.if_version == 0:
         return Reply(replayed=True)  # every leader of a new cluster proposes the initial rows
     elif command.if_version != before.version:
@@ -60,7 +60,7 @@ def _as_format_1(command: ChangeMembers) -> ChangeMembers:
     return replace(command, members=[replace(member, zone="", machine="", standby=False) for member in command.members], era=0)
 
 
-def _find_fault(context: ApplyContext, changed: Sequence[MemberRow], groups: Sequence[GroupRow]) -> str:
+def _find_fault(context: ApplyContext, changed: Sequence[MemberRow], groups: Sequence[GroupPlacementRow]) -> str:
     """Return why the change is not allowed, or an empty string if it is."""
     for after in changed:
         data = context.txn.get(keys.META, cluster.member_key(after.raft_id))

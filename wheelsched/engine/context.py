@@ -14,14 +14,14 @@ from wheelsched.engine.blobs import free_blobs, keep_blobs
 from wheelsched.engine.entry_writes import Transaction
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.model import audit, keys
-from wheelsched.model.audit import AuditRow, Author
+from wheelsched.model.audit import AuditRow, AuditAuthor
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.flows import flow_key, is_flow
 from wheelsched.model.idempotency import is_same_request
 from wheelsched.model.rows import (
     AttemptRow,
-    DoneRow,
+    FinishedJobRow,
     GroupState,
     JobState,
     decode_done,
@@ -149,7 +149,7 @@ class ApplyContext:
             stored_bytes=len(wanted.spec) + len(wanted.payload),
         )
 
-    def record_audit(self, author: Author, tenant: str, thing: str) -> None:
+    def record_audit(self, author: AuditAuthor, tenant: str, thing: str) -> None:
         """Add a row to the audit log, saying that `author` changed `thing` (a name or id). Do nothing if `author.action` is empty.
 
         Each call that adds a row also deletes a few expired ones.
@@ -294,7 +294,7 @@ class ApplyContext:
         if error or result:
             after = replace(after, stored_bytes=after.stored_bytes + len(error) + len(result))
         done_key = done_key_of(group, after)
-        txn.put(keys.DONE, done_key, encode_row(DoneRow(after, job, error, result)))
+        txn.put(keys.DONE, done_key, encode_row(FinishedJobRow(after, job, error, result)))
         self.change(cause, before, after)
         if after.run is not None:
             self._on_run_end(self, after)
@@ -315,15 +315,15 @@ class ApplyContext:
         self.record_event("cancel", before, after, actor=actor, error=error, detail=detail)
         return self.finish("cancel", before, after, error=error)
 
-    def done_row(self, state: JobState) -> DoneRow:
-        """Return the `DoneRow` of a finished job."""
+    def done_row(self, state: JobState) -> FinishedJobRow:
+        """Return the `FinishedJobRow` of a finished job."""
         row = self.txn.get(keys.DONE, done_key_of(self.group, state))
         invariant(row is not None, "done_row_of_finished_job", job_id=format_job_id(state.job_id))
         assert row is not None
         return decode_done(row)
 
-    def take_done(self, state: JobState) -> DoneRow:
-        """Delete and return the `DoneRow` of a finished job."""
+    def take_done(self, state: JobState) -> FinishedJobRow:
+        """Delete and return the `FinishedJobRow` of a finished job."""
         done = self.done_row(state)
         self.txn.delete(keys.DONE, done_key_of(self.group, state))
         return done

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from wheelsched.core.ids import ID_BYTES
-from wheelsched.engine.job_cache import NEAR_MS, JobCache, RowReader
+from wheelsched.engine.job_cache import NEAR_MS, JobCache, MultigetReader
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, QueueCounts, decode_counts, decode_course, decode_state, encode_row, job_key_of
 from wheelsched.model.schedules import Course
@@ -16,7 +16,7 @@ from wheelsched.model.states import Status
 _UNFINISHED_MAX: Final = int(Status.CANCEL_REQUESTED)
 
 
-class StateReader(RowReader, Protocol):
+class StateReader(MultigetReader, Protocol):
     """The read operations that the state machine needs from a store."""
 
     def get(self, family: str, key: bytes, /) -> bytes | None: ...

@@ -28,7 +28,7 @@ from wheelsched.model.events import (
     SINKS,
     TRIMMED,
     TROUBLE,
-    FeedRow,
+    EventFeedRow,
     decode,
     decode_sink,
     encode,
@@ -68,7 +68,7 @@ def write_events(context: ApplyContext) -> None:
     if sum(map(len, context.encoded.values())) == len(states):
         for tenant, bodies in context.encoded.items():
             encoded_states: Any = msgspec.Raw(b"".join([_array_head(len(bodies)), *bodies]))
-            _append(context, tenant, FeedRow(encoded_states, records), len(bodies))
+            _append(context, tenant, EventFeedRow(encoded_states, records), len(bodies))
         return
     for tenant, row in _by_tenant(states, records).items():
         _append(context, tenant, row, len(row.states))
@@ -79,8 +79,8 @@ def _array_head(count: int) -> bytes:
     return msgspec.msgpack.encode([None] * count)[:-count]
 
 
-def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[str, FeedRow]:
-    rows = {tenant: FeedRow([], {}) for tenant in dict.fromkeys(map(_tenant_of, states))}
+def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[str, EventFeedRow]:
+    rows = {tenant: EventFeedRow([], {}) for tenant in dict.fromkeys(map(_tenant_of, states))}
     for index, state in enumerate(states):
         row = rows[state.tenant]
         if index in records:
@@ -89,7 +89,7 @@ def _by_tenant(states: list[JobState], records: dict[int, AttemptRow]) -> dict[s
     return rows
 
 
-def _append(context: ApplyContext, tenant: str, row: FeedRow, event_count: int) -> None:
+def _append(context: ApplyContext, tenant: str, row: EventFeedRow, event_count: int) -> None:
     if tenant == SYSTEM:
         return
     group, data = context.group_state, encode(row)
@@ -101,7 +101,7 @@ def _append(context: ApplyContext, tenant: str, row: FeedRow, event_count: int) 
     context.txn.put(keys.META, _key_of(context.group, EVENTS, tenant) + POSITION.pack(context.time_ms, group.event_count), data)
 
 
-def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
+def _split(row: EventFeedRow, size: int) -> Iterator[EventFeedRow]:
     """Split an oversized row of the event feed into parts of roughly half the maximum row size. `size` is the row's size in bytes.
 
     The split goes by number of events, not by bytes, so a part with large events may still be too big. The caller splits such a part again.
@@ -109,7 +109,7 @@ def _split(row: FeedRow, size: int) -> Iterator[FeedRow]:
     count = max(1, len(row.states) * ROW_BYTES_MAX // (2 * size))
     for start in range(0, len(row.states), count):
         records = {index - start: row.records[index] for index in range(start, start + count) if index in row.records}
-        yield FeedRow(row.states[start : start + count], records)
+        yield EventFeedRow(row.states[start : start + count], records)
 
 
 def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
@@ -127,7 +127,7 @@ def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
     else:
         context.txn.put(keys.META, key, encode(trouble))
     if command.is_event:
-        _append(context, command.tenant, FeedRow([], {}, trouble), 1)
+        _append(context, command.tenant, EventFeedRow([], {}, trouble), 1)
         context.effects.append(TroubleReported(command.tenant))
     return Reply()
 

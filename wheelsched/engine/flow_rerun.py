@@ -10,7 +10,7 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
 from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_found
 from wheelsched.engine.flow_concurrency import slots_of
-from wheelsched.engine.flows import Flow, flow_of, next_status
+from wheelsched.engine.flows import FlowUpdater, flow_of, next_status
 from wheelsched.model.commands import ClearTasks, Reply
 from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow, is_running_flow
 from wheelsched.model.rows import JobState, is_final
@@ -26,7 +26,7 @@ def clear(context: ApplyContext, command: ClearTasks) -> Reply:
     has_not_begun = context.visible_status(before) is Status.SCHEDULED and not before.first_started_at_ms
     if has_not_begun or (command.dedup_id and command.dedup_id == before.change):
         return Reply(state=before, replayed=True)
-    flow, name = Flow(context, before), format_job_id(before.job_id)
+    flow, name = FlowUpdater(context, before), format_job_id(before.job_id)
     if flow.is_being_cancelled:
         return Reply("task-running", f"{name} is being cancelled; clear it once it has finished", before)
     chosen = _chosen(flow, command)
@@ -83,7 +83,7 @@ def _lacks_slot(context: ApplyContext, flow: JobState) -> bool:
     return not is_running_flow(flow) and (slots := slots_of(context, flow)) is not None and not slots.free_count()
 
 
-def _reject_out_of_order(flow: Flow, index: int, job: JobState) -> Reply | None:
+def _reject_out_of_order(flow: FlowUpdater, index: int, job: JobState) -> Reply | None:
     """Return a rejection if the task's dependencies do not allow it to run now, or None.
 
     Without this check, redriving all dead jobs at once could easily run a flow's tasks out of order.
@@ -99,7 +99,7 @@ def _reject_out_of_order(flow: Flow, index: int, job: JobState) -> Reply | None:
     return None
 
 
-def _chosen(flow: Flow, command: ClearTasks) -> set[int]:
+def _chosen(flow: FlowUpdater, command: ClearTasks) -> set[int]:
     if command.tasks is None:
         return {index for index, task in enumerate(flow.tasks) if task.status not in NOT_FAILED}
     chosen: set[int] = set()
@@ -111,7 +111,7 @@ def _chosen(flow: Flow, command: ClearTasks) -> set[int]:
     return chosen
 
 
-def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
+def _block(flow: FlowUpdater, chosen: Collection[int]) -> list[int]:
     """Reset the chosen tasks to BLOCKED (waiting for their dependencies), and return the indexes of the tasks that may now start.
 
     UPSTREAM_FAILED and NOT_NEEDED tasks are reset too, because those statuses depend on how other tasks ended.
@@ -122,7 +122,7 @@ def _block(flow: Flow, chosen: Collection[int]) -> list[int]:
     return flow.decide(range(len(flow.tasks)))
 
 
-def _resume(context: ApplyContext, flow: Flow, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
+def _resume(context: ApplyContext, flow: FlowUpdater, actor: str, dedup_id: int, stage: int = FLOW_RUNS) -> None:
     """Make a flow RUNNING again, so that some of its tasks can be rerun.
 
     If `stage` is `FLOW_PARKED`, the flow instead waits until its schedule's `max_concurrency` lets it run. A flow that had finished counts

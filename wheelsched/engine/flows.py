@@ -65,7 +65,7 @@ def begin_if_due(context: ApplyContext, state: JobState) -> JobState:
             slots.park(parked)
             return parked
         slots.take(state)
-    flow = Flow(context, state)
+    flow = FlowUpdater(context, state)
     flow.move("started", flow.staged(FLOW_RUNS))
     flow.advance(range(len(flow.tasks)))
     return flow.state
@@ -87,7 +87,7 @@ def task_ended(context: ApplyContext, job: JobState) -> None:
         flow.advance(flow.graph.following[index])
 
 
-def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
+def flow_of(context: ApplyContext, job: JobState) -> tuple[FlowUpdater, int] | None:
     """Return the flow that a task's job belongs to, and the task's index in that flow.
 
     Return None if the flow has been deleted. A newer flow can get the same id by reusing the idempotency key, but is not mistaken for the
@@ -98,7 +98,7 @@ def flow_of(context: ApplyContext, job: JobState) -> tuple[Flow, int] | None:
     state = context.txn.state(run.flow_run)
     if state is None or not is_flow(state) or context.txn.get(keys.SCHEDULES, flow_key(context.group, run.flow_run)) is None:
         return None
-    flow = Flow(context, state)
+    flow = FlowUpdater(context, state)
     index = flow.graph.index_by_name.get(run.flow_task)
     return (flow, index) if index is not None and flow.tasks[index].job_id == job.job_id else None
 
@@ -108,7 +108,7 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
 
     Waiting tasks become CANCELLED and running tasks CANCEL_REQUESTED. The flow ends when its last task does.
     """
-    flow = Flow(context, state)
+    flow = FlowUpdater(context, state)
     # Delete the flow's row for now. Otherwise each cancelled task would notify the flow, which reads and writes all of it.
     context.txn.delete(keys.SCHEDULES, flow_key(context.group, state.job_id))
     for index, task in enumerate(flow.tasks):
@@ -145,7 +145,7 @@ def next_status(task: FlowTask, before: set[int]) -> int:
     return STARTED if task.when_ended or NOT_NEEDED not in before else NOT_NEEDED
 
 
-class Flow:
+class FlowUpdater:
     """A flow's graph and task states, decoded so that a command can change them.
 
     Callers change `tasks` in place, and then call `advance` or `store` to write it.
@@ -283,14 +283,14 @@ def _last_error(context: ApplyContext, job_id: bytes) -> bytes:
     return b""
 
 
-class _Error(msgspec.Struct):
+class _JobErrorBody(msgspec.Struct):
     """The shape of an error as the SDK and the scheduler write it."""
 
     message: str
     type: str = ""
 
 
-_decode_error: Final = msgspec.json.Decoder(str | _Error).decode
+_decode_error: Final = msgspec.json.Decoder(str | _JobErrorBody).decode
 
 
 def _format_error(error: bytes) -> str:

@@ -9,7 +9,7 @@ from wheelsched.core import limits
 from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import Reply, StoreBulkResponse
-from wheelsched.model.rows import DoneRow, JobState, decode_done, done_key_of, encode_row
+from wheelsched.model.rows import FinishedJobRow, JobState, decode_done, done_key_of, encode_row
 
 
 def keep_answer(context: ApplyContext, command: StoreBulkResponse) -> Reply:
@@ -51,5 +51,5 @@ def keep_answer(context: ApplyContext, command: StoreBulkResponse) -> Reply:
         keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
     )
     context.txn.put_state(command.job_id, state)
-    context.txn.put(keys.DONE, done_key_of(context.group, state), encode_row(DoneRow(state, b"", result=command.answer)))
+    context.txn.put(keys.DONE, done_key_of(context.group, state), encode_row(FinishedJobRow(state, b"", result=command.answer)))
     return Reply(state=state)

@@ -31,7 +31,7 @@ OVERHEAD_BYTES: Final = 900  # memory per job besides its row: the decoded state
 EVICTION_BATCH: Final = 1_000
 
 
-class RowReader(Protocol):
+class MultigetReader(Protocol):
     """The one store operation that the job cache needs."""
 
     def multiget(self, family: str, keys: Sequence[bytes], /) -> Sequence[bytes | None]: ...
@@ -65,7 +65,7 @@ class JobCache:
             self.by_id[state.job_id] = self.by_serial[state.serial] = CachedJob(state, row)
             self.free_bytes -= OVERHEAD_BYTES + len(row)
 
-    def add_rows(self, reader: RowReader, rows: Sequence[tuple[bytes, bytes]]) -> None:
+    def add_rows(self, reader: MultigetReader, rows: Sequence[tuple[bytes, bytes]]) -> None:
         """Cache the jobs of these `(key, job row)` pairs, which must have just been read. Their states are fetched from `reader`."""
         states = reader.multiget(keys.STATE, [key[:2] + key[-16:] for key, _ in rows])  # a state key is the group and the job id
         for state, (_, row) in zip(states, rows, strict=True):
@@ -102,7 +102,7 @@ class JobCache:
         self.by_serial.clear()
         self.free_bytes = CAPACITY_BYTES // self._processes
 
-    def check(self, reader: RowReader, group_of: Callable[[bytes], int]) -> None:
+    def check(self, reader: MultigetReader, group_of: Callable[[bytes], int]) -> None:
         """Verify the `cache_agrees` invariant against the store. This reads every cached job, so it is meant for tests."""
         for job_id, cached in self.by_id.items():
             (state,) = reader.multiget(keys.STATE, [keys.state_key(group_of(job_id), job_id)])

@@ -30,7 +30,7 @@ from wheelsched.model.commands import Cancel, ClearTasks, Create, CreateFlow, Di
 from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
 from wheelsched.model.flows import awaits_slot, is_flow
 from wheelsched.model.rows import (
-    DoneRow,
+    FinishedJobRow,
     JobSpec,
     JobState,
     decode_spec,
@@ -105,7 +105,7 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
     """Start a new flow if it is due, and return the reply with the states of its tasks."""
     state = flows.begin_if_due(context, state)
     return Reply(
-        state=state, states=tuple(context.txn.state(task.job_id) if task.job_id else None for task in flows.Flow(context, state).tasks)
+        state=state, states=tuple(context.txn.state(task.job_id) if task.job_id else None for task in flows.FlowUpdater(context, state).tasks)
     )
 
 
@@ -349,6 +349,6 @@ def discard(context: ApplyContext, command: Discard) -> Reply:
             keep_until_ms=context.stamp_ms + limits.KEEP_KEYED_MS,
         )
         context.txn.put_state(before.job_id, tombstone)
-        context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(DoneRow(tombstone, b"")))
+        context.txn.put(keys.DONE, done_key_of(context.group, tombstone), encode_row(FinishedJobRow(tombstone, b"")))
     context.record_audit(command.author, before.tenant, format_job_id(before.job_id))
     return Reply(state=before)

@@ -88,7 +88,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
 }
 
 
-class GroupMachine:
+class GroupStateMachine:
     """Applies the log entries of one Raft group. It keeps no state between entries: everything is in `GroupState` and the rows."""
 
     __slots__ = ("_group",)

@@ -9,7 +9,7 @@ from wheelsched.model import keys
 from wheelsched.model.commands import Purge, Reply
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import kept_until_ms
-from wheelsched.model.rows import DoneRow, JobState, decode_done
+from wheelsched.model.rows import FinishedJobRow, JobState, decode_done
 
 # The version of a job after create, claim and success. Such a job has no rows in `attempts`.
 _VERSION_PLAIN: Final = 3
@@ -60,8 +60,8 @@ def drop_attempts(context: ApplyContext, state: JobState) -> None:
     context.txn.delete_range(keys.ATTEMPTS, keys.attempt_key(group, job_id, 0), keys.attempt_key(group, job_id, state.version) + b"\0")
 
 
-def forget_finished(context: ApplyContext, done: DoneRow) -> None:
-    """Delete a finished job's state, history and related rows. The caller must delete the job's `DoneRow` itself."""
+def forget_finished(context: ApplyContext, done: FinishedJobRow) -> None:
+    """Delete a finished job's state, history and related rows. The caller must delete the job's `FinishedJobRow` itself."""
     state = done.state
     if state.status == DISCARDED:
         # This is a tombstone. The discard has already removed the history, updated the counts and emitted the event.

@@ -6,7 +6,7 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.tenants import has_tenant
 from wheelsched.model import keys
 from wheelsched.model.commands import PutSigningKey, Reply
-from wheelsched.model.signing import SigningKey, SigningRow, decode_signing, encode_signing, live_keys, signing_row_key
+from wheelsched.model.signing import SigningKey, TenantSigningKeysRow, decode_signing, encode_signing, live_keys, signing_row_key
 
 
 def put_signing_key(context: ApplyContext, command: PutSigningKey) -> Reply:
@@ -25,6 +25,6 @@ def put_signing_key(context: ApplyContext, command: PutSigningKey) -> Reply:
     kept = [SigningKey(command.key, now_ms)]
     if live and command.overlap_ms > 0:
         kept.append(SigningKey(live[0].key, live[0].created_at_ms, now_ms + command.overlap_ms))
-    context.txn.put(keys.META, row_key, encode_signing(SigningRow(tuple(kept))))
+    context.txn.put(keys.META, row_key, encode_signing(TenantSigningKeysRow(tuple(kept))))
     context.record_audit(command.author, command.tenant, "")
     return Reply(counts=(now_ms,))

@@ -57,7 +57,7 @@ class NoResponse(msgspec.Struct, frozen=True):
 INTERNAL_ERROR: Final = NoResponse("internal", "the executor failed unexpectedly; see the node's log for the reason")
 
 
-class CallReport(Completion, frozen=True):
+class CallbackOutcomeReport(Completion, frozen=True):
     """The outcome of a callback attempt, as the executor reports it to the node.
 
     `endpoint` says what the attempt showed about the target's health, for its circuit breaker. If it is None, the breaker ignores the
@@ -79,7 +79,7 @@ class CallReport(Completion, frozen=True):
         return fields
 
 
-def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallReport:
+def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallbackOutcomeReport:
     """Decide from the HTTP response, or the lack of one, whether a callback succeeded, may be retried or failed for good.
 
     `token` is the attempt's lease token, which goes into the returned report.
@@ -92,30 +92,30 @@ def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collect
     status = response.status
     if 200 <= status < 300:
         result = {"http_status": status, "content_type": response.content_type, "body": _text(response.body)}
-        return CallReport(token, "succeeded", result=result, http_status=status, endpoint="success")
+        return CallbackOutcomeReport(token, "succeeded", result=result, http_status=status, endpoint="success")
     if 300 <= status < 400:
         leads = f" (redirect to {response.location})" if response.location else ""
         error = _error(
             "redirect", f"the server returned {status}{leads}; redirects are not followed, so use the final URL as the target", response
         )
-        return CallReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
+        return CallbackOutcomeReport(token, "fatal_failure", error=error, http_status=status, endpoint="alive")
     error = _error("http-status", f"the server returned {status}", response)
     if status in _BUSY or status >= 500:
         asked_s = requested_wait_s(response, now_s=now_s)
         # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
-        return CallReport(token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure")
+        return CallbackOutcomeReport(token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure")
     outcome: Final = "retryable_failure" if status in retry_on else "fatal_failure"
-    return CallReport(token, outcome, error=error, http_status=status, endpoint="alive")
+    return CallbackOutcomeReport(token, outcome, error=error, http_status=status, endpoint="alive")
 
 
-def _no_response_report(token: str, response: NoResponse) -> CallReport:
+def _no_response_report(token: str, response: NoResponse) -> CallbackOutcomeReport:
     error = _error(response.trouble, response.text, response)
     endpoint: Endpoint | None = None if response.trouble in _NOT_THE_RECEIVER else "failure"
     # A missing secret may be added later, but a forbidden address will stay forbidden.
     outcome: Final = "fatal_failure" if response.trouble == "address-refused" else "retryable_failure"
     has_timed_out = response.trouble == "timeout"
-    return CallReport(token, outcome, error=error, http_status=response.status, endpoint=endpoint, has_timed_out=has_timed_out)
+    return CallbackOutcomeReport(token, outcome, error=error, http_status=response.status, endpoint=endpoint, has_timed_out=has_timed_out)
 
 
 def requested_wait_s(response: HttpResponse, *, now_s: float) -> int | None:

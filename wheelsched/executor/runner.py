@@ -19,7 +19,7 @@ from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
 from wheelsched.executor.node_client import UnreadableCallback, claim_callbacks
-from wheelsched.executor.outcomes import INTERNAL_ERROR, CallReport, end_of
+from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, end_of
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.executor.sink_batches import send_batches
 from wheelsched.runtime.error_boundary import ErrorBoundary
@@ -39,7 +39,7 @@ _REPORTED_S: Final = 5.0
 
 
 @dataclass(slots=True, eq=False)
-class _Call:
+class _InFlightCallback:
     """A callback in flight. `task` is None once the request has finished and its outcome is being reported."""
 
     job: ClaimedCallback
@@ -63,7 +63,7 @@ class Executor:
         self._backoff = Backoff(initial_s=0.05, cap_s=1.0)
         self._rng = Random()
         # The callbacks in flight, by lease token. An entry stays until the node has accepted its outcome.
-        self._calls: dict[str, _Call] = {}
+        self._calls: dict[str, _InFlightCallback] = {}
         self._asked_count = 0  # jobs requested by the claims in flight
         self._changed = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -122,7 +122,7 @@ class Executor:
 
     def _begin(self, job: ClaimedCallback, work: asyncio.TaskGroup) -> None:
         lease_s = self._lease_s(job)
-        call = _Call(job, lease_s, time.monotonic() + lease_s / 3)
+        call = _InFlightCallback(job, lease_s, time.monotonic() + lease_s / 3)
         self._calls[job.lease_token] = call
         call.task = work.create_task(self._work_on(call), name=f"call {job.job_id}")
 
@@ -136,7 +136,7 @@ class Executor:
         left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
 
-    async def _work_on(self, call: _Call) -> None:
+    async def _work_on(self, call: _InFlightCallback) -> None:
         job, end = call.job, None
         with ErrorBoundary("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
             response = await self._caller.call(job)
@@ -156,7 +156,7 @@ class Executor:
                 with ErrorBoundary("callback heartbeat"):
                     await self._beat(due, now_s)
 
-    async def _beat(self, calls: list[_Call], now_s: float) -> None:
+    async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
         answers = await self._client.heartbeat_many([Heartbeat(call.job.lease_token) for call in calls])
         for call, answer in zip(calls, answers, strict=True):
             if isinstance(answer, StaleLease | NotFound):
@@ -238,5 +238,5 @@ class Executor:
             pass
 
 
-def _internal_failure(token: str) -> CallReport:
+def _internal_failure(token: str) -> CallbackOutcomeReport:
     return end_of(token, INTERNAL_ERROR, retry_on=(), now_s=0, jitter=0)

@@ -42,7 +42,7 @@ _AUTHORITY: Final = re.compile(r"^\w+://[^/?]*")
 
 
 @dataclass(slots=True)
-class _Progress:
+class _HttpRequestProgress:
     """How far one HTTP request has got, which is used to classify a failure.
 
     `refused` is an IP address that the host resolved to but that may not be called.
@@ -59,7 +59,7 @@ class _Progress:
 
 
 # The progress of the current task's request. aiohttp asks for DNS lookups and sockets without saying which request needs them.
-_PROGRESS: ContextVar[_Progress] = ContextVar("progress")
+_PROGRESS: ContextVar[_HttpRequestProgress] = ContextVar("progress")
 
 
 class AddressRefused(OSError):
@@ -113,7 +113,7 @@ class CallbackSender:
             limit=0,
             force_close=force_close,
             use_dns_cache=False,
-            resolver=_Resolver(self._names),
+            resolver=_AiohttpResolverAdapter(self._names),
             socket_factory=self._socket,
             ssl=system_tls(),
         )
@@ -141,7 +141,7 @@ class CallbackSender:
 
     async def call(self, job: OutgoingCall) -> HttpResponse | NoResponse:
         """Send the request within the job's `timeout_s`. Every failure is returned as `NoResponse`; only `CancelledError` is raised."""
-        progress = _Progress(job.tenant)
+        progress = _HttpRequestProgress(job.tenant)
         _PROGRESS.set(progress)
         try:
             async with asyncio.timeout(job.timeout_s):
@@ -157,7 +157,7 @@ class CallbackSender:
                 return _refused(progress.refused)
             return _classify_error(error, job, progress.status)
 
-    async def _call(self, job: OutgoingCall, progress: _Progress) -> HttpResponse | NoResponse:
+    async def _call(self, job: OutgoingCall, progress: _HttpRequestProgress) -> HttpResponse | NoResponse:
         place = _destination_of(job.target.url)
         if place.address and not self._may_be_called(place.address):
             return _refused(place.address)  # with a proxy, this is the only address check
@@ -190,7 +190,7 @@ class CallbackSender:
                 raise
         return await _exchange(self._fresh, request, progress)
 
-    async def _signed_body(self, job: OutgoingCall, signer: Signer, progress: _Progress) -> bytes | BlobBody:
+    async def _signed_body(self, job: OutgoingCall, signer: Signer, progress: _HttpRequestProgress) -> bytes | BlobBody:
         if job.payload_ref is None:
             signer.update(body := job.target.body.encode() if isinstance(job.target.body, str) else bytes(job.payload))
             return body
@@ -248,7 +248,7 @@ def _job_headers(job: ClaimedCallback) -> dict[str, str]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-class _Resolver(AbstractResolver):
+class _AiohttpResolverAdapter(AbstractResolver):
     """An adapter that makes aiohttp resolve names through `DnsResolver`, on behalf of the current request's tenant."""
 
     def __init__(self, names: DnsResolver) -> None:
@@ -284,7 +284,7 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
         raise _NotRetried(error) from None
 
 
-async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], progress: _Progress) -> HttpResponse | NoResponse:
+async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], progress: _HttpRequestProgress) -> HttpResponse | NoResponse:
     try:
         response = await session.request(**request)
     except _NotRetried as carried:

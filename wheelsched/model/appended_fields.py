@@ -2,7 +2,7 @@
 
 msgspec writes every field of a struct, so an appended field would change every row, and replicas of two releases would differ. Rows
 are therefore written without the trailing fields that are newer than format 1 and have their defaults. The API accepts other values
-only once the cluster has switched formats (`FormatUpgrade.require`), so no encoder needs to know the format.
+only once the cluster has switched formats (`FormatUpgrader.require`), so no encoder needs to know the format.
 """
 
 from __future__ import annotations

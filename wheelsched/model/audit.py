@@ -20,7 +20,7 @@ _PLACE: Final = struct.Struct(">QQ")
 _LAST: Final = (1 << 64) - 1
 
 
-class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class AuditAuthor(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Who made a change and with which request, as recorded in the audit log.
 
     `token_id`: the caller's API token. Empty if the token comes from a file, or if there is no token.
@@ -37,7 +37,7 @@ class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: int = 0
 
 
-NOBODY: Final = Author()
+NOBODY: Final = AuditAuthor()
 
 
 class Pause(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -51,7 +51,7 @@ class Pause(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class AuditRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One record of the audit log. `thing` is the name or id of what was changed, and `tenant` is empty for a change to the cluster."""
 
-    author: Author
+    author: AuditAuthor
     tenant: str
     thing: str
 

@@ -3,9 +3,9 @@
 One version number covers all of these rows. A change names the version that it was based on, so it never applies to state that its proposer
 has not seen. The rows are small and few, and rarely change. Their keys in the `meta` family, after the group, are:
 
-- `v`: the `ClusterRow`.
+- `v`: the `ClusterIdentityRow`.
 - `m raft_id`: a `MemberRow` for every Raft id that ever existed, because ids are never reused.
-- `g group`: a `GroupRow`.
+- `g group`: a `GroupPlacementRow`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class GroupChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
     force: bool = False
 
 
-class GroupRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class GroupPlacementRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The meta group's record of which nodes hold a group's replicas, and which node should lead it (`preferred`).
 
     It shows the last completed membership change. The group's own Raft configuration is authoritative.
@@ -101,7 +101,7 @@ class GroupRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     change: GroupChange | None = None
 
 
-class ClusterRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ClusterIdentityRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The cluster's identity and replication factor. `version` increases with every change to members or groups.
 
     `era`: increases with every promotion of the standby nodes, and is 0 until the first. Since format 2.
@@ -122,13 +122,13 @@ def group_key(group: int) -> bytes:
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_cluster = msgspec.msgpack.Decoder(ClusterRow).decode
+_decode_cluster = msgspec.msgpack.Decoder(ClusterIdentityRow).decode
 _decode_member = msgspec.msgpack.Decoder(MemberRow).decode
-_decode_group = msgspec.msgpack.Decoder(GroupRow).decode
-_LAST_RELEASED_FIELD: Final = {ClusterRow: "replication_factor", MemberRow: "is_gone", GroupRow: "change"}
+_decode_group = msgspec.msgpack.Decoder(GroupPlacementRow).decode
+_LAST_RELEASED_FIELD: Final = {ClusterIdentityRow: "replication_factor", MemberRow: "is_gone", GroupPlacementRow: "change"}
 
 
-def encode(row: ClusterRow | MemberRow | GroupRow) -> bytes:
+def encode(row: ClusterIdentityRow | MemberRow | GroupPlacementRow) -> bytes:
     return _FORMAT + _encode(used_fields(row, _LAST_RELEASED_FIELD[type(row)]))
 
 
@@ -137,7 +137,7 @@ def _body(row: bytes) -> memoryview:
     return memoryview(row)[1:]
 
 
-def decode_cluster(row: bytes) -> ClusterRow:
+def decode_cluster(row: bytes) -> ClusterIdentityRow:
     return _decode_cluster(_body(row))
 
 
@@ -145,5 +145,5 @@ def decode_member(row: bytes) -> MemberRow:
     return _decode_member(_body(row))
 
 
-def decode_group_row(row: bytes) -> GroupRow:
+def decode_group_row(row: bytes) -> GroupPlacementRow:
     return _decode_group(_body(row))

@@ -30,7 +30,7 @@ class MakesJobDue(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Traits:
+class CommandTraits:
     """The properties of one kind of command that decide how it is routed, queued and batched.
 
     `repeat`: whether the router may resend the command after a lost response.
@@ -52,63 +52,63 @@ class Traits:
     constant_work: bool = False
 
 
-TRAITS: Final[dict[type[c.Command], Traits]] = {
+TRAITS: Final[dict[type[c.Command], CommandTraits]] = {
     # Jobs
-    c.Create: Traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, constant_work=True),
-    c.CreateFlow: Traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True),
-    c.CreateWithKey: Traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True),
-    c.Update: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER, one_job=True),
-    c.Cancel: Traits(RepeatSafety.SAFE, one_job=True),
-    c.ClearTasks: Traits(RepeatSafety.SAFE, one_job=True),
-    c.RunNow: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, one_job=True),
-    c.Redrive: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_DELAYED, one_job=True),
-    c.Discard: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
-    c.StoreBulkResponse: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
-    c.Fire: Traits(RepeatSafety.SAFE, needs_lease=True),
-    c.Purge: Traits(RepeatSafety.SAFE),
+    c.Create: CommandTraits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, constant_work=True),
+    c.CreateFlow: CommandTraits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True),
+    c.CreateWithKey: CommandTraits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True),
+    c.Update: CommandTraits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER, one_job=True),
+    c.Cancel: CommandTraits(RepeatSafety.SAFE, one_job=True),
+    c.ClearTasks: CommandTraits(RepeatSafety.SAFE, one_job=True),
+    c.RunNow: CommandTraits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, one_job=True),
+    c.Redrive: CommandTraits(RepeatSafety.SAFE, MakesJobDue.UNLESS_DELAYED, one_job=True),
+    c.Discard: CommandTraits(RepeatSafety.SAFE, one_job=True, constant_work=True),
+    c.StoreBulkResponse: CommandTraits(RepeatSafety.SAFE, one_job=True, constant_work=True),
+    c.Fire: CommandTraits(RepeatSafety.SAFE, needs_lease=True),
+    c.Purge: CommandTraits(RepeatSafety.SAFE),
     # Attempts
-    c.Claim: Traits(RepeatSafety.SAFE, needs_lease=True),
-    c.ClaimCreated: Traits(RepeatSafety.SAFE, needs_lease=True),
-    c.Complete: Traits(RepeatSafety.SAFE, one_job=True),
-    c.Extend: Traits(RepeatSafety.SAFE, one_job=True, constant_work=True),
-    c.Expire: Traits(RepeatSafety.SAFE, one_job=True, needs_lease=True),
-    c.Release: Traits(RepeatSafety.SAFE, one_job=True),
+    c.Claim: CommandTraits(RepeatSafety.SAFE, needs_lease=True),
+    c.ClaimCreated: CommandTraits(RepeatSafety.SAFE, needs_lease=True),
+    c.Complete: CommandTraits(RepeatSafety.SAFE, one_job=True),
+    c.Extend: CommandTraits(RepeatSafety.SAFE, one_job=True, constant_work=True),
+    c.Expire: CommandTraits(RepeatSafety.SAFE, one_job=True, needs_lease=True),
+    c.Release: CommandTraits(RepeatSafety.SAFE, one_job=True),
     # Queues
-    c.PutQueue: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.PauseQueue: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.DropQueue: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.PurgeQueueRemnants: Traits(RepeatSafety.SAFE),
+    c.PutQueue: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.PauseQueue: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.DropQueue: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.PurgeQueueRemnants: CommandTraits(RepeatSafety.SAFE),
     # Schedules
-    c.PutSchedule: Traits(RepeatSafety.SAFE, new_work=True),
-    c.DropSchedule: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.PauseSchedule: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.ProcessOccurrence: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, needs_lease=True),
-    c.DecideOccurrenceEarly: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.ApplyZoneUpdate: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.StartRun: Traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER),
-    c.Backfill: Traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS),
+    c.PutSchedule: CommandTraits(RepeatSafety.SAFE, new_work=True),
+    c.DropSchedule: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.PauseSchedule: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.ProcessOccurrence: CommandTraits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, needs_lease=True),
+    c.DecideOccurrenceEarly: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.ApplyZoneUpdate: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.StartRun: CommandTraits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER),
+    c.Backfill: CommandTraits(RepeatSafety.SAFE, MakesJobDue.ALWAYS),
     # Events
-    c.TrimFeed: Traits(RepeatSafety.SAFE),
-    c.SetFeedId: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.ReportTrouble: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.PutSink: Traits(RepeatSafety.SAFE),
-    c.DropSink: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.NoteSinkProgress: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.TrimFeed: CommandTraits(RepeatSafety.SAFE),
+    c.SetFeedId: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.ReportTrouble: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.PutSink: CommandTraits(RepeatSafety.SAFE),
+    c.DropSink: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.NoteSinkProgress: CommandTraits(RepeatSafety.SAFE, constant_work=True),
     # Tenants
-    c.PutTenant: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.DropTenant: Traits(RepeatSafety.SAFE),
-    c.WipeTenant: Traits(RepeatSafety.SAFE),
-    c.CreateToken: Traits(RepeatSafety.SAFE),
-    c.RotateToken: Traits(RepeatSafety.SAFE),
-    c.RevokeToken: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.NoteTokensUsed: Traits(RepeatSafety.SAFE),
-    c.PutSigningKey: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.RecordAudit: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.PutTenant: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.DropTenant: CommandTraits(RepeatSafety.SAFE),
+    c.WipeTenant: CommandTraits(RepeatSafety.SAFE),
+    c.CreateToken: CommandTraits(RepeatSafety.SAFE),
+    c.RotateToken: CommandTraits(RepeatSafety.SAFE),
+    c.RevokeToken: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.NoteTokensUsed: CommandTraits(RepeatSafety.SAFE),
+    c.PutSigningKey: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.RecordAudit: CommandTraits(RepeatSafety.SAFE, constant_work=True),
     # Cluster
-    c.ChangeMembers: Traits(RepeatSafety.SAFE),
-    c.Promote: Traits(RepeatSafety.SAFE),
-    c.RaiseFormat: Traits(RepeatSafety.SAFE, constant_work=True),
-    c.ReleaseHold: Traits(RepeatSafety.SAFE, constant_work=True),
+    c.ChangeMembers: CommandTraits(RepeatSafety.SAFE),
+    c.Promote: CommandTraits(RepeatSafety.SAFE),
+    c.RaiseFormat: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.ReleaseHold: CommandTraits(RepeatSafety.SAFE, constant_work=True),
 }
 
 ONE_JOB: Final = frozenset(kind for kind, traits in TRAITS.items() if traits.one_job)

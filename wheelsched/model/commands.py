@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import msgspec
 
-from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.cluster import GroupRow, MemberRow
-from wheelsched.model.events import SinkProgress, SinkRow, TroubleRow
+from wheelsched.model.audit import NOBODY, AuditAuthor
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow
+from wheelsched.model.events import SinkProgress, SinkRow, QueueTroubleRow
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import NextOccurrence, Successor
+from wheelsched.model.schedules import NextOccurrence, SuccessorOccurrence
 from wheelsched.model.tenants import TenantRow
 
 
@@ -70,7 +70,7 @@ class ClearTasks(Command, frozen=True, tag="clear"):
     tenant: str
     tasks: list[str] | None = None
     following: bool = True
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     dedup_id: int = 0  # see `Update.dedup_id`
 
 
@@ -88,7 +88,7 @@ class Update(Command, frozen=True, tag="u"):
     payload: bytes | None = None
     if_version: int = 0  # the job's expected version; 0 for any
     actor: str = ""
-    successor: Successor | None = None  # required when moving a schedule's next occurrence
+    successor: SuccessorOccurrence | None = None  # required when moving a schedule's next occurrence
     dedup_id: int = 0  # a random id that the job stores, so that a retry after a lost response succeeds instead of being rejected
     payload_ref: str = ""  # a blob reference, used if `payload` is empty
     minute_max: int = 0  # see `Create.minute_max`
@@ -100,7 +100,7 @@ class Cancel(Command, frozen=True, tag="x"):
     job_id: bytes
     tenant: str
     actor: str = ""
-    successor: Successor | None = None  # required when cancelling a schedule's next occurrence
+    successor: SuccessorOccurrence | None = None  # required when cancelling a schedule's next occurrence
     if_version: int = 0  # the job's expected version; 0 for any
 
 
@@ -199,7 +199,7 @@ class Redrive(Command, frozen=True, tag="v"):
     job_id: bytes
     tenant: str
     delay_ms: int = 0
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     queue: str = ""
     dedup_id: int = 0  # see `Update.dedup_id`
 
@@ -209,7 +209,7 @@ class Discard(Command, frozen=True, tag="w"):
 
     job_id: bytes
     tenant: str
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     queue: str = ""  # if set, the job must be in this queue
     finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
@@ -233,7 +233,7 @@ class RunNow(Command, frozen=True, tag="n"):
     job_id: bytes
     tenant: str
     actor: str = ""
-    successor: Successor | None = None  # required when running a schedule's next occurrence
+    successor: SuccessorOccurrence | None = None  # required when running a schedule's next occurrence
     dedup_id: int = 0  # see `Update.dedup_id`
 
 
@@ -261,7 +261,7 @@ class PutQueue(Command, frozen=True, tag="q"):
     tenant: str
     queue: str
     settings: bytes = b""
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class PauseQueue(Command, frozen=True, tag="z"):
@@ -270,7 +270,7 @@ class PauseQueue(Command, frozen=True, tag="z"):
     tenant: str
     queue: str
     paused: bool
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     note: str = ""
 
 
@@ -279,7 +279,7 @@ class DropQueue(Command, frozen=True, tag="-queue"):
 
     tenant: str
     queue: str
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class PurgeQueueRemnants(Command, frozen=True, tag="wipe-queue"):
@@ -306,7 +306,7 @@ class PutSchedule(Command, frozen=True, tag="S"):
     create: bool = False  # reject the command if the name is taken
     if_version: int = 0  # the schedule's expected version; 0 for any
     paused: int = -1  # 1 to pause, 0 to resume, -1 for no change (a new schedule is then active)
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     left_out: tuple[int, int, int] | None = None  # (first, last, count) of the occurrences skipped while paused
 
 
@@ -315,7 +315,7 @@ class DropSchedule(Command, frozen=True, tag="D"):
 
     tenant: str
     name: str
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class PauseSchedule(Command, frozen=True, tag="P"):
@@ -330,7 +330,7 @@ class PauseSchedule(Command, frozen=True, tag="P"):
     version: int = 0  # when resuming, the version of the definition that `next` was computed from
     next: NextOccurrence = NextOccurrence()
     left_out: tuple[int, int, int] | None = None  # (first, last, count)
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     note: str = ""
 
 
@@ -412,7 +412,7 @@ class Backfill(Command, frozen=True, tag="B"):
     name: str
     version: int
     instants: list[tuple[int, int, str]]
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class ChangeMembers(Command, frozen=True, tag="A"):
@@ -425,10 +425,10 @@ class ChangeMembers(Command, frozen=True, tag="A"):
 
     if_version: int
     members: list[MemberRow] = []
-    groups: list[GroupRow] = []
+    groups: list[GroupPlacementRow] = []
     cluster_id: bytes = b""  # this and `replication_factor` are used only with version 0
     replication_factor: int = 0
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     era: int = 0
 
 
@@ -444,9 +444,9 @@ class Promote(Command, frozen=True, tag="promote"):
     era: int
     complete_until_ms: int
     nodes: tuple[int, ...] = ()
-    groups: list[GroupRow] = []
+    groups: list[GroupPlacementRow] = []
     hold: bool = False
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class RaiseFormat(Command, frozen=True, tag="format"):
@@ -463,7 +463,7 @@ class RaiseFormat(Command, frozen=True, tag="format"):
 class ReleaseHold(Command, frozen=True, tag="H"):
     """Let a restored cluster that is on hold (dispatching no jobs) start dispatching. This command goes to the meta group."""
 
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class PutSigningKey(Command, frozen=True, tag="signing"):
@@ -476,7 +476,7 @@ class PutSigningKey(Command, frozen=True, tag="signing"):
     tenant: str
     key: bytes
     overlap_ms: int = -1
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class TrimFeed(Command, frozen=True, tag="trim"):
@@ -503,7 +503,7 @@ class ReportTrouble(Command, frozen=True, tag="trouble"):
     """
 
     tenant: str
-    trouble: TroubleRow
+    trouble: QueueTroubleRow
     is_event: bool = True
 
 
@@ -513,7 +513,7 @@ class PutSink(Command, frozen=True, tag="sink"):
     tenant: str
     name: str
     sink: SinkRow
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class DropSink(Command, frozen=True, tag="-sink"):
@@ -521,7 +521,7 @@ class DropSink(Command, frozen=True, tag="-sink"):
 
     tenant: str
     name: str
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class NoteSinkProgress(Command, frozen=True, tag="sent"):
@@ -539,7 +539,7 @@ class PutTenant(Command, frozen=True, tag="tenant"):
     """Create a tenant or change its settings. This command goes to the meta group."""
 
     tenant: str
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
     settings: TenantRow = TenantRow()
 
 
@@ -547,7 +547,7 @@ class DropTenant(Command, frozen=True, tag="-tenant"):
     """Mark a tenant as deleted. This command goes to the meta group. `WipeTenant` commands then remove the tenant's data."""
 
     tenant: str
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class WipeTenant(Command, frozen=True, tag="wipe"):
@@ -569,7 +569,7 @@ class CreateToken(Command, frozen=True, tag="token"):
     scopes: int
     queues: tuple[str, ...] | None = None
     expires_at_ms: int = 0
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class RotateToken(Command, frozen=True, tag="rotate"):
@@ -584,7 +584,7 @@ class RotateToken(Command, frozen=True, tag="rotate"):
     digest: bytes
     overlap_ms: int
     expires_at_ms: int = -1
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class RevokeToken(Command, frozen=True, tag="revoke"):
@@ -592,7 +592,7 @@ class RevokeToken(Command, frozen=True, tag="revoke"):
 
     tenant: str
     digest: bytes
-    author: Author = NOBODY
+    author: AuditAuthor = NOBODY
 
 
 class RecordAudit(Command, frozen=True, tag="note"):
@@ -601,7 +601,7 @@ class RecordAudit(Command, frozen=True, tag="note"):
     Most commands write their own audit row. This command is for a request that needs many commands, or none, to make its change.
     """
 
-    author: Author
+    author: AuditAuthor
     tenant: str
     thing: str
 

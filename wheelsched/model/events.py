@@ -2,10 +2,10 @@
 
 All rows are in the `meta` family. After the group prefix, any group may have these keys:
 
-- `e tenant position`: a `FeedRow` with all or some of the tenant's events of one log entry. The position is that of its last event.
+- `e tenant position`: a `EventFeedRow` with all or some of the tenant's events of one log entry. The position is that of its last event.
 - `E tenant`: the position of the last event that was trimmed.
 - `K tenant sink`: a `SinkProgress`.
-- `u tenant queue code`: a `TroubleRow` for trouble whose start has been reported and whose end has not.
+- `u tenant queue code`: a `QueueTroubleRow` for trouble whose start has been reported and whose end has not.
 
 The meta group also has:
 
@@ -34,7 +34,7 @@ ROW_BYTES_MAX: Final = 256 * 1024
 FEED_ID_KEY: Final = group_prefix(META_GROUP) + b"i"
 
 
-class TroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class QueueTroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A problem that was detected in a queue. `until_ms` is 0 while the problem lasts."""
 
     queue: str
@@ -46,7 +46,7 @@ class TroubleRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     until_ms: int = 0
 
 
-class FeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class EventFeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A row of the event feed. It holds either a batch of job events, or one event about a problem in a queue (`trouble`).
 
     `states`: one item per job event, which is the job's state after the change.
@@ -56,7 +56,7 @@ class FeedRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     states: list[JobState]
     records: dict[int, AttemptRow]
-    trouble: TroubleRow | None = None
+    trouble: QueueTroubleRow | None = None
 
 
 class EventFilter(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -90,10 +90,10 @@ class SinkProgress(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
-decode: Final = msgspec.msgpack.Decoder(FeedRow).decode
+decode: Final = msgspec.msgpack.Decoder(EventFeedRow).decode
 decode_sink: Final = msgspec.msgpack.Decoder(SinkRow).decode
 decode_progress: Final = msgspec.msgpack.Decoder(SinkProgress).decode
-decode_trouble: Final = msgspec.msgpack.Decoder(TroubleRow).decode
+decode_trouble: Final = msgspec.msgpack.Decoder(QueueTroubleRow).decode
 
 
 @lru_cache(maxsize=8_192)

@@ -51,14 +51,14 @@ class TaskState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     finished_at_ms: int = 0
 
 
-class FlowRow(msgspec.Struct, array_like=True, gc=False):
+class FlowProgressRow(msgspec.Struct, array_like=True, gc=False):
     """The progress of all tasks of a flow. The row exists from the flow's start until its job is purged."""
 
     tasks: list[TaskState]
     job_count: int = 0  # the number of jobs created so far, from which the next job's id is derived
 
 
-class Graph:
+class FlowTaskGraph:
     """A flow's immutable task graph, with the tasks in the order in which the client listed them."""
 
     __slots__ = ("following", "index_by_name", "tasks", "width")
@@ -74,7 +74,7 @@ class Graph:
 
 
 _decode_tasks = msgspec.msgpack.Decoder(tuple[FlowTask, ...]).decode
-_decode_flow = msgspec.msgpack.Decoder(FlowRow).decode
+_decode_flow = msgspec.msgpack.Decoder(FlowProgressRow).decode
 
 
 def encode_graph(tasks: Sequence[FlowTask]) -> bytes:
@@ -82,9 +82,9 @@ def encode_graph(tasks: Sequence[FlowTask]) -> bytes:
 
 
 @lru_cache(maxsize=64)
-def decode_graph(graph: bytes) -> Graph:
+def decode_graph(graph: bytes) -> FlowTaskGraph:
     """Decode a flow's task graph from `JobSpec.graph`. Only a few results are cached, because one graph can be 256 KiB."""
-    return Graph(_decode_tasks(graph))
+    return FlowTaskGraph(_decode_tasks(graph))
 
 
 def task_queues(spec: bytes) -> list[str]:
@@ -94,19 +94,19 @@ def task_queues(spec: bytes) -> list[str]:
 
 
 def flow_key(group: int, job_id: bytes) -> bytes:
-    """Return the key of a flow's `FlowRow` in the `schedules` family."""
+    """Return the key of a flow's `FlowProgressRow` in the `schedules` family."""
     return keys.group_prefix(group) + b"f" + job_id
 
 
-def encode_flow(row: FlowRow) -> bytes:
+def encode_flow(row: FlowProgressRow) -> bytes:
     return FORMAT + encode_body(row)
 
 
-def decode_flow(row: bytes) -> FlowRow:
+def decode_flow(row: bytes) -> FlowProgressRow:
     return _decode_flow(row_body(row))
 
 
-def flow_row(flow: JobState, graph: Graph, stored: bytes | None) -> FlowRow:
+def flow_row(flow: JobState, graph: FlowTaskGraph, stored: bytes | None) -> FlowProgressRow:
     """Return the progress of a flow's tasks, decoded from the row `stored`.
 
     A flow that never started has no row. Its tasks are then all BLOCKED if it is still waiting, or CANCELLED if it was cancelled or
@@ -114,7 +114,7 @@ def flow_row(flow: JobState, graph: Graph, stored: bytes | None) -> FlowRow:
     """
     if stored is not None:
         return decode_flow(stored)
-    return FlowRow([TaskState(BLOCKED if flow.status == Status.SCHEDULED else int(Status.CANCELLED))] * len(graph.tasks))
+    return FlowProgressRow([TaskState(BLOCKED if flow.status == Status.SCHEDULED else int(Status.CANCELLED))] * len(graph.tasks))
 
 
 def is_flow(state: JobState) -> bool:

@@ -139,7 +139,7 @@ class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One transition in a job's history, such as a failed attempt, an update or a cancellation.
 
-    It is written only for transitions that cannot be reconstructed from the job's state row or `DoneRow`.
+    It is written only for transitions that cannot be reconstructed from the job's state row or `FinishedJobRow`.
     """
 
     at_ms: int
@@ -169,7 +169,7 @@ class AttemptRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.detail or (Outcome(self.outcome).name.lower() if self.outcome else self.cause)
 
 
-class DoneRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class FinishedJobRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Everything about a finished job, in one row. `job` is the encoded spec and payload row that it had while unfinished."""
 
     state: JobState
@@ -244,7 +244,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(JobState).decode
 _decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
 _decode_attempt = msgspec.msgpack.Decoder(AttemptRow).decode
-_decode_done = msgspec.msgpack.Decoder(DoneRow).decode
+_decode_done = msgspec.msgpack.Decoder(FinishedJobRow).decode
 _decode_counts = msgspec.msgpack.Decoder(QueueCounts).decode
 _decode_group = msgspec.msgpack.Decoder(GroupState).decode
 _decode_queue = msgspec.msgpack.Decoder(QueueSettings).decode
@@ -252,7 +252,7 @@ _decode_definition = msgspec.msgpack.Decoder(Definition).decode
 _decode_course = msgspec.msgpack.Decoder(Course).decode
 _decode_skip = msgspec.msgpack.Decoder(SkipRow).decode
 
-AnyRow = JobState | AttemptRow | DoneRow | QueueCounts | GroupState | QueueSettings | Definition | Course | SkipRow
+AnyRow = JobState | AttemptRow | FinishedJobRow | QueueCounts | GroupState | QueueSettings | Definition | Course | SkipRow
 
 
 # The rows that may have appended fields, and the last field that each had in format 1.
@@ -283,7 +283,7 @@ def decode_attempt(row: bytes) -> AttemptRow:
     return _decode_attempt(row_body(row))
 
 
-def decode_done(row: bytes) -> DoneRow:
+def decode_done(row: bytes) -> FinishedJobRow:
     return _decode_done(row_body(row))
 
 
@@ -322,7 +322,7 @@ _HELD, _START_DEADLINE, _CALLBACK = 1, 2, 4
 _INDEX = struct.Struct(">BBBI")  # format, lane, priority, version
 
 
-class JobHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class JobRowHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The fields of a job row that the loader needs to create the job's timer."""
 
     version: int
@@ -346,13 +346,13 @@ def encode_job(state: JobState, spec: bytes, payload: bytes) -> bytes:
     return b"".join((header, tenant, queue, spec, payload))
 
 
-def decode_header(row: bytes) -> JobHeader:
+def decode_header(row: bytes) -> JobRowHeader:
     format_byte, version, priority, flags, tenant_size, queue_size, _ = _JOB_HEADER.unpack_from(row)
     invariant(format_byte == 1, "row_format_known", first_byte=format_byte)
     tenant_end = _JOB_HEADER_SIZE + tenant_size
     tenant = row[_JOB_HEADER_SIZE:tenant_end].decode()
     queue = row[tenant_end : tenant_end + queue_size].decode()
-    return JobHeader(version, priority, bool(flags & _HELD), bool(flags & _START_DEADLINE), bool(flags & _CALLBACK), tenant, queue)
+    return JobRowHeader(version, priority, bool(flags & _HELD), bool(flags & _START_DEADLINE), bool(flags & _CALLBACK), tenant, queue)
 
 
 def is_job_of(row: bytes, tenant: bytes, queue: bytes) -> bool:
@@ -374,7 +374,7 @@ def split_job(row: bytes) -> tuple[bytes, bytes]:
     return row[start : start + spec_size], row[start + spec_size :]
 
 
-class _Specs(dict[bytes, JobSpec]):
+class _DecodedSpecCache(dict[bytes, JobSpec]):
     """A cache of decoded specs by their bytes, since many jobs share one spec. Large specs, such as those of flows, are not cached."""
 
     def __missing__(self, row: bytes) -> JobSpec:
@@ -387,7 +387,7 @@ class _Specs(dict[bytes, JobSpec]):
 
 
 _SPECS_KEPT_MAX: Final = 4_096
-decode_spec: Final = _Specs().__getitem__
+decode_spec: Final = _DecodedSpecCache().__getitem__
 
 
 def job_key_of(group: int, state: JobState) -> bytes:
@@ -406,7 +406,7 @@ def index_key_of(group: int, state: JobState) -> bytes:
 
 
 def done_key_of(group: int, state: JobState) -> bytes:
-    """Return the key of a finished job's `DoneRow`."""
+    """Return the key of a finished job's `FinishedJobRow`."""
     return keys.done_prefix(group, state.tenant, state.queue, state.status) + place_of(state)
 
 

@@ -236,7 +236,7 @@ class NextOccurrence(msgspec.Struct, array_like=True, frozen=True, gc=False):
     before_ms: int = -1  # for a definition's first occurrence, the previous time that its pattern matches
 
 
-class Successor(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class SuccessorOccurrence(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The occurrence (`next`) that follows the one at `at_ms`, as computed from one `version` of a schedule.
 
     A command that runs, moves or cancels a schedule's next occurrence carries this, so that the engine can create the following one.

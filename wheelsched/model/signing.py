@@ -1,7 +1,7 @@
 """The keys that sign callbacks.
 
 Each tenant has a key that is never revealed. Each host's secret is derived from that key and the host name, so that the receiver for one
-host cannot sign for another. A tenant's `SigningRow` is in the meta group, under the key `w tenant`.
+host cannot sign for another. A tenant's `TenantSigningKeysRow` is in the meta group, under the key `w tenant`.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ class SigningKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
     expires_at_ms: int = 0
 
 
-class SigningRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class TenantSigningKeysRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A tenant's signing keys, newest first. There is a second key only during a rotation."""
 
     keys: tuple[SigningKey, ...]
 
 
-_decode = msgspec.msgpack.Decoder(SigningRow).decode
+_decode = msgspec.msgpack.Decoder(TenantSigningKeysRow).decode
 
 
 def signing_row_key(tenant: str) -> bytes:
     return _PREFIX + tenant.encode()
 
 
-def encode_signing(row: SigningRow) -> bytes:
+def encode_signing(row: TenantSigningKeysRow) -> bytes:
     return _FORMAT + msgspec.msgpack.encode(row)
 
 
-def decode_signing(row: bytes) -> SigningRow:
+def decode_signing(row: bytes) -> TenantSigningKeysRow:
     if row[:1] != _FORMAT:
         invariant(False, "row_format_known", first_byte=row[:1])
     return _decode(memoryview(row)[1:])
 
 
-def live_keys(row: SigningRow, now_ms: int) -> tuple[SigningKey, ...]:
+def live_keys(row: TenantSigningKeysRow, now_ms: int) -> tuple[SigningKey, ...]:
     """Return the keys that have not expired at `now_ms`, newest first."""
     return tuple(key for key in row.keys if not key.expires_at_ms or key.expires_at_ms > now_ms)
 

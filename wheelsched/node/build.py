@@ -20,7 +20,7 @@ from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.service import MembershipService, use_members
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.table import MemberTable
-from wheelsched.cluster.promotion.coordinator import ForcedPromotion
+from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
 from wheelsched.cluster.promotion.participant import PromotionParticipant
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NullPeerSender
@@ -30,15 +30,15 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import Settings
-from wheelsched.cron import ZoneData
+from wheelsched.cron import TimeZoneDatabase
 from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
-from wheelsched.node.canaries import Canaries
-from wheelsched.node.clock_skew_check import ClockGuard
-from wheelsched.node.components import ArchiveLine, Components, PeerNetwork
-from wheelsched.node.gauges import Gauges
+from wheelsched.node.canaries import CanaryRunner
+from wheelsched.node.clock_skew_check import ClockSkewMonitor
+from wheelsched.node.components import ArchiveLine, NodeComponents, PeerNetwork
+from wheelsched.node.gauges import GaugeCollector
 from wheelsched.node.node import Node
-from wheelsched.node.peer_handler import PeerHandler
+from wheelsched.node.peer_handler import PeerMessageHandler
 from wheelsched.node.virtual_time import CLOCK_KEY
 from wheelsched.raft import make_configuration
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
@@ -66,7 +66,7 @@ async def open_node(settings: Settings, *, without: Collection[str] = (), archiv
     operator asserts that it has never taken part in the cluster.
 
     Raises:
-        StoreError: The data directory is locked, is corrupt or belongs to another node. `StartRefused` is one such error.
+        StoreError: The data directory is locked, is corrupt or belongs to another node. `BootstrapRefused` is one such error.
         ValueError: A `cluster.tls` file is unusable.
         OSError: The peer address is in use.
     """
@@ -86,7 +86,7 @@ async def open_alone(
     store: Store | None = None,
     clock: Clock | None = None,
     rng: Rng | None = None,
-    read_zones: Callable[[], ZoneData] | None = None,
+    read_zones: Callable[[], TimeZoneDatabase] | None = None,
     archive_line: ArchiveLine | None = None,
 ) -> Node:
     """Open a single node. Tests can pass their own store, clock, random generator and time-zone data."""
@@ -98,7 +98,7 @@ async def open_alone(
         clock, rng = clock or _open_clock(settings, opened), rng or random.Random(secrets.randbits(256))
         groups = _groups(settings)
 
-        def make_replicas(node: Components) -> MultiRaft:
+        def make_replicas(node: NodeComponents) -> MultiRaft:
             return MultiRaft(
                 opened,
                 RaftLog(opened, groups),
@@ -140,7 +140,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         if identity.was_single_node:
             await identity.found(InitialCluster.of(settings, single_node=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
-        peer_handler = PeerHandler(BootstrapHandler(identity, settings))
+        peer_handler = PeerMessageHandler(BootstrapHandler(identity, settings))
         handlers = TransportCallbacks(
             on_raft=peer_handler.on_raft,
             on_request=format0.answering_sources(store, peer_handler.on_request),
@@ -169,7 +169,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         await _unless_ended(running, bootstrap(identity, settings, transport, clock, without=without))
         peers = {peer.node: peer.name for peer in transport.statistics().peers}
         await _unless_ended(running, format0.settle_sources(store, identity.raft_id, peers, transport.request, clock))
-        guard = ClockGuard(clock, transport.offsets)
+        guard = ClockSkewMonitor(clock, transport.offsets)
         await _unless_ended(running, guard.settle())
         # Every new job and every completion needs random bits. They are not secret, so avoid a system call for each.
         fast_rng = random.Random(rng.getrandbits(256))
@@ -204,7 +204,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             lag_max_ms=lambda: membership.standby_lag_max_ms,
         )
         node.join(
-            membership, ForcedPromotion(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock)
+            membership, ForcedPromotionCoordinator(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock)
         )
         identity.check_not_superseded()
         peer_handler.node = node
@@ -217,7 +217,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         raise
 
 
-async def _on_superseded(identity: LocalIdentity, peer_handler: PeerHandler, reason: str) -> None:
+async def _on_superseded(identity: LocalIdentity, peer_handler: PeerMessageHandler, reason: str) -> None:
     """Stop this node, because the standby nodes have been promoted and have taken over the cluster without it.
 
     `reason` is first recorded in the node's stored identity. If the node is still starting, raise `StoreRefused` instead of stopping it.
@@ -237,13 +237,13 @@ def _build_member(
     identity: LocalIdentity,
     transport: Transport,
     running: asyncio.Task[None],
-    guard: ClockGuard,
+    guard: ClockSkewMonitor,
     roster: StandbyRoster,
     archive_line: ArchiveLine | None,
 ) -> Node:
     groups = _groups(settings)
 
-    def make_replicas(node: Components) -> MultiRaft:
+    def make_replicas(node: NodeComponents) -> MultiRaft:
         return MultiRaft(
             store,
             RaftLog(store, groups, joining=identity.joining(groups)),
@@ -277,9 +277,9 @@ def _build_member(
 
 def _add_monitoring(node: Node) -> None:
     """Add the canaries and gauges, which observe the whole node and so are built after it."""
-    canaries = Canaries(node)
+    canaries = CanaryRunner(node)
     node.background_tasks["canaries"] = canaries.run
-    node.metrics.sources += (Gauges(node).samples, canaries.samples, node.sinks.samples)
+    node.metrics.sources += (GaugeCollector(node).samples, canaries.samples, node.sinks.samples)
 
 
 async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, None]) -> None:
@@ -324,9 +324,9 @@ def open_store(settings: Settings, metrics: Metrics) -> Store:
     return store
 
 
-def read_zone_data(settings: Settings) -> ZoneData:
+def read_zone_data(settings: Settings) -> TimeZoneDatabase:
     folder = settings.scheduler.time_zone_dir
-    return ZoneData.of_folder(Path(folder)) if folder else ZoneData.of_package()
+    return TimeZoneDatabase.of_folder(Path(folder)) if folder else TimeZoneDatabase.of_package()
 
 
 def _open_clock(settings: Settings, store: Store) -> Clock:

@@ -32,7 +32,7 @@ _SETTINGS: Final = QueueSettings(retention_ms=3_600_000)
 _SPEC: Final = encode_spec(JobSpec(max_attempts=100))
 
 
-class Canaries:
+class CanaryRunner:
     """Tests the node end to end with periodic no-op jobs (canaries), and reports their lateness and last success as metrics."""
 
     def __init__(self, node: Node) -> None:

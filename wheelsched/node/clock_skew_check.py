@@ -19,7 +19,7 @@ log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class ClockGuard:
+class ClockSkewMonitor:
     """Detects that this node's clock is wrong, by comparing it with the clocks of its peers.
 
     `is_off` is True while this clock is more than 250 ms away from a majority of the cluster's clocks. The node should not lead any group

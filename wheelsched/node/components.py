@@ -15,17 +15,17 @@ from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
-from wheelsched.cron import ZoneData
+from wheelsched.cron import TimeZoneDatabase
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import offered_format
 from wheelsched.model.rows import JobState
-from wheelsched.node.clock_skew_check import ClockGuard
-from wheelsched.node.format_upgrade import FormatUpgrade
+from wheelsched.node.clock_skew_check import ClockSkewMonitor
+from wheelsched.node.format_upgrade import FormatUpgrader
 from wheelsched.node.virtual_time import VirtualClockTask, VirtualTimeDriver
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
-from wheelsched.runtime.loop_lag import LoopLag
+from wheelsched.runtime.loop_lag import LoopLagMonitor
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims
@@ -36,16 +36,16 @@ from wheelsched.services.backup.backup_requests import BackupService, read_at_le
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.bulk_selection import BulkJobSelector
-from wheelsched.services.callbacks.signing import SigningKeys
+from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
 from wheelsched.services.diagnostics.job_search import JobSearch
 from wheelsched.services.diagnostics.overview import OverviewService
-from wheelsched.services.diagnostics.recent_jobs import RecentJobs
+from wheelsched.services.diagnostics.recent_jobs import RecentJobLister
 from wheelsched.services.diagnostics.wait_reasons import WaitExplainer
-from wheelsched.services.events.alerts import TroubleMonitor
-from wheelsched.services.events.maintenance import FeedMaintenance
-from wheelsched.services.events.reader import FeedReader
+from wheelsched.services.events.alerts import QueueProblemMonitor
+from wheelsched.services.events.maintenance import EventFeedMaintenance
+from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.forecast import ForecastService
 from wheelsched.services.jobs import JobService
@@ -55,7 +55,7 @@ from wheelsched.services.result_waiter import ResultWaiter
 from wheelsched.services.schedules import ScheduleService
 from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
-from wheelsched.services.tenants.quotas import Quotas
+from wheelsched.services.tenants.quotas import QuotaEnforcer
 from wheelsched.services.tenants.service import TenantService
 from wheelsched.services.time_zones import TimeZoneService
 from wheelsched.services.workers import WorkerRegistry
@@ -83,14 +83,14 @@ class PeerNetwork:
     request: Request
     peers: Callable[[], Sequence[int]]
     transport: asyncio.Task[None] | None = None
-    clock_guard: ClockGuard | None = None
+    clock_guard: ClockSkewMonitor | None = None
     statistics: Callable[[], Sequence[PeerStatistics]] = tuple
     on_format: Callable[[int], None] = lambda _format: None
     roster: StandbyRoster = field(default_factory=StandbyRoster)
 
 
 @dataclass(eq=False, repr=False)
-class Components:
+class NodeComponents:
     """All components of a node, built in dependency order. The subclass `Node` adds starting and stopping.
 
     To add a component, create it in `__post_init__`. Then register it in each of these places that applies:
@@ -111,8 +111,8 @@ class Components:
     clock: Clock
     rng: Rng
     metrics: Metrics
-    read_zones: Callable[[], ZoneData]
-    make_replicas: Callable[[Components], MultiRaft]
+    read_zones: Callable[[], TimeZoneDatabase]
+    make_replicas: Callable[[NodeComponents], MultiRaft]
     network: PeerNetwork | None = None
     archive_line: ArchiveLine | None = None
 
@@ -122,7 +122,7 @@ class Components:
         self.group_count = settings.cluster.group_count
         self.heads = FirstLiveKeyCache(store)
         self.files = FileWatcher()
-        self.lag = LoopLag()
+        self.lag = LoopLagMonitor()
         self.membership: MembershipService | None = None  # set by `Node.join` before a cluster member runs
         self.roster = StandbyRoster() if network is None else network.roster
         self._started = False
@@ -150,7 +150,7 @@ class Components:
             replicas, clock, self.group_count, lambda: dispatcher.led, request, peers, lambda: self.roster.is_standby
         )
         on_format = network.on_format if network is not None else lambda _format: None
-        self.upgrade = FormatUpgrade(offered_format(settings), store, replicas, leaders, on_format)
+        self.upgrade = FormatUpgrader(offered_format(settings), store, replicas, leaders, on_format)
 
         # Jobs, queues and schedules.
         self.jobs: JobService
@@ -172,7 +172,7 @@ class Components:
 
         # Callbacks, blobs and backups.
         self.targets = TargetHealthService(dispatcher.callbacks, leaders, clock)
-        self.signing = SigningKeys(store, clock, leaders.propose_meta, leaders.catch_up)
+        self.signing = SigningKeyService(store, clock, leaders.propose_meta, leaders.catch_up)
         self.blobs = BlobService(settings, store, replicas, leaders, clock, rng, lambda: dispatcher.on_hold)
         self.archive = dispatcher.purger if isinstance(dispatcher.purger, ArchivingPurger) else None
         self.backups = BackupService(settings, store, clock, rng, read_at_leaders(store, leaders), cluster_id=self._cluster_id)
@@ -182,11 +182,11 @@ class Components:
         self.access = AccessControl(store, clock, settings, self.files, catch_up=leaders.catch_up, propose_later=propose_meta_later)
         self.tenants = TenantService(store, self.access, leaders, self.blobs.sweep, clock)
         self.audit = AuditLog(store, leaders)
-        self.quotas = Quotas(leaders, self.access, dispatcher)
+        self.quotas = QuotaEnforcer(leaders, self.access, dispatcher)
 
         # Bulk selection and diagnostics.
         self.selections = BulkJobSelector(store, replicas, jobs, leaders)
-        self.recent_jobs = RecentJobs(store, jobs, leaders)
+        self.recent_jobs = RecentJobLister(store, jobs, leaders)
         self.job_search = JobSearch(store, dispatcher.queues, jobs, leaders)
         self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGrouper(dispatcher, jobs, queues, leaders)
@@ -202,10 +202,10 @@ class Components:
         )
 
         # Events.
-        self.feed = FeedReader(store, replicas, leaders, clock)
+        self.feed = EventFeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
-        alerts = TroubleMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
-        feed_retention = FeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
+        alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
+        feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
         timed = (
             VirtualClockTask(self.blobs.run_once),

@@ -33,7 +33,7 @@ OFFERED: Final[Rpc[int]] = Rpc("format_offered", tuple[()], int, is_safe=True)
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
 
 
-class FormatUpgrade:
+class FormatUpgrader:
     """Switches the groups that this node leads to a newer data format, once every member of the cluster supports it.
 
     `offered` is the newest format that this node is willing to use. `on_format` is called with the cluster's new format after a switch.

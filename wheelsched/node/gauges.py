@@ -26,7 +26,7 @@ SCHEDULES_A_SLICE: Final = 50
 SLICES_A_SCRAPE: Final = 100
 
 
-class Gauges:
+class GaugeCollector:
     """A source of samples for `Metrics` that reports the node's current state."""
 
     def __init__(self, node: Node) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 
 from wheelsched.cluster.routing.reachability import LeaderConnectivityStatus
-from wheelsched.node.components import Components
+from wheelsched.node.components import NodeComponents
 from wheelsched.store.fail_stop import exit_now
 
 UPKEEP_INTERVAL_S: Final = 0.25
@@ -29,7 +29,7 @@ HAND_OVER_RETRY_S: Final = 2.0
 log = structlog.get_logger()
 
 
-async def watch_leader_health(node: Components) -> None:
+async def watch_leader_health(node: NodeComponents) -> None:
     """Keep checking whether this node is fit to lead, and transfer its leaderships whenever it is not. Run until cancelled.
 
     The node is unfit in these cases:
@@ -63,7 +63,7 @@ async def watch_leader_health(node: Components) -> None:
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)
 
 
-async def release_workers(node: Components) -> None:
+async def release_workers(node: NodeComponents) -> None:
     """End all long polls whenever this node cannot serve them, so that workers move to another node. Run until cancelled.
 
     That is the case if the node has lost contact with the groups' leaders, or has become a standby node, which serves no callers.
@@ -74,7 +74,7 @@ async def release_workers(node: Components) -> None:
         await asyncio.sleep(UPKEEP_INTERVAL_S)
 
 
-async def watch_disk(node: Components, stop: Callable[[], None]) -> None:
+async def watch_disk(node: NodeComponents, stop: Callable[[], None]) -> None:
     """Check the disk until cancelled. Call `stop` if it is nearly full, and exit the process at once if an fsync hangs.
 
     The same loop does some upkeep of the store. It advances the cached keys at which range scans start, so that later scans do not have to

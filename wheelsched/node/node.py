@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from wheelsched import __version__
 from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
 from wheelsched.cluster.membership.reconciler import NodeRemoved
-from wheelsched.cluster.membership.rpcs import Health
+from wheelsched.cluster.membership.rpcs import NodeHealthReport
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import STANDBY
-from wheelsched.cluster.promotion.coordinator import ForcedPromotion
+from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
 from wheelsched.cluster.replication.fast_path import with_groups
 from wheelsched.cluster.routing.places import PlacePicker
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
@@ -25,9 +25,9 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import StickyJobIdGenerator, new_job_id
 from wheelsched.core.settings import LimitSettings
 from wheelsched.model import keys
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
-from wheelsched.node.components import Components
+from wheelsched.node.components import NodeComponents
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.views import Readiness
@@ -41,7 +41,7 @@ SETTLE_S: Final = 0.5
 log = structlog.get_logger()
 
 
-class Node(Components):
+class Node(NodeComponents):
     """A running scheduler node. The API's handlers call its components.
 
     A request about one job or schedule must be handled by the leader of its group, which the `leaders` attribute finds. Any node can handle
@@ -67,7 +67,7 @@ class Node(Components):
         self._stop = asyncio.Event()
         self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
         self._hands_over = True
-        self.promotion: ForcedPromotion | None = None  # set by `join`
+        self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         if self.network is not None:
@@ -77,7 +77,7 @@ class Node(Components):
                 "membership": self._run_membership,
             }
 
-    def join(self, membership: MembershipService, promotion: ForcedPromotion | None = None) -> None:
+    def join(self, membership: MembershipService, promotion: ForcedPromotionCoordinator | None = None) -> None:
         """Attach the cluster's membership and promotion services, and serve their RPCs. Call this before `run`."""
         self.membership = membership
         self.background_tasks["standby lag"] = membership.standby_lag.run
@@ -247,7 +247,7 @@ class Node(Components):
         self.queues.note_all(commands)
         return await self.leaders.propose(with_groups(commands, self.group_count))
 
-    async def release_hold(self, author: Author = NOBODY) -> bool:
+    async def release_hold(self, author: AuditAuthor = NOBODY) -> bool:
         """Let jobs start in a cluster that was put on hold when it was restored from a backup. Return False if it was not on hold.
 
         The hold gives an operator time to check the data. `author` identifies the caller in the audit log.
@@ -294,11 +294,11 @@ class Node(Components):
             reasons.append(reason)
         return Readiness(not reasons, tuple(reasons))
 
-    def health(self) -> Health:
+    def health(self) -> NodeHealthReport:
         """Return the summary of this node's health that appears in the cluster status on every node."""
         free_bytes = self.store.statistics().disk_free_bytes
         lag_ms = self.dispatcher.firing.lag_ms()
-        return Health(self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached)
+        return NodeHealthReport(self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached)
 
 
 async def _watch_transport(transport: asyncio.Task[None] | None) -> None:

@@ -16,7 +16,7 @@ from wheelsched.raft import AnyMessage
 CHUNKS_MAX: Final = 4
 
 
-class PeerHandler:
+class PeerMessageHandler:
     """Receives Raft messages, RPCs and snapshot chunks from the transport, and passes them to the node.
 
     The transport starts before the node exists. Until `node` is set, only the RPCs that bootstrap a cluster are served, and everything else

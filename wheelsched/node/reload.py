@@ -28,7 +28,7 @@ _STDOUT, _STDERR = 1, 2
 log = structlog.get_logger()
 
 
-class ReloadHandler:
+class ConfigReloadHandler:
     """Reloads a node's configuration on SIGHUP. `load` reads the settings the same way as at start-up."""
 
     def __init__(self, settings: Settings, load: Callable[[], Settings]) -> None:

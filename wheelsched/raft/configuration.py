@@ -13,7 +13,7 @@ from enum import IntEnum, StrEnum
 import msgspec
 
 
-class ChangeRefused(Exception):
+class ConfChangeRefused(Exception):
     """Raised if a change is not valid for the configuration.
 
     `code` is one of not_joint, already_joint, in_joint, empty_config, no_voters and too_many_voter_changes.
@@ -94,7 +94,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return _ids(self.voters, self.outgoing, self.learners, self.learners_next)
 
     def apply(self, change: ConfChange) -> Configuration:
-        """Return the configuration after the change, or raise `ChangeRefused` if the change is not valid."""
+        """Return the configuration after the change, or raise `ConfChangeRefused` if the change is not valid."""
         match change.step:
             case ConfChangeType.SIMPLE:
                 return simple(self, change.changes)
@@ -139,7 +139,7 @@ def make_configuration(
 
 
 def plan(configuration: Configuration, changes: Sequence[Change], mode: ConfChangeMode) -> ConfChange:
-    """Build the `ConfChange` to propose for `changes`, or raise `ChangeRefused` if they are not valid for `configuration`.
+    """Build the `ConfChange` to propose for `changes`, or raise `ConfChangeRefused` if they are not valid for `configuration`.
 
     An empty `changes` is a request to leave the joint configuration.
     """
@@ -157,22 +157,22 @@ def plan(configuration: Configuration, changes: Sequence[Change], mode: ConfChan
 def simple(configuration: Configuration, changes: Sequence[Change]) -> Configuration:
     """Return the configuration after a single-step membership change, one that does not use joint consensus (thesis 4.1).
 
-    Any number of learners may change, but at most one voter, so that old and new majorities overlap. Otherwise raise `ChangeRefused`.
+    Any number of learners may change, but at most one voter, so that old and new majorities overlap. Otherwise raise `ConfChangeRefused`.
     """
     if configuration.is_joint:
-        raise ChangeRefused("in_joint")
+        raise ConfChangeRefused("in_joint")
     after = _change(configuration, changes)
     if len(set(configuration.voters) ^ set(after.voters)) > 1:
-        raise ChangeRefused("too_many_voter_changes")
+        raise ConfChangeRefused("too_many_voter_changes")
     return after
 
 
 def enter_joint(configuration: Configuration, changes: Sequence[Change], *, auto_leave: bool) -> Configuration:
     """Return the joint configuration that needs majorities of both the current voters and those after the changes (thesis 4.3)."""
     if configuration.is_joint:
-        raise ChangeRefused("already_joint")
+        raise ConfChangeRefused("already_joint")
     if not configuration.voters:
-        raise ChangeRefused("empty_config")
+        raise ConfChangeRefused("empty_config")
     joint = msgspec.structs.replace(configuration, outgoing=configuration.voters, auto_leave=auto_leave)
     return _change(joint, changes)
 
@@ -180,7 +180,7 @@ def enter_joint(configuration: Configuration, changes: Sequence[Change], *, auto
 def leave_joint(configuration: Configuration) -> Configuration:
     """Return the configuration with only the new voters. Voters that were demoted become learners now."""
     if not configuration.is_joint:
-        raise ChangeRefused("not_joint")
+        raise ConfChangeRefused("not_joint")
     return Configuration(configuration.voters, (), _ids(configuration.learners, configuration.learners_next))
 
 
@@ -199,7 +199,7 @@ def _change(configuration: Configuration, changes: Sequence[Change]) -> Configur
         elif change.kind is ChangeKind.ADD_LEARNER:
             (learners_next if node_id in outgoing else learners).add(node_id)
     if not voters:
-        raise ChangeRefused("no_voters")
+        raise ConfChangeRefused("no_voters")
     return Configuration(_ids(voters), outgoing, _ids(learners), _ids(learners_next), configuration.auto_leave)
 
 

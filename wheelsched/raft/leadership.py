@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from wheelsched.raft.config import RaftConfig, ReadMode
-from wheelsched.raft.configuration import LEAVE_JOINT, Change, ChangeRefused, ConfChange, ConfChangeMode, Configuration, encode_change, plan
+from wheelsched.raft.configuration import LEAVE_JOINT, Change, ConfChangeRefused, ConfChange, ConfChangeMode, Configuration, encode_change, plan
 from wheelsched.raft.errors import fault
 from wheelsched.raft.log import Log
 from wheelsched.raft.messages import (
@@ -139,7 +139,7 @@ class Leadership:
             return RequestVerdict.REFUSED
         try:
             change = plan(self._raft.configuration, changes, mode)
-        except ChangeRefused:
+        except ConfChangeRefused:
             return RequestVerdict.REFUSED
         self._append_change(change)
         return RequestVerdict.ACCEPTED

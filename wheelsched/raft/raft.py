@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig
-from wheelsched.raft.configuration import Change, ChangeRefused, ConfChange, ConfChangeMode, Configuration
+from wheelsched.raft.configuration import Change, ConfChangeRefused, ConfChange, ConfChangeMode, Configuration
 from wheelsched.raft.errors import fault
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log, LogReader
@@ -186,7 +186,7 @@ class Raft:
         """Apply a committed membership change and return the new configuration. The driver calls this when it applies the entry."""
         try:
             self.configuration = self.configuration.apply(change)
-        except ChangeRefused as error:
+        except ConfChangeRefused as error:
             fault("committed_changes_fit", change=change, configuration=self.configuration, code=error.code)
         if self.leadership is not None:
             if self.configuration.is_voter(self.node_id):

@@ -14,7 +14,7 @@ peers.
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.config import data_dir, load_settings, reference_yaml
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.runtime.loop_lag import LoopLag
+from wheelsched.runtime.loop_lag import LoopLagMonitor
 from wheelsched.runtime.metrics import Metrics
 
-__all__ = ["LoopLag", "Metrics", "RealClock", "VirtualClock", "data_dir", "load_settings", "reference_yaml", "setup_logs"]
+__all__ = ["LoopLagMonitor", "Metrics", "RealClock", "VirtualClock", "data_dir", "load_settings", "reference_yaml", "setup_logs"]

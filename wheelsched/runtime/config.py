@@ -51,14 +51,14 @@ _SERVICE_LINK: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class ListElement:
+class ListSettingElement:
     """One element of a list setting. `value` is a string or a mapping of strings, and `where` is its source location for errors."""
 
     where: str
     value: str | Mapping[str, str]
 
 
-Rows = tuple[ListElement, ...]
+Rows = tuple[ListSettingElement, ...]
 Value = str | int | float | Rows
 Check = Callable[[Settings], Iterator[tuple[str, str]]]  # yields (key, message)
 
@@ -173,7 +173,7 @@ def load_settings(
     `environment` overrides the file, and defaults to `os.environ`.
     `overrides` has values from the command line, by dotted name, and overrides both.
     """
-    given = _MergedSources(path, os.environ if environment is None else environment, overrides or {})
+    given = _MergedSettingSources(path, os.environ if environment is None else environment, overrides or {})
     settings = given.settings()
     given.raise_if_any(given.faults + given.contradictions(settings))
     return settings
@@ -184,7 +184,7 @@ def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, 
 
     Return the settings of the node that `node.id` names, or of the first node if it is not set. `more` adds checks from higher layers.
     """
-    given = _MergedSources(path, os.environ if environment is None else environment, {})
+    given = _MergedSettingSources(path, os.environ if environment is None else environment, {})
     settings = [given.settings(node.id) for node in given.settings().cluster.nodes]
     if given.names_node or not settings:
         settings.insert(0, given.settings())
@@ -193,7 +193,7 @@ def check_settings(path: Path, *, environment: Mapping[str, str] | None = None, 
     return settings[0]
 
 
-class _MergedSources:
+class _MergedSettingSources:
     """The merged settings from the file, the environment and the command line. It also records where each value came from.
 
     `faults` lists the errors found while reading individual values. It does not include conflicts between settings.
@@ -207,7 +207,7 @@ class _MergedSources:
         for source in (_from_file(path, self.faults), _from_environment(environment, self.faults), _from_overrides(overrides)):
             for where, name, text in source:
                 value = _read_value(KEYS[name], text)
-                if isinstance(value, _Invalid):
+                if isinstance(value, _InvalidSettingValue):
                     self.faults.append(SettingProblem(where, value.text))
                     continue
                 self._values[name], self._origins[name] = value, where
@@ -346,7 +346,7 @@ def _rows(node: yaml.Node, key: SettingDefinition, file: str, fault: _Fault) -> 
         for place, text in errors:
             fault(place, text)
         if not errors:
-            rows.append(ListElement(f"{file}:{element.start_mark.line + 1}", value))
+            rows.append(ListSettingElement(f"{file}:{element.start_mark.line + 1}", value))
     return tuple(rows)
 
 
@@ -390,16 +390,16 @@ def _rows_of_text(key: SettingDefinition, text: str, where: str, faults: list[Se
     if node is None:
         return ()
     rows = _rows(node, key, where, lambda _, message: faults.append(SettingProblem(where, message)))
-    return tuple(ListElement(where, row.value) for row in rows)
+    return tuple(ListSettingElement(where, row.value) for row in rows)
 
 
 @dataclass(frozen=True, slots=True)
-class _Pair:
+class _YamlMappingEntry:
     key: yaml.ScalarNode
     value: yaml.Node
 
 
-def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _Pair]]:
+def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _YamlMappingEntry]]:
     if not isinstance(node, yaml.MappingNode):
         what = prefix.rstrip(".") or "the file"
         fault(node, f"{what} must contain keys and values, like `{prefix or 'http.'}{'port: 8080' if not prefix else '…'}`")
@@ -414,7 +414,7 @@ def _pairs(node: yaml.Node, prefix: str, fault: _Fault) -> Iterator[tuple[str, _
             fault(key, f"{name} is set twice, first on line {lines[name]}; remove one")
             continue
         lines[name] = key.start_mark.line + 1
-        yield name, _Pair(key, value)
+        yield name, _YamlMappingEntry(key, value)
 
 
 def _compose(text: str, complain: Callable[[int, str], None]) -> list[yaml.Node]:
@@ -470,11 +470,11 @@ def _nearest(name: str, names: tuple[str, ...]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class _Invalid:
+class _InvalidSettingValue:
     text: str
 
 
-def _read_value(key: SettingDefinition, given: Value) -> Value | _Invalid:
+def _read_value(key: SettingDefinition, given: Value) -> Value | _InvalidSettingValue:
     """Convert a value to its setting's type and check its bounds. Return the value, or the reason why it is invalid."""
     if isinstance(given, tuple):
         return given
@@ -487,41 +487,41 @@ def _read_value(key: SettingDefinition, given: Value) -> Value | _Invalid:
         case inspect.BoolType():
             # Accept the spellings of YAML 1.1 too, since people write `yes` out of habit.
             known = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-            return known.get(text.lower(), _Invalid(f"{key.name} {text!r} must be true or false"))
+            return known.get(text.lower(), _InvalidSettingValue(f"{key.name} {text!r} must be true or false"))
         case inspect.LiteralType(values=values) if text not in values:
-            return _Invalid(f"{key.name} {text!r} must be {key.bounds}")
+            return _InvalidSettingValue(f"{key.name} {text!r} must be {key.bounds}")
     if key.name == "clock.start":
         with suppress(ValueError):
             text = to_rfc_3339(text)
     if key.name.endswith(("_dir", "_file")):
         path = _read_path(key, text)
-        if isinstance(path, _Invalid):
+        if isinstance(path, _InvalidSettingValue):
             return path
         text = path
     if not text and key.default:
-        return _Invalid(f"{key.name} is empty; set a value or remove the line (default {key.default})")
+        return _InvalidSettingValue(f"{key.name} is empty; set a value or remove the line (default {key.default})")
     try:
         msgspec.convert(text, _annotated(key))
     except msgspec.ValidationError:
-        return _Invalid(f"{key.name} {text!r} is not {key.bounds}")
+        return _InvalidSettingValue(f"{key.name} {text!r} is not {key.bounds}")
     return text
 
 
-def _read_path(key: SettingDefinition, text: str) -> str | _Invalid:
+def _read_path(key: SettingDefinition, text: str) -> str | _InvalidSettingValue:
     """Return the value of a path setting with `~` expanded, or the reason why it is invalid.
 
     Variables such as `$HOME` are rejected: they are not expanded, so they would become the literal name of a directory.
     """
     if not text.isprintable() and re.search("[\0\ud800-\udc7f\udd00-\udfff]", text):
-        return _Invalid(f"{key.name} {text!a} contains a character that no path can have")
+        return _InvalidSettingValue(f"{key.name} {text!a} contains a character that no path can have")
     # Earlier releases took these names literally, so such a directory may exist and hold data. It then stays in use.
     if os.path.exists(re.sub(r"(~[^/]*|\$[^/]*).*", r"\1", text)):  # Path.exists raises for a long name
         return text
     if found := re.search(r"\$\{[^}]*\}|^\$\w+", text):
-        return _Invalid(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
+        return _InvalidSettingValue(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
     path = os.path.expanduser(text)  # unlike Path.expanduser, it leaves the rest as it is
     if path.startswith("~"):
-        return _Invalid(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")
+        return _InvalidSettingValue(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")
     return path
 
 
@@ -539,20 +539,20 @@ def _read_duration(key: SettingDefinition, text: str, kind: Callable[[float], in
     return kind(value)
 
 
-def _read_number(key: SettingDefinition, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _Invalid:
+def _read_number(key: SettingDefinition, text: str, kind: Callable[[Any], int | float], what: str) -> Value | _InvalidSettingValue:
     try:
         value = _read_duration(key, text, kind) if text[:1].isdigit() and text[-1].isalpha() else kind(text)
     except ValueError:
-        return _Invalid(f"{key.name} {text!r} is not {what} ({key.bounds}; default {key.default})")
+        return _InvalidSettingValue(f"{key.name} {text!r} is not {what} ({key.bounds}; default {key.default})")
     assert isinstance(key.type, inspect.IntType | inspect.FloatType)
     if value != value or value in (float("inf"), float("-inf")):
-        return _Invalid(f"{key.name} {text} is not a number ({key.bounds}; default {key.default})")
+        return _InvalidSettingValue(f"{key.name} {text} is not a number ({key.bounds}; default {key.default})")
     if key.type.ge is not None and value < key.type.ge:
-        return _Invalid(f"{key.name} {text} is below {key.type.ge:,}; allowed: {key.bounds}")
+        return _InvalidSettingValue(f"{key.name} {text} is below {key.type.ge:,}; allowed: {key.bounds}")
     if key.type.gt is not None and value <= key.type.gt:
-        return _Invalid(f"{key.name} {text} must be above {key.type.gt:g}")
+        return _InvalidSettingValue(f"{key.name} {text} must be above {key.type.gt:g}")
     if key.type.le is not None and value > key.type.le:
-        return _Invalid(f"{key.name} {text} is above {key.type.le:,}; allowed: {key.bounds}")
+        return _InvalidSettingValue(f"{key.name} {text} is above {key.type.le:,}; allowed: {key.bounds}")
     return value
 
 

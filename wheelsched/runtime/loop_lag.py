@@ -10,7 +10,7 @@ INTERVAL_S = 0.05
 _SAMPLES = 20
 
 
-class LoopLag:
+class LoopLagMonitor:
     """Measures how late the event loop wakes a task that sleeps for 50 ms at a time. Its owner runs `run()` as a task."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.rows import place_of
 from wheelsched.model.states import LEASED, Status
-from wheelsched.scheduler.leases import Leases
+from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 
@@ -31,7 +31,7 @@ class ActiveJobLister:
     """
 
     def __init__(
-        self, leases: Leases, timers: Timers, loader: TimerLoader, watermark_ms: Callable[[int], int], *, group_count: int
+        self, leases: LeaseTracker, timers: Timers, loader: TimerLoader, watermark_ms: Callable[[int], int], *, group_count: int
     ) -> None:
         self._leases = leases
         self._timers = timers

@@ -30,12 +30,12 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargetLimiter, Host, Target
+from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargetLimiter, CallbackHost, Target
 from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
 from wheelsched.scheduler.parked import ReadyQueueRef
-from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, Reservation
+from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, ReadyJobReservation
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
-from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
+from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityRoundRobin
 
 # The most queues that one claim examines, which takes a few hundred microseconds. The others get their turn in later claims.
 QUEUES_LOOKED_AT: Final = 256
@@ -49,7 +49,7 @@ class CallbackClaimer(Protocol):
     @property
     def is_open(self) -> bool: ...
 
-    async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]: ...
+    async def claim_callbacks(self, reserved: list[tuple[QueueState, ReadyJobReservation]], worker: str) -> list[ClaimedJob]: ...
 
     def arm_rate(self, queue: QueueState) -> None: ...
 
@@ -86,7 +86,7 @@ class CallbackQueue:
         # it has thousands of queues.
         self._ready: dict[str, dict[QueueState, None]] = {}
         self._fair_queues = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
-        self._shares: dict[str, PriorityShares] = {}  # by tenant
+        self._shares: dict[str, PriorityRoundRobin] = {}  # by tenant
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._chosen: dict[bytes, CallbackSlot] = {}  # by job id: slots of jobs whose claims are in flight
         self._calls: dict[tuple[bytes, int], CallbackSlot] = {}  # by (job id, fencing token): slots of jobs handed to the executor
@@ -188,7 +188,7 @@ class CallbackQueue:
 
     # Fair selection.
 
-    def _take(self, jobs_max: int) -> list[tuple[QueueState, Reservation]]:
+    def _take(self, jobs_max: int) -> list[tuple[QueueState, ReadyJobReservation]]:
         """Reserve up to `jobs_max` callbacks: precise before flexible, then divided among tenants and priorities by their weights."""
         if not self._claims.is_open or not self._ready or self._is_draining:
             return []
@@ -206,7 +206,7 @@ class CallbackQueue:
                     available[tenant] = count
                     fair_queue.add(tenant, self._weight_of(tenant))
             for tenant, count in fair_queue.allot(left, available).items() if left else ():
-                taken = self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityShares()), lane, count)
+                taken = self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityRoundRobin()), lane, count)
                 self._parked_surplus[tenant] += taken
                 left -= taken
         return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
@@ -267,7 +267,7 @@ class CallbackQueue:
         if not ready:
             del self._ready[queue.tenant]
 
-    def _take_of(self, choices: Sequence[_QueueCandidate], shares: PriorityShares, lane: int, count: int) -> int:
+    def _take_of(self, choices: Sequence[_QueueCandidate], shares: PriorityRoundRobin, lane: int, count: int) -> int:
         """Reserve up to `count` callbacks of one lane from one tenant's queues, split among priorities by `shares`. Return how many."""
         ready = [_ready_in(choice.queue, lane) for choice in choices]
         critical, default, bulk = (sum(of_queue[priority] for of_queue in ready) for priority in range(PRIORITY_COUNT))
@@ -360,7 +360,7 @@ class CallbackQueue:
         self.targets.touch(target)
         self._unpark()
 
-    def reset(self, tenant: str, name: str) -> Host | None:
+    def reset(self, tenant: str, name: str) -> CallbackHost | None:
         """Close a host's circuit breakers and requeue the jobs that they held back. Return the host, or None if it is unknown."""
         host = self.targets.reset(tenant, name)
         self._unpark_soon()

@@ -1,6 +1,6 @@
 """Limits the concurrent calls to each callback target, and *parks* the jobs that must wait: keeps them out of their ready queues.
 
-A `Host` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a circuit
+A `CallbackHost` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a circuit
 breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a broken URL, and the host's spares a host
 that is down. So that a broken route does not hold up the others, a route that has not failed may make one trial call regardless of the
 host's breaker.
@@ -33,7 +33,7 @@ from wheelsched.model.states import Lane
 from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CallHealthSignal, CircuitBreaker
 from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
-from wheelsched.scheduler.structures import PriorityShares
+from wheelsched.scheduler.structures import PriorityRoundRobin
 
 # How long a target is remembered after its last call. A failing one is remembered for as long as its breaker could hold back jobs.
 KNOWN_MS: Final = 600_000
@@ -71,7 +71,7 @@ _BYPASSED: Final = -1
 _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
-class Host:
+class CallbackHost:
     """A host (`scheme://host:port`) that receives a tenant's callbacks, with its circuit breaker and its routes.
 
     A *route* (`Target`) is one URL, or a pattern for URLs that differ only in ids.
@@ -147,10 +147,10 @@ class Target:
         "tenant",
     )
 
-    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False, host: Host | None = None) -> None:
+    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False, host: CallbackHost | None = None) -> None:
         self.tenant = tenant
         self.name = name
-        self.host = host or Host(name)
+        self.host = host or CallbackHost(name)
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
         self.has_responded = False  # whether the most recently ended call got a response
@@ -162,7 +162,7 @@ class Target:
         # the same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to
         # park them again.
         self.returning = 0
-        self.shares = PriorityShares()
+        self.shares = PriorityRoundRobin()
         self.called_at_ms = called_at_ms
 
     @property
@@ -194,7 +194,7 @@ class CallbackTargetLimiter:
     def __init__(self, slot_count: int, now_ms: Callable[[], int]) -> None:
         self._slot_count = slot_count
         self._now_ms = now_ms
-        self._hosts: dict[tuple[str, str], Host] = {}
+        self._hosts: dict[tuple[str, str], CallbackHost] = {}
         self._known: dict[Target, None] = {}  # least recently called or checked first
         self._unsorted: list[Target] = []  # shared routes that a URL has left; their jobs are to be assigned to routes again
         self._held: Counter[str] = Counter()  # slots held, by tenant
@@ -220,10 +220,10 @@ class CallbackTargetLimiter:
     def __iter__(self) -> Iterator[Target]:
         return iter(self._known)
 
-    def hosts(self, tenant: str) -> list[Host]:
+    def hosts(self, tenant: str) -> list[CallbackHost]:
         return [host for (owner, _), host in self._hosts.items() if owner == tenant]
 
-    def get(self, tenant: str, name: str, url: str | None = None) -> Host | Target | None:
+    def get(self, tenant: str, name: str, url: str | None = None) -> CallbackHost | Target | None:
         """Return the host `name` or its endpoint for `url`, whichever has its circuit breaker in the worse state.
 
         If `url` is None, all the host's endpoints are considered. Return None if the host is unknown.
@@ -232,7 +232,7 @@ class CallbackTargetLimiter:
         if host is None:
             return None
         routes = host.routes.values() if url is None else filter(None, [host.routes.get(host.route_of(url)[0])])
-        candidates: list[Host | Target] = [host, *routes]
+        candidates: list[CallbackHost | Target] = [host, *routes]
         return max(candidates, key=lambda one: one.breaker.state)
 
     @property
@@ -254,11 +254,11 @@ class CallbackTargetLimiter:
     def _route(self, tenant: str, origin: Origin, url: str) -> Target:
         host = self._hosts.get((tenant, origin.name))
         if host is None:
-            host = self._hosts[tenant, origin.name] = Host(origin.name)
+            host = self._hosts[tenant, origin.name] = CallbackHost(origin.name)
         key, pattern = host.route_of(url)
         return host.routes.get(key) or self._add_route(tenant, host, key, pattern)
 
-    def _add_route(self, tenant: str, host: Host, key: str, pattern: str) -> Target:
+    def _add_route(self, tenant: str, host: CallbackHost, key: str, pattern: str) -> Target:
         target = Target(tenant, host.name, self._now_ms(), answers=any(route.answers for route in host.routes.values()), host=host)
         target.key, target.pattern = key, pattern
         host.routes = {key: target} | host.routes
@@ -440,7 +440,7 @@ class CallbackTargetLimiter:
         """Note that an endpoint may have capacity again, so that the next `unpark` tries to requeue the jobs that are waiting for it."""
         self._touched[target] = None
 
-    def reset(self, tenant: str, name: str) -> Host | None:
+    def reset(self, tenant: str, name: str) -> CallbackHost | None:
         """Close the breakers of a host and its routes. Return None if there is no such host."""
         host = self._hosts.get((tenant, name))
         if host is not None:

@@ -20,9 +20,9 @@ from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import ClaimCreated, Complete, Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec
-from wheelsched.scheduler.claims import Claims
+from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import UNLIMITED, QueueState, Waiter
+from wheelsched.scheduler.queues import UNLIMITED, QueueState, ClaimWaiter
 from wheelsched.scheduler.timer_loader import TimerLoader
 
 # With more commands than this waiting for the log, jobs take the usual path, whose compiled code costs less per job. The limit also leaves
@@ -41,7 +41,7 @@ class ClaimOnCreate:
     def __init__(
         self,
         replicas: MultiRaft,
-        claims: Claims,
+        claims: ClaimBroker,
         queues: QueueRegistry,
         loader: TimerLoader,
         on_started: Callable[[QueueState, list[JobState]], None],
@@ -81,7 +81,7 @@ class ClaimOnCreate:
 
         Do nothing unless those workers can take all of the jobs.
         """
-        shares: list[tuple[Waiter, list[Create]]] = []
+        shares: list[tuple[ClaimWaiter, list[Create]]] = []
         for waiter in queue.waiters:
             if not waiter.future.done():
                 shares.append((waiter, creates[: waiter.jobs_max]))
@@ -101,7 +101,7 @@ class ClaimOnCreate:
             queue.reserved += len(share)  # so that the jobs count if the queue gets a concurrency limit meanwhile
             future.add_done_callback(partial(self._hand_over, queue, waiter, share))
 
-    def _hand_over(self, queue: QueueState, waiter: Waiter, creates: list[Create], future: asyncio.Future[list[Reply]]) -> None:
+    def _hand_over(self, queue: QueueState, waiter: ClaimWaiter, creates: list[Create], future: asyncio.Future[list[Reply]]) -> None:
         """Give a waiting worker the jobs that were leased for it. If the worker has disconnected, release the jobs."""
         queue.reserved -= len(creates)
         jobs: list[ClaimedJob] = []

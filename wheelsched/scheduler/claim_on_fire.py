@@ -26,7 +26,7 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
     The ready queues get copies of the jobs' timers, and the originals still wait for the `Fire`. A queue is skipped if it has a limit in
     force, or if its waiting workers cannot take all its due jobs.
 
-    Return the queues that received jobs. The caller must pass each of them to `Claims.serve` at once.
+    Return the queues that received jobs. The caller must pass each of them to `ClaimBroker.serve` at once.
     """
     if sum([len(due.records) for due in swept]) > _BYTES_MAX:
         return []

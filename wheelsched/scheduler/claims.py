@@ -1,7 +1,7 @@
 """Matches ready jobs with workers: reserves them, claims them through the log, hands them over, and releases any that were not delivered.
 
 Records are reserved in the same loop iteration in which they are examined, so two claims never see the same record. The log has the final
-say, by comparing job versions. A long poll is a `Waiter` in each queue that it names. Newly ready jobs go to waiters at once, and a new
+say, by comparing job versions. A long poll is a `ClaimWaiter` in each queue that it names. Newly ready jobs go to waiters at once, and a new
 claim gets ready jobs at once. Jobs with no local waiter are offered to other nodes through `RemoteClaimHook`.
 """
 
@@ -20,9 +20,9 @@ from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
-from wheelsched.scheduler.concurrency_caps import Cap, ConcurrencyCaps
+from wheelsched.scheduler.concurrency_caps import JobConcurrencyLimit, ConcurrencyLimitRegistry
 from wheelsched.scheduler.fast_path import find, hand_over
-from wheelsched.scheduler.queues import QueueState, Reservation, TenantCap, Waiter
+from wheelsched.scheduler.queues import QueueState, ReadyJobReservation, TenantConcurrencyLimit, ClaimWaiter
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store import Store
 
@@ -44,9 +44,9 @@ _Proposal = tuple["asyncio.Future[list[Reply]]", list[_ClaimPart]]  # a pending 
 
 
 class RemoteClaimHook(Protocol):
-    """The interface through which `Claims` reaches the other nodes of a cluster."""
+    """The interface through which `ClaimBroker` reaches the other nodes of a cluster."""
 
-    def on_wait(self, waiter: Waiter) -> None:
+    def on_wait(self, waiter: ClaimWaiter) -> None:
         """Note that a long poll has started to wait, so that other nodes can be asked for jobs."""
         ...
 
@@ -71,7 +71,7 @@ class RemoteClaimHook(Protocol):
 
 
 class CallbackAdmissionHook(Protocol):
-    """The interface through which `Claims` asks the `CallbackQueue` whether an HTTP call may be made, and reports the claim's outcome."""
+    """The interface through which `ClaimBroker` asks the `CallbackQueue` whether an HTTP call may be made, and reports the claim's outcome."""
 
     def on_capacity(self, queue: QueueState) -> None:
         """Note that a queue has newly ready callbacks, or has capacity for them again."""
@@ -97,7 +97,7 @@ class CallbackAdmissionHook(Protocol):
         ...
 
 
-class Claims:
+class ClaimBroker:
     """Leases jobs from this node's ready queues to the workers that ask for them. No job is handed out before `open` is called."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Claims:
         store: Store,
         replicas: MultiRaft,
         group_count: int,
-        caps: ConcurrencyCaps,
+        caps: ConcurrencyLimitRegistry,
         on_started: Callable[[QueueState, list[JobState]], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -172,7 +172,7 @@ class Claims:
             if handed := await self._claim(reserved, lease_ms=lease_ms, worker=worker):
                 return handed
 
-    def _reserve(self, queues: Sequence[QueueState], jobs_max: int) -> list[tuple[QueueState, Reservation]]:
+    def _reserve(self, queues: Sequence[QueueState], jobs_max: int) -> list[tuple[QueueState, ReadyJobReservation]]:
         if not self._open:
             return []
         reserved = []
@@ -187,7 +187,7 @@ class Claims:
 
     async def _wait(
         self, queues: Sequence[QueueState], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
-    ) -> tuple[QueueState, Reservation] | list[ClaimedJob] | None:
+    ) -> tuple[QueueState, ReadyJobReservation] | list[ClaimedJob] | None:
         """Wait as a long poll until there are jobs or `deadline` (event loop time) passes.
 
         Return one of three things: a queue with reserved jobs that the caller must still claim, a list of jobs that are already leased, or
@@ -195,7 +195,7 @@ class Claims:
         """
         if deadline <= self._loop.time():
             return None
-        waiter = Waiter(queues, jobs_max, lease_ms, worker)
+        waiter = ClaimWaiter(queues, jobs_max, lease_ms, worker)
         self.waiter_count += 1
         for queue in queues:
             self.arm_rate(queue)
@@ -219,7 +219,7 @@ class Claims:
             self.waiter_count -= 1
 
     @staticmethod
-    def _time_out(waiter: Waiter) -> None:
+    def _time_out(waiter: ClaimWaiter) -> None:
         if waiter.is_promised:
             # Jobs are already being claimed for this waiter. Timing out now would force them to be released again.
             waiter.is_late = True
@@ -246,7 +246,7 @@ class Claims:
         elif self._open:
             self._serve(queue)
 
-    def _serve_in_turn(self, cap: TenantCap, queue: QueueState) -> None:
+    def _serve_in_turn(self, cap: TenantConcurrencyLimit, queue: QueueState) -> None:
         """Hand out the jobs of a queue whose tenant has a concurrency limit (`cap`).
 
         The tenant's queues that were already waiting for that limit are served first. Otherwise one busy queue could keep all the capacity.
@@ -304,27 +304,27 @@ class Claims:
 
     # Claims on behalf of other nodes and of the executor.
 
-    def take_for_offer(self, queue: QueueState, jobs_max: int) -> Reservation:
+    def take_for_offer(self, queue: QueueState, jobs_max: int) -> ReadyJobReservation:
         """Reserve ready jobs to offer to another node. Follow this with `claim_reserved` or `put_back`."""
         if not self._open:
-            return Reservation.under(queue.epoch)
+            return ReadyJobReservation.under(queue.epoch)
         reservation = queue.take(jobs_max)
         if not reservation:
             self.arm_rate(queue)
         return reservation
 
-    async def claim_reserved(self, queue: QueueState, reservation: Reservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def claim_reserved(self, queue: QueueState, reservation: ReadyJobReservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """Claim reserved jobs, and return those that had not changed meanwhile. This raises the same errors as `claim`."""
         return await self._claim([(queue, reservation)], lease_ms=lease_ms, worker=worker)
 
-    async def claim_callbacks(self, reserved: list[tuple[QueueState, Reservation]], worker: str) -> list[ClaimedJob]:
+    async def claim_callbacks(self, reserved: list[tuple[QueueState, ReadyJobReservation]], worker: str) -> list[ClaimedJob]:
         """Lease the reserved callback jobs whose endpoints can take a call now, and return them.
 
         Each lease has its queue's default length. This raises the same errors as `claim`.
         """
         return await self._claim(reserved, lease_ms=None, worker=worker)
 
-    def end_promise(self, waiter: Waiter, jobs: list[ClaimedJob]) -> bool:
+    def end_promise(self, waiter: ClaimWaiter, jobs: list[ClaimedJob]) -> bool:
         """Give a long poll the `jobs` that were claimed on its behalf, and return whether it accepted them.
 
         While that claim was in flight, the poll was marked as *promised* and could not receive other jobs. If `jobs` is empty, the poll
@@ -362,20 +362,20 @@ class Claims:
         self._rate_timers.pop(queue, None)
         self.serve(queue)
 
-    def put_back(self, queue: QueueState, reservation: Reservation) -> None:
+    def put_back(self, queue: QueueState, reservation: ReadyJobReservation) -> None:
         """Return reserved but unclaimed records to their ready queues, and serve the queue's waiters."""
         self._put_back(queue, reservation)
         self.serve(queue)
 
     @staticmethod
-    def _put_back(queue: QueueState, reservation: Reservation) -> None:
+    def _put_back(queue: QueueState, reservation: ReadyJobReservation) -> None:
         for lane, records in reservation:
             # Each batch in a reservation comes from one ready queue, so its first record tells which.
             queue.put_back(lane, ready_index_of_flags(TIMER.unpack_from(records)[3]), records)
 
     # From reserved to leased.
 
-    async def _claim(self, reserved: list[tuple[QueueState, Reservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def _claim(self, reserved: list[tuple[QueueState, ReadyJobReservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """Propose a `Claim` for each queue and group in `reserved`, and return the jobs that were leased."""
         commands: list[tuple[int, AnyCommand]] = []
         parts: list[_ClaimPart] = []
@@ -483,7 +483,7 @@ class Claims:
                 if part.queue.has_callbacks and self.callback_hook is not None:
                     self.callback_hook.on_unclaimed(job.job_id)
 
-    def _serve_all(self, reserved: list[tuple[QueueState, Reservation]]) -> None:
+    def _serve_all(self, reserved: list[tuple[QueueState, ReadyJobReservation]]) -> None:
         """Offer the ready jobs of these queues to waiting workers, after a claim has ended.
 
         Reserved jobs count against a queue's limits. So if the claim did not lease all of its jobs, other jobs may now be able to start.
@@ -524,7 +524,7 @@ class Claims:
             else:
                 self.callback_hook.on_claimed(state)
 
-    def _find(self, queue: QueueState, reservation: Reservation) -> dict[int, list[ReservedJob]]:
+    def _find(self, queue: QueueState, reservation: ReadyJobReservation) -> dict[int, list[ReservedJob]]:
         """Look up the reserved jobs, and return those that may be claimed now, by Raft group. End the reservations of all other jobs."""
         by_group, runs, stale = find(self._store, self._replicas.job_cache, reservation, self._group_count)
         if stale or runs or reservation.are_callbacks:
@@ -532,7 +532,7 @@ class Claims:
         return by_group
 
     def _filter(
-        self, queue: QueueState, reservation: Reservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
+        self, queue: QueueState, reservation: ReadyJobReservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
     ) -> dict[int, list[ReservedJob]]:
         """Return the reserved jobs that may be claimed now, by Raft group.
 
@@ -561,7 +561,7 @@ class Claims:
                 by_group.setdefault(group, []).extend(of_group)
         return by_group
 
-    def _drop_stale(self, queue: QueueState, reservation: Reservation, count: int) -> None:
+    def _drop_stale(self, queue: QueueState, reservation: ReadyJobReservation, count: int) -> None:
         for _ in range(count):
             queue.drop_reserved()
         if count:
@@ -576,7 +576,7 @@ class Claims:
 
         The jobs that pass are added to `by_group`.
         """
-        parked: list[tuple[Cap, bytes]] = []
+        parked: list[tuple[JobConcurrencyLimit, bytes]] = []
         for job in runs:
             state = self._replicas.job_cache.by_id[job.job_id].state
             cap = self._caps.ensure(queue, state)

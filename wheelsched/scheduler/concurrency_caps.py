@@ -2,7 +2,7 @@
 
 A job is checked against its cap between leaving a ready queue and being claimed. If the cap is full, the job is parked and returns when a
 lease ends, so a full cap costs one check per waiting job, not one per claim. The two kinds of cap differ only in where parked jobs wait: a
-schedule's runs in memory (`ScheduleCap`), and a key's jobs in the key's index on disk (`job_key_concurrency.py`). A cap is in memory only
+schedule's runs in memory (`ScheduleConcurrencyLimit`), and a key's jobs in the key's index on disk (`job_key_concurrency.py`). A cap is in memory only
 while it has jobs that are reserved or parked.
 """
 
@@ -17,7 +17,7 @@ from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
-class Cap(ABC):
+class JobConcurrencyLimit(ABC):
     """The concurrency limit of one schedule or job key. All the jobs under it are in the same Raft group.
 
     If the limit has room for a job, the job is *reserved*: it counts against the limit while its claim is in flight. Otherwise the job is
@@ -88,7 +88,7 @@ class Cap(ABC):
         return not self.reserved and not self.has_parked
 
 
-class ScheduleCap(Cap):
+class ScheduleConcurrencyLimit(JobConcurrencyLimit):
     """Enforces a schedule's `max_concurrency`. The runs that have to wait are kept in memory."""
 
     __slots__ = ("_count_runs", "_parked", "definition_limit")
@@ -131,7 +131,7 @@ class ScheduleCap(Cap):
         self._parked.clear()
 
 
-class ConcurrencyCaps:
+class ConcurrencyLimitRegistry:
     """The concurrency limits (*caps*) of schedules and job keys, in the groups that this node leads.
 
     Methods that free capacity return the queues that have ready jobs again.
@@ -146,7 +146,7 @@ class ConcurrencyCaps:
         self,
         read_limit: Callable[[str, str], int],
         count_runs: Callable[[str, str], int | None],
-        new_key_cap: Callable[[QueueState, JobState], Cap],
+        new_key_cap: Callable[[QueueState, JobState], JobConcurrencyLimit],
         *,
         group_count: int,
     ) -> None:
@@ -154,17 +154,17 @@ class ConcurrencyCaps:
         self._count_runs = count_runs
         self._new_key_cap = new_key_cap
         self._group_count = group_count
-        self._caps: dict[Hashable, Cap] = {}
-        self._of_schedules: dict[Hashable, ScheduleCap] = {}
+        self._caps: dict[Hashable, JobConcurrencyLimit] = {}
+        self._of_schedules: dict[Hashable, ScheduleConcurrencyLimit] = {}
 
     def __len__(self) -> int:
         return len(self._caps)
 
-    def get(self, state: JobState) -> Cap | None:
+    def get(self, state: JobState) -> JobConcurrencyLimit | None:
         """Return the concurrency limit of a job's schedule or key, or None if no such limit is in memory."""
         return self._caps.get(cap_name(state))
 
-    def ensure(self, queue: QueueState, state: JobState) -> Cap | None:
+    def ensure(self, queue: QueueState, state: JobState) -> JobConcurrencyLimit | None:
         """Return the concurrency limit of a job's schedule or key, creating it if necessary. Return None if the job has neither.
 
         The caller must then use the limit, by parking or reserving a job or by calling `unpark`. A limit is removed from memory only after
@@ -178,12 +178,12 @@ class ConcurrencyCaps:
         else:
             assert state.run is not None
             tenant, schedule, group = state.tenant, state.run.schedule, group_of(state.job_id, self._group_count)
-            cap = ScheduleCap(name, group, self.read_limit(tenant, schedule), lambda: self._count_runs(tenant, schedule))
+            cap = ScheduleConcurrencyLimit(name, group, self.read_limit(tenant, schedule), lambda: self._count_runs(tenant, schedule))
             self._of_schedules[name] = cap
         self._caps[name] = cap
         return cap
 
-    def reserve(self, cap: Cap, queue: QueueState, state: JobState, record: bytes) -> bool:
+    def reserve(self, cap: JobConcurrencyLimit, queue: QueueState, state: JobState, record: bytes) -> bool:
         """Count a job against the concurrency limit `cap`, and return whether the job may be claimed now.
 
         If it may, call `unreserve` when the claim has ended. If not, the job is set aside until the limit has room.
@@ -192,7 +192,7 @@ class ConcurrencyCaps:
         self._forget_idle(cap)
         return is_reserved
 
-    def unreserve(self, cap: Cap, job_id: bytes) -> list[QueueState]:
+    def unreserve(self, cap: JobConcurrencyLimit, job_id: bytes) -> list[QueueState]:
         """Release the place that `reserve` took for a job under the limit `cap`, because the job's claim was applied or has failed.
 
         Requeue waiting jobs if there is now room, and return their queues.
@@ -200,7 +200,7 @@ class ConcurrencyCaps:
         cap.unreserve(job_id)
         return self.unpark(cap)
 
-    def unpark(self, cap: Cap | None) -> list[QueueState]:
+    def unpark(self, cap: JobConcurrencyLimit | None) -> list[QueueState]:
         if cap is None:
             return []
         queues = cap.unpark()
@@ -236,7 +236,7 @@ class ConcurrencyCaps:
             cap.forget_parked()
             self._forget_idle(cap)
 
-    def _forget_idle(self, cap: Cap) -> None:
+    def _forget_idle(self, cap: JobConcurrencyLimit) -> None:
         if cap.is_idle and self._caps.get(cap.name) is cap:
             del self._caps[cap.name]
             self._of_schedules.pop(cap.name, None)

@@ -20,9 +20,9 @@ from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index
 from wheelsched.model.schedules import RunPhase
 from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
-from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
+from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
-from wheelsched.scheduler.leases import Leases
+from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.timer_loader import TimerLoader
@@ -39,7 +39,7 @@ GRACE_MS = 5_000
 log = structlog.get_logger()
 
 
-class ConsistencyCheck:
+class MemoryConsistencyCheck:
     """Periodically checks that every due or running job on disk is also in the leader's memory."""
 
     def __init__(
@@ -49,10 +49,10 @@ class ConsistencyCheck:
         replicas: MultiRaft,
         timers: Timers,
         queues: QueueRegistry,
-        caps: ConcurrencyCaps,
+        caps: ConcurrencyLimitRegistry,
         large_keys: JobKeyBacklogFilter,
         targets: CallbackTargetLimiter,
-        leases: Leases,
+        leases: LeaseTracker,
         loader: TimerLoader,
         occurrences: OccurrenceLoop,
         *,

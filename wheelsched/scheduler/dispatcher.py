@@ -16,7 +16,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
 from wheelsched.core.settings import SchedulerSettings
-from wheelsched.cron import ZoneData
+from wheelsched.cron import TimeZoneDatabase
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
@@ -57,23 +57,23 @@ from wheelsched.scheduler.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import BacklogInspector
 from wheelsched.scheduler.callback_queue import CallbackQueue
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
-from wheelsched.scheduler.claims import Claims
-from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
-from wheelsched.scheduler.consistency_check import ConsistencyCheck
+from wheelsched.scheduler.claims import ClaimBroker
+from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
+from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
 from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceLoop
-from wheelsched.scheduler.entry_budget import EntryBudget
+from wheelsched.scheduler.entry_budget import LogEntryWorkBudget
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_changes import Ready
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter, JobKeyIndexReader
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
-from wheelsched.scheduler.leases import Lease, Leases
+from wheelsched.scheduler.leases import Lease, LeaseTracker
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.ready_queue_refill import Refiller, unpark_keys
+from wheelsched.scheduler.ready_queue_refill import ReadyQueueRefiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
@@ -112,7 +112,7 @@ class Dispatcher:
         rng: Rng,
         settings: SchedulerSettings,
         metrics: Metrics,
-        zones: ZoneData,
+        zones: TimeZoneDatabase,
         *,
         group_count: int,
         callback_slots: int,
@@ -138,16 +138,16 @@ class Dispatcher:
         self._led_terms: dict[int, int] = {}  # the Raft term of each group in `led`
         self.queues = QueueRegistry(clock, settings.ready_queue_max, self._last_start_ms, lambda tenant: self.callbacks.wants(tenant))
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
-        self.entry_budget = EntryBudget(store, replicas.job_cache, self.timers.flows)
+        self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
-        self.leases = Leases(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
+        self.leases = LeaseTracker(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
         self.key_reader = JobKeyIndexReader(
             store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
         )
-        self.caps = ConcurrencyCaps(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
+        self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogFilter(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
-        self.claims = Claims(store, replicas, group_count, self.caps, recorder.on_started)
+        self.claims = ClaimBroker(store, replicas, group_count, self.caps, recorder.on_started)
         self.callbacks = self.claims.callback_hook = CallbackQueue(
             self.claims, callback_slots, weight_of, lambda: self.firing.yield_to_due_jobs()
         )
@@ -198,7 +198,7 @@ class Dispatcher:
             yield_to_due_jobs=self.firing.yield_to_due_jobs,
             is_automatic=not isinstance(clock, VirtualClock),
         )
-        self.audit = ConsistencyCheck(
+        self.audit = MemoryConsistencyCheck(
             store,
             heads,
             replicas,
@@ -236,7 +236,7 @@ class Dispatcher:
             group_count=group_count,
         )
         replicas.before_entries = ClaimOnCreate(replicas, self.claims, self.queues, self.loader, recorder.on_started).before_entries
-        self._refiller = Refiller(self.queues, self.loader, self._large_keys, self.claims, self.firing, self._suspended)
+        self._refiller = ReadyQueueRefiller(self.queues, self.loader, self._large_keys, self.claims, self.firing, self._suspended)
 
     # Start-up and changes of leadership.
 

@@ -58,7 +58,7 @@ WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSc
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
 
-class EntryBudget:
+class LogEntryWorkBudget:
     """Estimates the work of a group's pending commands, to limit how many of them go into one log entry."""
 
     def __init__(self, store: Store, job_cache: JobCache, flows: RunningFlows) -> None:

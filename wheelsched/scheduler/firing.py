@@ -20,7 +20,7 @@ from wheelsched.runtime.precise_timer import alarm
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import OUTAGE_MS, OccurrenceLoop
 from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
-from wheelsched.scheduler.wakeup import Wakeup
+from wheelsched.scheduler.wakeup import InterruptibleSleep
 
 HELD_MAX = 100  # the most held jobs that one `Fire` names
 IDLE_MS = 1_000
@@ -33,7 +33,7 @@ SLICE_MS, DELIVERY_MS = 15, 10
 YIELD_MS, YIELD_CROWDED_MS = 120, 5
 
 
-class _Pending(NamedTuple):
+class _JobsAwaitingWatermark(NamedTuple):
     """Due jobs that have left the timing wheel, and enter their ready queues when the group's watermark reaches `until_ms`."""
 
     until_ms: int
@@ -76,14 +76,14 @@ class FireLoop:
         self._on_named = on_named
         self._occurrences = occurrences
         self._swept_ms = clock.wall_ms()
-        self._pending: dict[int, deque[_Pending]] = {}
+        self._pending: dict[int, deque[_JobsAwaitingWatermark]] = {}
         self._unnamed: dict[int, list[TimerDetails]] = {}  # by group: due held jobs that no `Fire` has named yet
         self._flows: dict[int, deque[TimerDetails]] = {}  # by group: due flows, which are fired a few at a time
         self._lock = asyncio.Lock()
         self._next_ms = 0
         self._yield_limit_ms = YIELD_MS
         self.on_hold = False
-        self.wakeup = Wakeup(clock)
+        self.wakeup = InterruptibleSleep(clock)
         self._inflight: InflightProposals[list[TimerDetails]] = InflightProposals(
             replicas, on_late=self.wakeup.wake
         )  # the context is the held jobs that the proposal names
@@ -244,7 +244,7 @@ class FireLoop:
         if self._replicas.watermark_ms(group) >= now_ms:
             self._on_ready(group, lane, records)  # creating an immediately due job has already moved the watermark
         else:
-            self._pending.setdefault(group, deque()).append(_Pending(now_ms, lane, records))
+            self._pending.setdefault(group, deque()).append(_JobsAwaitingWatermark(now_ms, lane, records))
 
     @staticmethod
     def _fire_held(held: list[TimerDetails]) -> list[Fire]:

@@ -14,11 +14,11 @@ from wheelsched.model.states import Lane, Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackQueue
-from wheelsched.scheduler.concurrency_caps import ConcurrencyCaps
+from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
 from wheelsched.scheduler.job_metrics import JobMetrics
-from wheelsched.scheduler.leases import Leases
+from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timer_loader import TimerLoader
@@ -41,8 +41,8 @@ class JobChangeHandler:
         heads: FirstLiveKeyCache,
         queues: QueueRegistry,
         timers: Timers,
-        leases: Leases,
-        caps: ConcurrencyCaps,
+        leases: LeaseTracker,
+        caps: ConcurrencyLimitRegistry,
         large_keys: JobKeyBacklogFilter,
         loader: TimerLoader,
         firing: FireLoop,

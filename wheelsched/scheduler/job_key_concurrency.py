@@ -1,7 +1,7 @@
 """Enforces `max_concurrency_per_key`, and keeps the backlog of a job key with many jobs out of the ready queues.
 
 The key's index (`model/job_keys.py`) says how many of its jobs are leased and which are next. So a key's limit and order hold from the
-moment that a node leads its group, and parking a job just drops its ready record: `KeyCap.unpark` makes new records from the index. A job
+moment that a node leads its group, and parking a job just drops its ready record: `JobKeyConcurrencyLimit.unpark` makes new records from the index. A job
 may then have two records, and the second is stale by the time that it is taken.
 """
 
@@ -17,7 +17,7 @@ from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
-from wheelsched.scheduler.concurrency_caps import Cap, ConcurrencyCaps, cap_name
+from wheelsched.scheduler.concurrency_caps import JobConcurrencyLimit, ConcurrencyLimitRegistry, cap_name
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers import pack
@@ -49,8 +49,8 @@ class JobKeyIndexReader:
         self._will_read = will_read
         self._group_count = group_count
 
-    def new_cap(self, queue: QueueState, state: JobState) -> KeyCap:
-        return KeyCap(self, queue, state, group_of(state.job_id, self._group_count))
+    def new_cap(self, queue: QueueState, state: JobState) -> JobKeyConcurrencyLimit:
+        return JobKeyConcurrencyLimit(self, queue, state, group_of(state.job_id, self._group_count))
 
     def row_of(self, state: JobState) -> JobKeySummary:
         """Return the stored row of a job's key, which counts the key's leased and waiting jobs."""
@@ -80,7 +80,7 @@ class JobKeyIndexReader:
         return [key[-keys.PLACE_BYTES :] for key, _ in self._store.scan(keys.SCHEDULES, prefix + first, prefix + end, count)]
 
 
-class KeyCap(Cap):
+class JobKeyConcurrencyLimit(JobConcurrencyLimit):
     """Enforces `max_concurrency_per_key` for one job key.
 
     While that limit is set, it also makes the key's jobs of equal priority start in order.
@@ -175,7 +175,7 @@ class KeyCap(Cap):
         return bool(states)
 
 
-class _UncheckedRecords(NamedTuple):
+class _JobsAwaitingKeyCheck(NamedTuple):
     """Records of due jobs that stay out of their ready queue until it is known whether their job key has a large backlog."""
 
     queue: QueueState
@@ -196,21 +196,21 @@ class JobKeyBacklogFilter:
     up in the background.
     """
 
-    def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyCaps, reader: JobKeyIndexReader, *, group_count: int) -> None:
+    def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyLimitRegistry, reader: JobKeyIndexReader, *, group_count: int) -> None:
         self._store = store
         self._job_cache = job_cache
         self._caps = caps
         self._reader = reader
         self._group_count = group_count
-        self._unsorted: deque[_UncheckedRecords] = deque()
-        self.changed: dict[Cap, None] = {}  # caps that `unpark_changed` has to look at
+        self._unsorted: deque[_JobsAwaitingKeyCheck] = deque()
+        self.changed: dict[JobConcurrencyLimit, None] = {}  # caps that `unpark_changed` has to look at
 
     def on_change(self, state: JobState) -> None:
         """Note that a job with a job key has changed, so that `unpark_changed` checks whether the key's next jobs may now start.
 
         The change may have freed capacity under the key's concurrency limit, or made another job the next in order.
         """
-        if isinstance(cap := self._caps.get(state), KeyCap):
+        if isinstance(cap := self._caps.get(state), JobKeyConcurrencyLimit):
             cap.unparked.discard(state.job_id)
             self.changed[cap] = None
 
@@ -225,7 +225,7 @@ class JobKeyBacklogFilter:
         if (cap is None or not cap.has_parked) and self._reader.row_of(state).job_count <= LARGE_KEY_JOBS:
             return False
         cap = cap or self._caps.ensure(queue, state)
-        assert isinstance(cap, KeyCap)
+        assert isinstance(cap, JobKeyConcurrencyLimit)
         if state.job_id in cap.unparked:
             return False  # its record may have been spilled
         cap.park(queue, state, b"")
@@ -256,7 +256,7 @@ class JobKeyBacklogFilter:
             if others:
                 records = without_partitions(without_partitions(records, 0, partition - 1), partition + 1, PARTITION_COUNT - 1)
             group = group_of_serial(sample[0].serial, self._group_count)
-            self._unsorted.append(_UncheckedRecords(queue, group, lane, ready_index, memoryview(records)))
+            self._unsorted.append(_JobsAwaitingKeyCheck(queue, group, lane, ready_index, memoryview(records)))
             records = others
         return records
 

@@ -19,7 +19,7 @@ from wheelsched.model.commands import AnyCommand, Expire
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
-from wheelsched.scheduler.wakeup import Wakeup
+from wheelsched.scheduler.wakeup import InterruptibleSleep
 
 # Waking up this late means that the process stalled. Heartbeats sent meanwhile are still in the sockets, and must be read before any lease
 # is expired.
@@ -62,7 +62,7 @@ class Lease(msgspec.Struct, gc=False):
         return min(self.deadline_ms, self.timeout_at_ms)
 
 
-class Leases:
+class LeaseTracker:
     """Tracks the leases of running jobs and the start deadlines of waiting jobs. It proposes an `Expire` command for each that runs out."""
 
     def __init__(
@@ -87,7 +87,7 @@ class Leases:
         self._unstarted: dict[bytes, int] = {}  # start deadlines (wall ms) of waiting jobs, by job id
         self._starts: list[tuple[int, bytes]] = []  # heap of (wall ms, job id), possibly outdated
         self.on_hold = False
-        self.wakeup = Wakeup(clock)
+        self.wakeup = InterruptibleSleep(clock)
 
     def __len__(self) -> int:
         return len(self._leases)

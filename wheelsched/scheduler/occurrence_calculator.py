@@ -7,7 +7,7 @@ from typing import Final
 
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
-from wheelsched.cron import CronExpression, Timing, Zone, ZoneData, parse, warnings
+from wheelsched.cron import CronExpression, ScheduleTiming, Zone, TimeZoneDatabase, parse, warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
@@ -46,33 +46,33 @@ class OccurrenceCalculator:
     It uses one version of the time-zone data at a time.
     """
 
-    def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
+    def __init__(self, store: Store, zones: TimeZoneDatabase, *, group_count: int) -> None:
         self._store = store
         self._group_count = group_count
-        self._timings: dict[_Key, Timing] = {}
+        self._timings: dict[_Key, ScheduleTiming] = {}
         self._timings_size = 0
         self._zones = zones
         self._advice: dict[tuple[CronExpression, Zone], tuple[str, ...]] = {}
         self._advice_hour = 0
 
     @property
-    def zones(self) -> ZoneData:
+    def zones(self) -> TimeZoneDatabase:
         return self._zones
 
-    def use(self, zones: ZoneData) -> None:
+    def use(self, zones: TimeZoneDatabase) -> None:
         """Switch to different time-zone data, and clear the caches."""
         self._zones = zones
         self._timings.clear()
         self._timings_size = 0
         self._advice.clear()
 
-    def timing(self, definition: Definition) -> Timing:
-        """Return a schedule's `Timing`, the object that computes its occurrences from its cron expression or interval. Results are cached.
+    def timing(self, definition: Definition) -> ScheduleTiming:
+        """Return a schedule's `ScheduleTiming`, the object that computes its occurrences from its cron expression or interval. Results are cached.
 
         Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read.
         """
         if not definition.cron and not definition.every_ms:
-            return Timing.none()
+            return ScheduleTiming.none()
         # An `H` field is a hash of the schedule's name, so the name is part of the cache key. Matching other uses of the letter is
         # harmless.
         name = definition.name if "h" in definition.cron.lower() else ""
@@ -88,11 +88,11 @@ class OccurrenceCalculator:
             self._timings_size += 1 + len(definition.skip_days) // _SKIP_DAYS_PER_TIMING
         return timing
 
-    def _make(self, definition: Definition) -> Timing:
+    def _make(self, definition: Definition) -> ScheduleTiming:
         start_ms, end_ms = definition.start_ms, definition.end_ms
         if definition.cron:
-            return Timing.of_cron(parse(definition.cron, name=definition.name), self.zone_named(definition.zone), start_ms, end_ms)
-        return Timing.of_interval(definition.every_ms, definition.anchor_ms, start_ms, end_ms)
+            return ScheduleTiming.of_cron(parse(definition.cron, name=definition.name), self.zone_named(definition.zone), start_ms, end_ms)
+        return ScheduleTiming.of_interval(definition.every_ms, definition.anchor_ms, start_ms, end_ms)
 
     def advice(self, definition: Definition, now_ms: int) -> tuple[str, ...]:
         """Return warnings about surprising behaviour of a schedule in the coming year.

@@ -29,7 +29,7 @@ from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.timers import TimerDetails, Timers
-from wheelsched.scheduler.wakeup import Wakeup
+from wheelsched.scheduler.wakeup import InterruptibleSleep
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -49,7 +49,7 @@ log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _DueOccurrence:
     """A due occurrence of a schedule that is waiting for the decision to run or skip it."""
 
     group: int
@@ -85,12 +85,12 @@ class OccurrenceLoop:
         self._is_automatic = is_automatic
         # (group, packed records) that were swept but not examined yet. A few sweeps may deliver a hundred thousand records.
         self._swept: deque[tuple[int, bytes]] = deque()
-        self._retries: deque[_Waiting] = deque()
-        self._delayed: deque[tuple[int, _Waiting]] = deque()  # (monotonic time of the retry, occurrence)
+        self._retries: deque[_DueOccurrence] = deque()
+        self._delayed: deque[tuple[int, _DueOccurrence]] = deque()  # (monotonic time of the retry, occurrence)
         self._named: set[bytes] = set()  # job ids of the occurrences that are in flight or awaiting a retry
-        self._wakeup = Wakeup(clock)
+        self._wakeup = InterruptibleSleep(clock)
         self._lock = asyncio.Lock()
-        self._inflight: InflightProposals[list[_Waiting]] = InflightProposals(replicas, on_late=self._wakeup.wake)
+        self._inflight: InflightProposals[list[_DueOccurrence]] = InflightProposals(replicas, on_late=self._wakeup.wake)
         self.on_hold = False
         self._began_mono_ms = 0
         self._began_ms: dict[int, int] = {}  # by group: when firing began; earlier occurrences were missed
@@ -217,14 +217,14 @@ class OccurrenceLoop:
                 raise
             return bool(batch)
 
-    def _take(self) -> list[_Waiting]:
+    def _take(self) -> list[_DueOccurrence]:
         """Remove and return up to `SLICE` due occurrences, starting with those that are being retried.
 
         Occurrences of groups with a proposal in flight move to the back, so that they block no others.
         """
         while self._is_delay_over:
             self._retries.append(self._delayed.popleft()[1])
-        batch: list[_Waiting] = []
+        batch: list[_DueOccurrence] = []
         passed = 0
         while len(batch) < SLICE and passed < len(self._retries):
             item = self._retries.popleft()
@@ -243,14 +243,14 @@ class OccurrenceLoop:
             size = (SLICE - len(batch)) * TIMER.size
             if len(records) > size:
                 self._swept.appendleft((group, records[size:]))
-            batch += [_Waiting(group, details) for details in self._timers.take_next(group, records[:size])]
+            batch += [_DueOccurrence(group, details) for details in self._timers.take_next(group, records[:size])]
         self._named.update(item.details.job_id for item in batch)
         return batch
 
-    async def _decide(self, batch: list[_Waiting], patience_s: float | None) -> None:
+    async def _decide(self, batch: list[_DueOccurrence], patience_s: float | None) -> None:
         now_ms = self._clock.wall_ms()
-        proposed: dict[int, tuple[list[AnyCommand], list[_Waiting]]] = {}  # by group
-        deferred: list[_Waiting] = []
+        proposed: dict[int, tuple[list[AnyCommand], list[_DueOccurrence]]] = {}  # by group
+        deferred: list[_DueOccurrence] = []
         for item, definition, course in self._read(batch):
             if course.next_fire_at_ms > now_ms:
                 self._again(item)  # the clock was set back meanwhile
@@ -288,7 +288,7 @@ class OccurrenceLoop:
                     # Either it was decided, or leadership was lost and the next leader will load it again.
                     self._named.discard(item.details.job_id)
 
-    def _read(self, batch: list[_Waiting]) -> list[tuple[_Waiting, Definition, Course]]:
+    def _read(self, batch: list[_DueOccurrence]) -> list[tuple[_DueOccurrence, Definition, Course]]:
         """Return each occurrence in `batch` with its schedule's definition and stored progress.
 
         Drop any occurrence that is no longer the next one of its schedule.
@@ -319,7 +319,7 @@ class OccurrenceLoop:
             and self._clock.mono_ms() - self._began_mono_ms < REPORT_MS
         )
 
-    def _again(self, item: _Waiting) -> None:
+    def _again(self, item: _DueOccurrence) -> None:
         item.tries += 1
         if item.tries < TRIES_MAX:
             self._retries.append(item)
@@ -327,7 +327,7 @@ class OccurrenceLoop:
         else:
             self._retry_later(item, "", "its schedule changed during every attempt")
 
-    def _retry_later(self, item: _Waiting, schedule: str, error: str) -> None:
+    def _retry_later(self, item: _DueOccurrence, schedule: str, error: str) -> None:
         """Retry an occurrence after `RETRY_DELAY_MS`, without a limit on the retries. Only its first failure is logged."""
         if not item.was_delayed:
             log.error("occurrence_not_decided", schedule=schedule, queue=item.details.queue.name, error=error)

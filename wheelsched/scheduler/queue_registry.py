@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from wheelsched.core.clock import Clock
 from wheelsched.model.rows import QueueSettings
 from wheelsched.scheduler.queue_stats import TenantActivityHistory
-from wheelsched.scheduler.queues import LimitSharingHook, QueueState, TenantCap
+from wheelsched.scheduler.queues import LimitSharingHook, QueueState, TenantConcurrencyLimit
 
 
 class QueueRegistry:
@@ -27,7 +27,7 @@ class QueueRegistry:
         self._by_tenant: dict[str, dict[str, QueueState]] = {}
         self._by_number: list[QueueState | None] = []
         self.hours: defaultdict[str, TenantActivityHistory] = defaultdict(TenantActivityHistory)  # by tenant
-        self._tenant_caps: dict[str, TenantCap] = {}
+        self._tenant_caps: dict[str, TenantConcurrencyLimit] = {}
         # Queues that have spilled, and perhaps some that have been refilled since. The refill loop scans only these, because there may be
         # 100,000 queues in all.
         self._spilling: dict[QueueState, None] = {}
@@ -55,7 +55,7 @@ class QueueRegistry:
     def get_capped(self, tenant: str, name: str) -> QueueState | None:
         """Return the named queue, or the tenant's concurrency limit if `name` is empty. Return None if it does not exist.
 
-        A tenant's limit is represented by a pseudo-queue, `TenantCap`.
+        A tenant's limit is represented by a pseudo-queue, `TenantConcurrencyLimit`.
         """
         return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
 
@@ -65,7 +65,7 @@ class QueueRegistry:
         if max_concurrency == (-1 if cap is None else cap.settings.max_concurrency):
             return []
         if cap is None:
-            cap = self._tenant_caps[tenant] = TenantCap(tenant, self._clock, self.of_tenant)
+            cap = self._tenant_caps[tenant] = TenantConcurrencyLimit(tenant, self._clock, self.of_tenant)
             if self._sharing is not None:
                 self._begin_sharing(cap, self._sharing)
         elif max_concurrency < 0:

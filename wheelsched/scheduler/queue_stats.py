@@ -49,7 +49,7 @@ class LatenessSamples:
         return (recent[len(recent) // 2] / 1000, recent[len(recent) * 99 // 100] / 1000) if recent else None
 
 
-class MovingCount:
+class SlidingWindowCounter:
     """Counts events in a sliding window, with a resolution of one sixtieth of the window."""
 
     __slots__ = ("_buckets", "_total", "_window_ms", "last_at_ms")
@@ -141,8 +141,8 @@ class QueueStats:
         self.no_capacity_at_ms = 0  # when this node's share of `max_concurrency` was last found exhausted
         self.history = QueueHistory()
         self.lateness = LatenessSamples()
-        self.starts = MovingCount(STARTS_WINDOW_MS)
-        self.deaths = MovingCount(DEATHS_WINDOW_MS)
+        self.starts = SlidingWindowCounter(STARTS_WINDOW_MS)
+        self.deaths = SlidingWindowCounter(DEATHS_WINDOW_MS)
         self.last_dead_id = b""  # the latest dead job, until its error has been read into `last_error`
         self.last_error = ""
 

@@ -18,8 +18,8 @@ from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
 from wheelsched.scheduler.queue_stats import QueueStats
-from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
-from wheelsched.scheduler.structures import PriorityShares, ReadyQueue, without_partitions
+from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictTokenBucket
+from wheelsched.scheduler.structures import PriorityRoundRobin, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
@@ -28,7 +28,7 @@ UNLIMITED: Final = 1 << 30
 _HELD_BACK_COUNTED: Final = 256
 
 
-class Reservation(list[tuple[int, bytes]]):
+class ReadyJobReservation(list[tuple[int, bytes]]):
     """The jobs that a claim has taken from ready queues but not yet leased, as a list of (lane, packed records).
 
     `epoch` is the value of `QueueState.epoch` when they were taken. The queue's epoch changes when this node loses its share of the queue's
@@ -51,8 +51,8 @@ class Reservation(list[tuple[int, bytes]]):
         return reservation
 
 
-class CallbackReservation(Reservation):
-    """A `Reservation` of jobs that are delivered as HTTP callbacks instead of being claimed by workers."""
+class CallbackReservation(ReadyJobReservation):
+    """A `ReadyJobReservation` of jobs that are delivered as HTTP callbacks instead of being claimed by workers."""
 
     __slots__ = ()
     are_callbacks = True
@@ -166,7 +166,7 @@ class QueueState:
         # include stale records, which stay there until they are taken.
         self.queued = [0] * PRIORITY_COUNT
         self._queued_of: dict[int, list[int]] = {}  # `queued`, broken down by group
-        self.waiters: dict[Waiter, None] = {}  # in order of arrival
+        self.waiters: dict[ClaimWaiter, None] = {}  # in order of arrival
         self.wanted_jobs = 0  # the sum of the waiters' `jobs_max`
         self.remote_demand = 0  # how many other nodes have waiters that could be offered jobs of this queue
         self.activity = QueueStats()
@@ -177,14 +177,14 @@ class QueueState:
         self._wants_callbacks = wants_callbacks
         self._ready_max = ready_max
         self._spilling = spilling
-        self._shares = PriorityShares(self.settings.weights)
+        self._shares = PriorityRoundRobin(self.settings.weights)
         self._index_prefixes: dict[int, bytes] = {}
         self._clock = clock
         self._tokens = 0.0
         self._tokens_at_ms = clock.mono_ms()
         # Under a strict rate, a single node uses `_bucket`. A cluster node counts its expired tokens and returns them to the coordinator,
         # because they may be a whole day's worth.
-        self._bucket: StrictBucket | None = None
+        self._bucket: StrictTokenBucket | None = None
         self._stale_tokens = 0
         self.last_start_ms = last_start_ms
         # In a cluster the limits are divided among the nodes. This node may use `allowance` of `max_concurrency`, and the rate tokens that
@@ -195,7 +195,7 @@ class QueueState:
         self.epoch = 0
         self.is_recalled = False  # other nodes are waiting for the capacity that jobs free here
         self.tokens_until_ms = 0
-        self.tenant_cap: TenantCap | None = None
+        self.tenant_cap: TenantConcurrencyLimit | None = None
 
     def index_prefix(self, group: int) -> bytes:
         """Return the key prefix of the queue's index rows in a group. It is cached, since every create and completion needs it."""
@@ -207,7 +207,7 @@ class QueueState:
     def set_settings(self, settings: QueueSettings) -> None:
         self.activity.no_capacity_at_ms = 0
         if settings.weights != self.settings.weights:
-            self._shares = PriorityShares(settings.weights)
+            self._shares = PriorityRoundRobin(settings.weights)
         if settings.strict_burst and self.settings.strict_burst:
             self._change_strict_rate(settings)
         elif settings.rate_per_s != self.settings.rate_per_s or settings.strict_burst or self.settings.strict_burst:
@@ -408,7 +408,7 @@ class QueueState:
         rate = self.settings.rate_per_s
         if self.settings.rate_burst >= 0 and (burst := self.settings.strict_burst):
             if self._bucket is None:  # created lazily, because the settings are read before the log is replayed
-                self._bucket = StrictBucket(rate, burst, now_ms, self.idle_ms())
+                self._bucket = StrictTokenBucket(rate, burst, now_ms, self.idle_ms())
             self._bucket.fill(now_ms, self.reserved)
             self._tokens = self._bucket.whole_tokens
             return
@@ -505,7 +505,7 @@ class QueueState:
         self._reserve(len(records) // TIMER_BYTES)
         return records
 
-    def take(self, jobs_max: int) -> Reservation:
+    def take(self, jobs_max: int) -> ReadyJobReservation:
         """Reserve up to `jobs_max` ready jobs for a worker, as far as the limits allow.
 
         Precise jobs come before flexible ones. Within each of those lanes, priorities are served by their weights, each in order of
@@ -519,7 +519,7 @@ class QueueState:
         if self.has_callbacks:
             capacity = self._part_of(capacity, callbacks=False)
         wanted = min(jobs_max, capacity)
-        reservation = Reservation()
+        reservation = ReadyJobReservation()
         reservation.epoch = self.epoch
         for lane in LANES:
             if wanted <= 0:
@@ -527,7 +527,7 @@ class QueueState:
             wanted -= self._take_lane(lane, wanted, reservation)
         return reservation
 
-    def _take_lane(self, lane: int, wanted: int, reservation: Reservation) -> int:
+    def _take_lane(self, lane: int, wanted: int, reservation: ReadyJobReservation) -> int:
         queues = self._ready[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
         if not any(queues):
             return 0
@@ -630,7 +630,7 @@ class QueueState:
         self.activity.last_claim_at_ms = self._clock.wall_ms()
 
 
-class TenantCap(QueueState):
+class TenantConcurrencyLimit(QueueState):
     """A tenant's `max_concurrency`, modelled as a queue with no name and no jobs.
 
     This lets a cluster divide the limit among its nodes in the same way as a queue's limit. `running` and `reserved` are sums over the
@@ -689,7 +689,7 @@ class TenantCap(QueueState):
             queue.epoch += 1
 
 
-class Waiter:
+class ClaimWaiter:
     """A long-polling claim that is waiting for jobs from one or more queues.
 
     `future` resolves to one of three things: a queue with reserved jobs that must still be claimed, a list of jobs that are already leased,
@@ -712,7 +712,7 @@ class Waiter:
         self.is_promised = False  # another node or `ClaimOnCreate` is claiming jobs for it
         self.is_late = False  # it timed out while `is_promised` was set
         self.is_enqueued = False
-        self.future: asyncio.Future[tuple[QueueState, Reservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
+        self.future: asyncio.Future[tuple[QueueState, ReadyJobReservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
         self._join()
 
     def _join(self) -> None:

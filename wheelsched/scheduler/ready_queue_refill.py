@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from wheelsched.model.rows import CALLBACK_INDEX_BASE
-from wheelsched.scheduler.claims import Claims
+from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
@@ -24,7 +24,7 @@ REFILL_INTERVAL_S = 0.02
 IDLE_INTERVAL_S = 0.06
 
 
-class Refiller:
+class ReadyQueueRefiller:
     """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
 
     It also looks up the jobs that `JobKeyBacklogFilter` has set aside because their job key may have a large backlog.
@@ -35,7 +35,7 @@ class Refiller:
         queues: QueueRegistry,
         loader: TimerLoader,
         large_keys: JobKeyBacklogFilter,
-        claims: Claims,
+        claims: ClaimBroker,
         firing: FireLoop,
         suspended: LeaseDeadlineStash[Lease],
     ) -> None:
@@ -86,7 +86,7 @@ class Refiller:
         self._claims.serve(queue)
 
 
-def unpark_keys(large_keys: JobKeyBacklogFilter, claims: Claims) -> None:
+def unpark_keys(large_keys: JobKeyBacklogFilter, claims: ClaimBroker) -> None:
     """Requeue the next waiting jobs of the job keys whose jobs have changed, as far as their concurrency limits allow.
 
     Waiting workers get the requeued jobs at the end of this loop iteration.

@@ -18,7 +18,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import TIMER, ClaimedJob, JobSpec, JobState, split_job
 
 if TYPE_CHECKING:
-    from wheelsched.scheduler.concurrency_caps import Cap
+    from wheelsched.scheduler.concurrency_caps import JobConcurrencyLimit
 
 
 class ReservedJob(msgspec.Struct, frozen=True, gc=False):
@@ -29,7 +29,7 @@ class ReservedJob(msgspec.Struct, frozen=True, gc=False):
     lane: int
     record: bytes
     row: bytes
-    cap: Cap | None = None  # the schedule's or job key's cap that admitted it
+    cap: JobConcurrencyLimit | None = None  # the schedule's or job key's cap that admitted it
 
 
 Records = Sequence[tuple[int, bytes]]  # (lane, packed records)

@@ -24,7 +24,7 @@ from wheelsched.model.states import FINAL, Status
 from wheelsched.scheduler.inflight_proposals import InflightProposals
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.wakeup import Wakeup
+from wheelsched.scheduler.wakeup import InterruptibleSleep
 from wheelsched.store import Rows, Store
 
 SLICE_JOBS = 100
@@ -53,7 +53,7 @@ class _ScannedRange(NamedTuple):
 
 
 @dataclass(slots=True)
-class _NextScan:
+class _NextPurgeScan:
     """When a queue should next be scanned. This is valid only while the queue's retention is still `retention_ms`."""
 
     retention_ms: int
@@ -78,12 +78,12 @@ class JobPurger:
         self._interval_ms = int(interval_s * 1000)
         self.on_hold = False
         self._next_ms = 0
-        self._next_scans: dict[QueueState, _NextScan] = {}
+        self._next_scans: dict[QueueState, _NextPurgeScan] = {}
         self._begun: set[int] = set()  # newly led groups, which have not been scanned yet
         self._stretches: dict[tuple[int, int, int], list[_ScannedRange]] = {}  # by (group, queue number, status), in key order
         self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._lock = asyncio.Lock()
-        self._wakeup = Wakeup(clock)
+        self._wakeup = InterruptibleSleep(clock)
 
     def begin(self, group: int) -> None:
         """Note that this node has begun to lead a group, so that the next purge scans all queues in that group for expired jobs."""
@@ -139,7 +139,7 @@ class JobPurger:
         next_scan = self._next_scans.get(queue)
         retention_ms = queue.settings.retention_ms
         if next_scan is None:
-            next_scan = self._next_scans[queue] = _NextScan(retention_ms)
+            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms)
         elif next_scan.retention_ms != retention_ms:
             self._forget((group, queue.number, status) for group in self._led for status in _PURGED)
             next_scan.retention_ms, next_scan.at_ms = retention_ms, 0

@@ -1,7 +1,7 @@
 """Tracks the flows whose tasks are in progress.
 
 Such a flow is stored as SCHEDULED, but waits for neither a time nor a worker. It is tracked for queue depths, job listings and
-`EntryBudget`.
+`LogEntryWorkBudget`.
 """
 
 from __future__ import annotations

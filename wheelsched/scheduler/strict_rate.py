@@ -13,7 +13,7 @@ NEVER_STARTED: Final = -1
 _ROUNDING: Final = 1e-9
 
 
-class StrictBucket:
+class StrictTokenBucket:
     """The token bucket of a strict rate limit, which bounds when jobs actually start. Times are monotonic.
 
     It fills at `rate_per_s` up to `burst`. A token that was taken keeps counting against `burst` until its job is known to have started.

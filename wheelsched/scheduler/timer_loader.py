@@ -29,11 +29,11 @@ from wheelsched.model.rows import (
     timer_flags,
 )
 from wheelsched.model.states import LEASED, Lane, Status
-from wheelsched.scheduler.leases import Lease, Leases
+from wheelsched.scheduler.leases import Lease, LeaseTracker
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import Timers, pack
-from wheelsched.scheduler.wakeup import Wakeup
+from wheelsched.scheduler.wakeup import InterruptibleSleep
 from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 
@@ -73,7 +73,7 @@ class TimerLoader:
         clock: Clock,
         timers: Timers,
         queues: QueueRegistry,
-        leases: Leases,
+        leases: LeaseTracker,
         *,
         led: Sequence[int],
         horizon_ms: int,
@@ -107,7 +107,7 @@ class TimerLoader:
         self._has_new_group = False  # tells `run` to move a new group's marks before reading further
         self._slice_count = 0
         self._last_slice: dict[tuple[int, int], int] = {}  # by (lane, group): `_slice_count` when `run` last read from it
-        self.wakeup = Wakeup(clock)
+        self.wakeup = InterruptibleSleep(clock)
 
     def start(self, group: int) -> None:
         """Begin loading the jobs of a group that has nothing in memory. This only notes the work, and wakes the loader.

@@ -10,7 +10,7 @@ from wheelsched.core.clock import Clock
 _RECHECK_S = 1.0
 
 
-class Wakeup:
+class InterruptibleSleep:
     """Lets one task sleep until a deadline or until it is woken. A wake-up that comes before the wait is remembered."""
 
     def __init__(self, clock: Clock) -> None:

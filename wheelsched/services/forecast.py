@@ -20,7 +20,7 @@ import msgspec
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.errors import PayloadTooLarge
-from wheelsched.cron import Timing
+from wheelsched.cron import ScheduleTiming
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import Lane
@@ -142,7 +142,7 @@ async def _count_occurrences(
         await asyncio.sleep(0)
 
 
-def _spread(timing: Timing, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
+def _spread(timing: ScheduleTiming, from_ms: int, to_ms: int) -> Iterator[tuple[int, int]]:
     """Yield (time, number of runs) for a schedule's occurrences in [from_ms, to_ms). Each item costs about 5 us.
 
     Up to `_LISTED_MAX` occurrences are yielded one by one. If there are more, there is one item per minute, whose number may be 0.

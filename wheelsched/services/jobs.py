@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.cluster.replication import MultiRaft
-from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
@@ -23,7 +23,7 @@ from wheelsched.model.commands import Cancel, Reply, RunNow, Update
 from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, flow_row
 from wheelsched.model.rows import (
     AttemptRow,
-    DoneRow,
+    FinishedJobRow,
     JobSpec,
     JobState,
     decode_attempt,
@@ -36,7 +36,7 @@ from wheelsched.model.rows import (
     split_job,
     status_of,
 )
-from wheelsched.model.schedules import Successor
+from wheelsched.model.schedules import SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
@@ -173,7 +173,7 @@ class JobService:
         assert row is not None
         return row
 
-    def _finished_record(self, done: DoneRow) -> JobRecord:
+    def _finished_record(self, done: FinishedJobRow) -> JobRecord:
         state = done.state
         spec, payload = split_job(done.job)
         error = done.error
@@ -215,7 +215,7 @@ class JobService:
             reply = await self._leaders.propose_led(group, replace(command, successor=successor))
         raise schedule_busy()
 
-    def _successor(self, group: int, state: JobState | None) -> Successor | None:
+    def _successor(self, group: int, state: JobState | None) -> SuccessorOccurrence | None:
         """Compute a schedule's occurrence after next. A command that may remove the next occurrence needs it as a replacement.
 
         `state` is a job that the schedule created. Return None if the job has no schedule, or the schedule has no next occurrence.
@@ -227,7 +227,7 @@ class JobService:
         if found is None or found[1].next_at_ms == -1:
             return None
         definition, course = found
-        return Successor(definition.version, course.next_at_ms, timetable.next_run(definition, course.next_at_ms))
+        return SuccessorOccurrence(definition.version, course.next_at_ms, timetable.next_run(definition, course.next_at_ms))
 
     # Listing across all groups.
 
@@ -247,7 +247,7 @@ class JobService:
         """Return the next `limit` matching jobs after `cursor`, or fewer if they would not fit in one response."""
         self._leaders.require(*groups)
         jobs: list[JobRecord] = []
-        budget = PageBudget()
+        budget = PageByteBudget()
         # First fetch slightly more than `limit`, to learn whether this is the last page. If too few of those match, fetch far more.
         for count in (limit + limit // 8 + 1, SCANNED_MAX):
             sort_keys = await self.listing.first(wanted, groups, cursor, count)

@@ -15,7 +15,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import NotFound, QueueInUse, Unavailable
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.model import keys
-from wheelsched.model.audit import Author
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import DropQueue, PurgeQueueRemnants
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rate_limit_rows import last_start_key
@@ -43,7 +43,7 @@ class QueueDeleter:
         leaders.serve(QUEUE_SCHEDULE, self._find_schedule)
         leaders.serve(QUEUE_LEFTOVERS, self._groups_with_leftovers)
 
-    async def delete(self, tenant: str, queue: str, author: Author) -> None:
+    async def delete(self, tenant: str, queue: str, author: AuditAuthor) -> None:
         """Delete a queue. Raise `NotFound` if it does not exist, and `QueueInUse` if something still uses it."""
         await self._check_unused(tenant, queue)
         await self._wipe(tenant, queue)

@@ -14,7 +14,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, QuotaExceeded
 from wheelsched.core.ids import group_of
 from wheelsched.model import keys
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
 from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
 from wheelsched.model.flows import decode_graph, is_flow, task_queues
@@ -265,10 +265,10 @@ class QueueService:
 
     # Changes, at the leader of the meta group.
 
-    async def put(self, tenant: str, queue: str, settings: QueueSettings, *, author: Author = NOBODY) -> QueueView:
+    async def put(self, tenant: str, queue: str, settings: QueueSettings, *, author: AuditAuthor = NOBODY) -> QueueView:
         return await self._change(tenant, queue, PutQueue(tenant, queue, encode_row(settings), author))
 
-    async def pause(self, tenant: str, queue: str, paused: bool, *, author: Author = NOBODY, note: str = "") -> QueueView:
+    async def pause(self, tenant: str, queue: str, paused: bool, *, author: AuditAuthor = NOBODY, note: str = "") -> QueueView:
         return await self._change(tenant, queue, PauseQueue(tenant, queue, paused, author, note))
 
     async def _change(self, tenant: str, queue: str, command: AnyCommand) -> QueueView:

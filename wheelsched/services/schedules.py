@@ -17,7 +17,7 @@ import structlog
 from msgspec.structs import replace
 
 from wheelsched.cluster.replication import MultiRaft
-from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core import limits
@@ -25,11 +25,11 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, InvalidSchedule, NotFound, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of, keyed_run_id, new_run_id, new_schedule_id
 from wheelsched.core.schemas.problem import refusal
-from wheelsched.cron import Timing
+from wheelsched.cron import ScheduleTiming
 from wheelsched.cron.descriptions import in_words
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Backfill, DropSchedule, PauseSchedule, PutSchedule, Reply, StartRun
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
@@ -159,7 +159,7 @@ class ScheduleService:
         )
 
     async def put(
-        self, definition: Definition, *, create: bool = False, if_version: int = 0, paused: bool | None = None, author: Author = NOBODY
+        self, definition: Definition, *, create: bool = False, if_version: int = 0, paused: bool | None = None, author: AuditAuthor = NOBODY
     ) -> tuple[ScheduleRecord, bool]:
         """Create or replace a schedule. Return its record, and True if it was created.
 
@@ -273,11 +273,11 @@ class ScheduleService:
         local = () if zone is None else (zone.local_text(course.next_at_ms), *rest.local)
         return Preview((course.next_at_ms, *rest.next_runs), local, preview.warnings)
 
-    async def drop(self, tenant: str, name: str, *, author: Author = NOBODY) -> None:
+    async def drop(self, tenant: str, name: str, *, author: AuditAuthor = NOBODY) -> None:
         """Delete a schedule. Raise `NotFound` if it does not exist."""
         await self._propose_with_retry(tenant, name, lambda: DropSchedule(tenant, name, author))
 
-    async def pause(self, tenant: str, name: str, paused: bool, *, note: str = "", author: Author = NOBODY) -> ScheduleRecord:
+    async def pause(self, tenant: str, name: str, paused: bool, *, note: str = "", author: AuditAuthor = NOBODY) -> ScheduleRecord:
         """Pause or resume a schedule and return its record. Raise `NotFound` if it does not exist."""
         group = self._group(tenant, name)
 
@@ -311,7 +311,7 @@ class ScheduleService:
         self._leaders.require(*groups)
         sources = [self._definitions(group, tenant, prefix, after) for group in groups]
         records: list[ScheduleRecord] = []
-        budget = PageBudget()
+        budget = PageByteBudget()
         for scanned, definition in enumerate(heapq.merge(*sources, key=lambda definition: definition.name)):
             if scanned % 100 == 99:
                 await asyncio.sleep(0)
@@ -368,7 +368,7 @@ class ScheduleService:
         return await self._propose(self._group(tenant, name), replace(command, minute_max=minute_max))
 
     async def backfill(
-        self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: Author = NOBODY
+        self, tenant: str, name: str, *, from_ms: int, to_ms: int, dry_run: bool = False, author: AuditAuthor = NOBODY
     ) -> BackfillCounts:
         """Create a run for each past occurrence in [from_ms, to_ms) that has no job, and return the counts.
 
@@ -422,7 +422,7 @@ class ScheduleService:
         return BackfillCounts(created, wanted - created, existing)
 
     @staticmethod
-    def _slice(timing: Timing, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
+    def _slice(timing: ScheduleTiming, from_ms: int, done_ms: int, until_ms: int) -> list[tuple[int, int, str]]:
         """Return the next batch of occurrences for a backfill to create: those after `done_ms` and before `until_ms`.
 
         Each is (its time, the previous occurrence's time, its intended local time). The first two bound the period that the run covers. The
@@ -446,7 +446,7 @@ class ScheduleService:
         rows = self._store.scan_back(keys.SCHEDULES, prefix, end, limit)
         jobs: list[JobRecord] = []
         is_last = len(rows) < limit
-        budget = PageBudget()
+        budget = PageByteBudget()
         for place, (key, _) in enumerate(rows):
             state_row = self._store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
             record = None if state_row is None else self._complete(decode_state(state_row))
@@ -488,7 +488,7 @@ class ScheduleService:
 
 
 def _recent_runs(
-    store: Store, complete: Complete, group: int, schedule_id: bytes, timing: Timing, *, now_ms: int, count: int
+    store: Store, complete: Complete, group: int, schedule_id: bytes, timing: ScheduleTiming, *, now_ms: int, count: int
 ) -> list[RecentRun]:
     """Return the last `count` runs whose time has come, newest first, including occurrences skipped without a job. Takes O(count)."""
     runs = [
@@ -510,7 +510,7 @@ def _runs_with_job(store: Store, complete: Complete, group: int, schedule_id: by
         yield RecentRun(record.state.fire_at_ms, run.scheduled_for_ms, record.status, reason, record.state.job_id, record.state.queue)
 
 
-def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: Timing, count: int) -> Iterator[RecentRun]:
+def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: ScheduleTiming, count: int) -> Iterator[RecentRun]:
     prefix = keys.skips_prefix(group, schedule_id)
     for _, row in store.scan_back(keys.SCHEDULES, prefix, keys.prefix_end(prefix), count):
         skip = decode_skip(row)

@@ -18,7 +18,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect, TenantChanged
 from wheelsched.model.tenants import covers, tenant_key
-from wheelsched.scheduler.leases import Leases
+from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.store import Store
 
 SEEN_WITHIN_MS: Final = 600_000
@@ -44,7 +44,7 @@ LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
 class WorkerRegistry:
     """Tracks workers in memory only. After a restart, a worker reappears with its next claim, or at once if it holds a lease."""
 
-    def __init__(self, store: Store, leases: Leases, leaders: LeaderRouter, clock: Clock) -> None:
+    def __init__(self, store: Store, leases: LeaseTracker, leaders: LeaderRouter, clock: Clock) -> None:
         self._store = store
         self._leases = leases
         self._leaders = leaders

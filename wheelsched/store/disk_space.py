@@ -29,7 +29,7 @@ def measure_disk(path: Path) -> tuple[int, int]:
     return stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize
 
 
-class DiskSpace:
+class DiskSpaceMonitor:
     """The free and used disk space as of the last `check`, and whether the node may still write.
 
     `writable` turns false when the free space falls below a threshold. It turns true again only at 1.1 times that threshold, so that it

@@ -44,7 +44,7 @@ def exit_now(message: str) -> NoReturn:
     os._exit(EXIT_STORAGE_FAILED)
 
 
-class FailStop:
+class DiskErrorHandler:
     """Stops a store at its first disk error: records the error, and calls `fatal`, which normally exits the process.
 
     Every later call to `check` raises `StoreFailed`.

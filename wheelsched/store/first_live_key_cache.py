@@ -25,7 +25,7 @@ _SECOND_CHANCES = 16
 
 
 @dataclass(slots=True)
-class _Bound:
+class _ScanLowerBound:
     lower: bytes  # the prefix has no live row below this key
     deleted: int = 0  # deletions since the last trim
 
@@ -50,7 +50,7 @@ class FirstLiveKeyCache:
         self._store = store
         self._trim_deletions, self._prefixes_max = trim_deletions, prefixes_max
         # A plain dict gets slow if its first entry is removed repeatedly, because iteration steps over the removed slots.
-        self._bounds: OrderedDict[tuple[str, bytes], _Bound] = OrderedDict()
+        self._bounds: OrderedDict[tuple[str, bytes], _ScanLowerBound] = OrderedDict()
         self._due: dict[tuple[str, bytes], None] = {}  # prefixes that need a trim, oldest first
 
     def lower_bound(self, family: str, prefix: bytes) -> bytes:
@@ -70,7 +70,7 @@ class FirstLiveKeyCache:
         bound = self._bounds.get(bound_key)
         if bound is None:
             self._evict_if_full()
-            bound = self._bounds[bound_key] = _Bound(prefix)
+            bound = self._bounds[bound_key] = _ScanLowerBound(prefix)
         bound.deleted += count
         if bound.deleted >= self._trim_deletions:
             self._due[bound_key] = None

@@ -11,18 +11,18 @@ from contextlib import suppress
 from queue import SimpleQueue
 
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.fail_stop import FailStop
+from wheelsched.store.fail_stop import DiskErrorHandler
 
 SYNCS_REMEMBERED = 256
 
 
-class Syncer:
+class GroupCommitSyncer:
     """Runs fsyncs on a background thread, and lets concurrent callers of `sync` share one (group commit).
 
     `flush` is the blocking function that does the fsync. After one failure, no sync succeeds again.
     """
 
-    def __init__(self, flush: Callable[[], None], failure: FailStop, on_sync_s: Callable[[float], None] | None = None) -> None:
+    def __init__(self, flush: Callable[[], None], failure: DiskErrorHandler, on_sync_s: Callable[[float], None] | None = None) -> None:
         """Start the thread. `on_sync_s` is called on that thread with the duration of each flush."""
         self._flush, self._failure = flush, failure
         self._on_sync_s = on_sync_s

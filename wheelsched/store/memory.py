@@ -14,20 +14,20 @@ from typing import NoReturn
 from wheelsched.model.keys import FAMILIES, prefix_end
 from wheelsched.store import Rows, StoreStatistics
 from wheelsched.store.errors import StoreFailed
-from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
-from wheelsched.store.write_buffer import WriteBuffer
+from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
+from wheelsched.store.write_buffer import WriteBufferedStore
 
 CHUNK_ROWS = 512
 
 _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, bytes], ...]]
 
 
-class MemoryStore(WriteBuffer):
+class MemoryStore(WriteBufferedStore):
     """A `Store` in memory. Tests may set `disk_free_bytes`, `writable` and `must_stop`, which `check_disk` does not change."""
 
     def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: FaultHooks | None = None) -> None:
         super().__init__()
-        self._failure = FailStop(fatal)
+        self._failure = DiskErrorHandler(fatal)
         self._faults = faults or NoFaultHooks()
         self._families = {family: SortedRows() for family in FAMILIES}
         self._synced = self._image()

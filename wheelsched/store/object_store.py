@@ -46,7 +46,7 @@ _SYNCED_BYTES: Final = 512 * 1024
 log = structlog.get_logger()
 
 
-class PartFile(io.BufferedRandom):
+class TemporaryObjectFile(io.BufferedRandom):
     """A temporary file that is deleted on close, unless it has been renamed.
 
     It is synced as it grows. Otherwise the kernel would write back hundreds of MiB at once, delaying an fsync of the Raft log by 400 ms.
@@ -105,10 +105,10 @@ class ObjectStore:
 
         def new_file(_backend: Backend) -> IO[bytes]:
             if self._folder is not None:
-                return PartFile(self._folder / name)
+                return TemporaryObjectFile(self._folder / name)
             if scratch is None:
                 return io.BytesIO()
-            file = PartFile(scratch / "upload")
+            file = TemporaryObjectFile(scratch / "upload")
             file.path.unlink()  # a crash leaves nothing behind
             return file
 
@@ -269,7 +269,7 @@ def _backend_of(url: str, folder: Path | None, retry_count: int, retry_s: int) -
 
 def _write_durably(folder: Path, name: Path, file: IO[bytes]) -> None:
     """Write a file into a local folder atomically and fsync it, which obstore would not do."""
-    with file if isinstance(file, PartFile) else PartFile(folder / name) as part:
+    with file if isinstance(file, TemporaryObjectFile) else TemporaryObjectFile(folder / name) as part:
         if part is not file:
             shutil.copyfileobj(file, part, _SYNCED_BYTES)
         part.sync()

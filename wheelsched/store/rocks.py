@@ -31,13 +31,13 @@ from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import Rows, StoreStatistics, wal_check
 from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
-from wheelsched.store.disk_space import DiskSpace, measure_disk
+from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
-from wheelsched.store.fail_stop import FailStop, FaultHooks, NoFaultHooks, exit_now
-from wheelsched.store.group_commit import Syncer
+from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
+from wheelsched.store.group_commit import GroupCommitSyncer
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
 from wheelsched.store.wal_sync_marker import WalSyncMarker
-from wheelsched.store.write_buffer import WriteBuffer
+from wheelsched.store.write_buffer import WriteBufferedStore
 
 MIB = 1024 * 1024
 # RocksDB has no open-ended ranges, so this key stands for the end. It sorts after every key that we write.
@@ -51,7 +51,7 @@ DEFAULT_IDENTITY = DirectoryIdentity()
 _REMEDY = "Restore a backup, or move {} away and replace this node (`wheelsched cluster replace`)"
 
 
-class RocksStore(WriteBuffer):
+class RocksStore(WriteBufferedStore):
     """A `Store` that keeps its rows in a RocksDB database in the node's data directory."""
 
     def __init__(
@@ -71,14 +71,14 @@ class RocksStore(WriteBuffer):
         damaged or missing, and `StoreError` for any other failure.
         """
         super().__init__()
-        self._failure = FailStop(fatal)
+        self._failure = DiskErrorHandler(fatal)
         self._faults = faults or NoFaultHooks()
         self._cache = rocksdict.Cache(settings.block_cache_mib * MIB)
         # The buffer manager must not stall writes, because a stalled write holds the GIL and blocks the whole process.
         self._buffers = rocksdict.WriteBufferManager(settings.write_buffer_mib * MIB, False)
         self._cursors: weakref.WeakSet[RocksCursor] = weakref.WeakSet()
-        self._columns: dict[str, Any] = _Closed()
-        self._handles: dict[str, Any] = _Closed()
+        self._columns: dict[str, Any] = _ClosedColumnFamilies()
+        self._handles: dict[str, Any] = _ClosedColumnFamilies()
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
         self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
@@ -96,10 +96,10 @@ class RocksStore(WriteBuffer):
         except BaseException:
             self._release()
             raise
-        self._disk = DiskSpace(self._directory.path, self._directory.db_path, settings, disk)
+        self._disk = DiskSpaceMonitor(self._directory.path, self._directory.db_path, settings, disk)
         self._disk.ensure_ballast()
         self._disk.check()
-        self._syncer = Syncer(self._flush_wal, self._failure, on_sync_s)
+        self._syncer = GroupCommitSyncer(self._flush_wal, self._failure, on_sync_s)
 
     # ---- reads
 
@@ -382,7 +382,7 @@ class RocksStore(WriteBuffer):
         """Drop every object that keeps RocksDB open, then release the directory lock."""
         for cursor in self._cursors:
             cursor.release()
-        self._columns, self._handles = _Closed(), _Closed()
+        self._columns, self._handles = _ClosedColumnFamilies(), _ClosedColumnFamilies()
         try:
             if hasattr(self, "_mark"):
                 self._mark.close()
@@ -427,7 +427,7 @@ class RocksCursor:
         return None
 
 
-class _Closed(dict[str, Any]):
+class _ClosedColumnFamilies(dict[str, Any]):
     """Replaces the dictionary of column families once the store is closed. Every lookup raises `StoreFailed`."""
 
     def __missing__(self, family: str) -> NoReturn:

@@ -48,7 +48,7 @@ class _GroupBuffer:
         self.entry_count = self.size = 0
 
 
-class WriteBuffer(ABC):
+class WriteBufferedStore(ABC):
     """The base class of the stores: it implements the reads and writes of `Store`, with buffering, on top of a database.
 
     Subclasses provide the database through the abstract methods. The class is not thread-safe.

@@ -12,7 +12,7 @@ from wheelsched.api import Api
 from wheelsched.api.routes import Route
 from wheelsched.client.transport import Backoff, Headers, Request, Transport, Unreachable, unanswered
 from wheelsched.core.errors import PayloadTooLarge
-from wheelsched.core.urls import Address
+from wheelsched.core.urls import NodeEndpoint
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class DirectTransport(Transport):
         super().__init__(["http://127.0.0.1"], timeout_s=30.0, retries=0, backoff=Backoff())
         self._node = node
 
-    async def exchange(self, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
         api = self._node.api
         if api is None:
             raise Unreachable("the node is not running")

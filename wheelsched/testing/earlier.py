@@ -17,8 +17,8 @@ import msgspec
 
 from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
 from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
-from wheelsched.cron import ZoneData, jitter_of
-from wheelsched.model.audit import Author
+from wheelsched.cron import TimeZoneDatabase, jitter_of
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
@@ -38,7 +38,7 @@ class EarlierNodeOptions(TypedDict, total=False):
     """`start_ms` is `start` in Unix milliseconds. `read_zones` supplies other time zone data, and is called at each start."""
 
     start_ms: int
-    read_zones: Callable[[], ZoneData] | None
+    read_zones: Callable[[], TimeZoneDatabase] | None
 
 
 class EarlierStepOptions(TypedDict, total=False):
@@ -392,7 +392,7 @@ class EarlierTestNode(ABC):
         return await self.while_running(self.node.schedules.pause(self.tenant, name, False))
 
     async def drop_schedule(self, name: str = "schedule") -> None:
-        await self.while_running(self.node.schedules.drop(self.tenant, name, author=Author("test")))
+        await self.while_running(self.node.schedules.drop(self.tenant, name, author=AuditAuthor("test")))
 
     async def start_run(
         self, name: str = "schedule", *, delay_s: float = 0.0, run_at_ms: int | None = None, payload: Any = None, key: str = ""

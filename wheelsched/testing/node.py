@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, TypeVar, Unpack
 
 import msgspec
 
-from wheelsched.api import Api, Server, serve
+from wheelsched.api import Api, HttpServer, serve
 from wheelsched.api.codec.job_history import archive_line
 from wheelsched.client import AsyncClient, ClaimedJob
 from wheelsched.client.durations import Seconds, seconds
@@ -109,7 +109,7 @@ class TestNode(EarlierTestNode):
         self.client = AsyncClient(transport=DirectTransport(self))
         self._serve = serve
         self._port = 0
-        self._server: Server | None = None
+        self._server: HttpServer | None = None
         self._node: Node | None = None
         self._running: asyncio.Task[None] | None = None
 

@@ -22,7 +22,7 @@ from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Headers, Request
 from wheelsched.core.settings import Settings
-from wheelsched.core.urls import URL_VARIABLE, Address
+from wheelsched.core.urls import URL_VARIABLE, NodeEndpoint
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.testing.direct import DirectTransport
 from wheelsched.testing.node import TestNode, work_off
@@ -171,10 +171,10 @@ class SyncTestNode:
     def _redirect(self, stack: ExitStack) -> None:
         """Patch the transports' classes, which also reaches the clients that were created at import time."""
 
-        async def exchange_blocking(_: object, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+        async def exchange_blocking(_: object, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
             return self._submit(address, request).result()
 
-        async def exchange(_: object, address: Address, request: Request) -> tuple[int, Headers, bytes]:
+        async def exchange(_: object, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
             return await asyncio.wrap_future(self._submit(address, request))
 
         def now_for(outbox: Outbox) -> datetime:
@@ -188,7 +188,7 @@ class SyncTestNode:
         os.environ[URL_VARIABLE] = self.url
         stack.callback(lambda: os.environ.pop(URL_VARIABLE, None) if before is None else os.environ.update({URL_VARIABLE: before}))
 
-    def _submit(self, address: Address, request: Request) -> concurrent.futures.Future[tuple[int, Headers, bytes]]:
+    def _submit(self, address: NodeEndpoint, request: Request) -> concurrent.futures.Future[tuple[int, Headers, bytes]]:
         async def exchange() -> tuple[int, Headers, bytes]:
             if self._follows_real_time and b'"run_at"' in (request.body or b"") and (real := datetime.now(UTC)) > self.now:
                 await self._node.advance(to=real)

@@ -21,7 +21,7 @@ from structlog.testing import capture_logs
 
 from tests.harness.node import make_settings
 from tests.support.receivers import OK, FakeNode, Receiver, a_callback, answer
-from wheelsched.api import ExecutorPool
+from wheelsched.api import ExecutorProcessPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
@@ -183,7 +183,7 @@ async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path:
         "wheelsched.executor.runner.parse_instant",
         "wheelsched.executor.runner.end_of",
         "wheelsched.executor.sender.CallbackSender.call",
-        "wheelsched.executor.outcomes.CallReport.body",
+        "wheelsched.executor.outcomes.CallbackOutcomeReport.body",
         "wheelsched.executor.sink_batches.requested_wait_s",
         "wheelsched.client.AsyncClient.heartbeat_many",
         "wheelsched.tracing.processed",
@@ -309,7 +309,7 @@ async def test_where_nothing_but_the_data_directory_can_be_written_there_is_an_e
     node = await open_alone(make_settings({"store": {"kind": "rocksdb"}, "node": {"data_dir": str(tmp_path)}}), store=MemoryStore())
     running = asyncio.create_task(node.run())
     node.dispatcher.callbacks.any_seen.set()
-    await ExecutorPool(node).run()
+    await ExecutorProcessPool(node).run()
     assert begun.is_set()
     node.stop()
     await running

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.harness.process import share
-from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityShares
+from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityRoundRobin
 
 WEIGHTS = (70, 25, 5)
 PLENTY = (10**6, 10**6, 10**6)
@@ -28,7 +28,7 @@ def total(parts: list[tuple[int, int, int]]) -> tuple[int, ...]:
 @given(calls=st.lists(st.tuples(counts, availables), max_size=40))
 @settings(max_examples=share(200), deadline=None)
 def test_a_split_gives_all_there_is_to_those_who_have_work(calls: list[tuple[int, tuple[int, int, int]]]) -> None:
-    shares = PriorityShares(WEIGHTS)
+    shares = PriorityRoundRobin(WEIGHTS)
     for n, available in calls:
         taken = shares.split(n, available)
         assert sum(taken) == min(n, sum(available))
@@ -40,9 +40,9 @@ def test_a_split_gives_all_there_is_to_those_who_have_work(calls: list[tuple[int
 @settings(max_examples=share(40), deadline=None)
 def test_a_hundred_single_claims_are_70_25_5(before: list[tuple[int, tuple[int, int, int]]]) -> None:
     """After any history, within the one claim by which that may have left a class ahead."""
-    fresh = PriorityShares(WEIGHTS)
+    fresh = PriorityRoundRobin(WEIGHTS)
     assert total([fresh.split(1, PLENTY) for _ in range(100)]) == WEIGHTS
-    used = PriorityShares(WEIGHTS)
+    used = PriorityRoundRobin(WEIGHTS)
     for n, available in before:
         used.split(n, available)
     taken = total([used.split(1, PLENTY) for _ in range(1_000)])
@@ -52,7 +52,7 @@ def test_a_hundred_single_claims_are_70_25_5(before: list[tuple[int, tuple[int, 
 @settings(deadline=None)
 @given(sizes=st.lists(st.integers(1, 400), min_size=20, max_size=60))
 def test_shares_follow_the_weights_whatever_the_sizes(sizes: list[int]) -> None:
-    shares = PriorityShares(WEIGHTS)
+    shares = PriorityRoundRobin(WEIGHTS)
     taken = total([shares.split(n, PLENTY) for n in sizes])
     assert all(abs(took - sum(sizes) * weight / 100) <= 1 for took, weight in zip(taken, WEIGHTS, strict=True))
 
@@ -61,8 +61,8 @@ def test_shares_follow_the_weights_whatever_the_sizes(sizes: list[int]) -> None:
 @given(n=st.integers(0, 400), available=availables)
 def test_a_split_gives_what_as_many_single_claims_give_within_two(n: int, available: tuple[int, int, int]) -> None:
     """A class that runs out in the middle of a round leaves the others' credit uneven, which whole rounds at once do not see."""
-    at_once = PriorityShares(WEIGHTS).split(n, available)
-    one_by_one, left = PriorityShares(WEIGHTS), list(available)
+    at_once = PriorityRoundRobin(WEIGHTS).split(n, available)
+    one_by_one, left = PriorityRoundRobin(WEIGHTS), list(available)
     for _ in range(n):
         for index, took in enumerate(one_by_one.split(1, (left[0], left[1], left[2]))):
             left[index] -= took
@@ -72,14 +72,14 @@ def test_a_split_gives_what_as_many_single_claims_give_within_two(n: int, availa
 
 
 def test_single_claims_are_mixed_not_in_runs() -> None:
-    shares = PriorityShares(WEIGHTS)
+    shares = PriorityRoundRobin(WEIGHTS)
     order = [shares.split(1, PLENTY).index(1) for _ in range(200)]
     places = [place for place, index in enumerate(order) if index == 2]
     assert max(later - earlier for earlier, later in pairwise(places)) <= 21
 
 
 def test_an_idle_class_does_not_save_up_credit() -> None:
-    shares = PriorityShares(WEIGHTS)
+    shares = PriorityRoundRobin(WEIGHTS)
     for _ in range(1_000):
         shares.split(1, (0, 10, 10))
     first = total([shares.split(1, PLENTY) for _ in range(100)])
@@ -91,24 +91,24 @@ def test_an_idle_class_does_not_save_up_credit() -> None:
 
 def test_a_class_with_one_job_at_a_time_does_not_shed_its_debt() -> None:
     """Bulk runs out after each claim and has a new job at once: still one claim in twenty."""
-    shares = PriorityShares(WEIGHTS)
+    shares = PriorityRoundRobin(WEIGHTS)
     taken = total([shares.split(1, (10**6, 10**6, 1)) for _ in range(1_000)])
     assert abs(taken[2] - 50) <= 2
 
 
 def test_unused_share_flows_on_by_weight() -> None:
-    shares = PriorityShares(WEIGHTS)
+    shares = PriorityRoundRobin(WEIGHTS)
     assert total([shares.split(1, (0, 10**6, 10**6)) for _ in range(300)]) == (0, 250, 50)
     assert shares.split(100, (3, 0, 1_000)) == (3, 0, 97)
 
 
 def test_bad_weights_and_counts_are_refused() -> None:
     with pytest.raises(ValueError, match="weights"):
-        PriorityShares((1, 0, 1))
+        PriorityRoundRobin((1, 0, 1))
     with pytest.raises(ValueError, match="or more"):
-        PriorityShares().split(-1, PLENTY)
+        PriorityRoundRobin().split(-1, PLENTY)
     with pytest.raises(ValueError, match="or more"):
-        PriorityShares().split(1, (0, -1, 0))
+        PriorityRoundRobin().split(1, (0, -1, 0))
 
 
 # -- tenants

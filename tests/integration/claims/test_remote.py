@@ -20,7 +20,7 @@ from tests.harness.node import START_MS, DirectNode, open_test_node
 from wheelsched.cluster.replication.proposals import ReplyBatch
 from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
 from wheelsched.cluster.routing.rpc import split_to_fit
-from wheelsched.cluster.transport.errors import NotConnected
+from wheelsched.cluster.transport.errors import PeerNotConnected
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.engine import JobCache
@@ -69,7 +69,7 @@ class World:
         self.calls.append((sender, node, method))
         fault = self.fault(sender, node, method)
         if fault == "refuse":
-            raise NotConnected(f"n{node} is not connected")
+            raise PeerNotConnected(f"n{node} is not connected")
         await turns(1 + self.rng.randint(0, self.delay_turns_max))
         if fault != "lose":
             answer = await self.nodes[node].node.leaders.answer(sender, method, body)

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.harness.links import Links, free_ports, run_links
-from wheelsched.cluster.transport.frames import FrameKind, Hello, encode
+from wheelsched.cluster.transport.frames import FrameKind, HandshakeHello, encode
 
-HELLO = encode(FrameKind.HELLO, Hello("wheelsched", 1, 1, "c", b"", "n1", 1, 2, b"i", "1", b"n", 8, 1024, b"h", ()), 1)
+HELLO = encode(FrameKind.HELLO, HandshakeHello("wheelsched", 1, 1, "c", b"", "n1", 1, 2, b"i", "1", b"n", 8, 1024, b"h", ()), 1)
 # Longer than anything takes here, shorter than anybody waits.
 NOTHING_S = 0.2
 

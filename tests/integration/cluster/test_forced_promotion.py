@@ -110,7 +110,7 @@ async def test_a_planned_promotion_that_loses_the_old_side_halfway_is_finished_b
 @pytest.mark.parametrize("waits", [True, False], ids=["as built", "planted bug: no wait"])
 async def test_with_a_lag_limit_the_old_side_stops_before_the_new_one_starts(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not waits:
-        monkeypatch.setattr(coordinator.ForcedPromotion, "_outwait_old_side", lambda *_: asyncio.sleep(0))
+        monkeypatch.setattr(coordinator.ForcedPromotionCoordinator, "_outwait_old_side", lambda *_: asyncio.sleep(0))
     size = 3 if waits else 1
     async with open_regions(active=size, standby=size, lag_max_s=6) as regions:
         old = Load(regions, OLD[:size]).start()

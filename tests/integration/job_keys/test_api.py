@@ -18,7 +18,7 @@ from wheelsched.client import AsyncClient, NewJob
 from wheelsched.core import limits
 from wheelsched.model import keys
 from wheelsched.services.backup.verify import verify
-from wheelsched.services.tenants.quotas import Quotas
+from wheelsched.services.tenants.quotas import QuotaEnforcer
 
 JOB = {"queue": "q", "job_key": "k"}
 
@@ -250,7 +250,7 @@ async def test_keep_does_not_show_the_payload_in_a_private_queue(tmp_path):
 
 
 async def test_a_replace_that_a_quota_rejects_cancels_nothing(monkeypatch):
-    monkeypatch.setattr(Quotas, "minute_max", lambda _self, _tenant: 2)
+    monkeypatch.setattr(QuotaEnforcer, "minute_max", lambda _self, _tenant: 2)
     async with scheduling() as api:
         jobs = [await create(api, delay_s=5), await create(api, delay_s=5)]
         await create(api, 429, delay_s=5, on_conflict="replace")

@@ -11,7 +11,7 @@ from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
 from wheelsched.core.errors import NotFound, QueueInUse
 from wheelsched.model import keys
-from wheelsched.model.audit import Author
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import DropQueue
 from wheelsched.services import queue_deletion
 from wheelsched.testing import open_test_node
@@ -103,7 +103,7 @@ async def test_every_node_forgets_the_queue_even_one_that_learns_it_from_a_snaps
         lagging = cluster.face(3)
         for part, method in ((lagging.dispatcher, "drop_queue"), (lagging.queues, "on_effects")):
             monkeypatch.setattr(part, method, lambda *_: None)  # a snapshot brings rows without effects
-        await cluster.face(2).queue_deleter.delete("default", "old", Author("ada"))
+        await cluster.face(2).queue_deleter.delete("default", "old", AuditAuthor("ada"))
         await cluster.face(2).tenants.wait_known()
         assert [cluster.face(node).dispatcher.queues.get("default", "old") is None for node in (1, 2, 3)] == [True, True, False]
         monkeypatch.undo()

@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavai
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
 from wheelsched.model.tenants import Scope, TenantRow
-from wheelsched.services.backup import BackupUnusable, OpenSnapshots, SnapshotPage, capture, verify
+from wheelsched.services.backup import BackupUnusable, BackupSnapshotReader, SnapshotPage, capture, verify
 from wheelsched.services.backup.backup_requests import BackupService
 from wheelsched.services.backup.format import MANIFEST, file_name, read_manifest
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
@@ -152,7 +152,7 @@ async def test_a_backup_holds_what_was_acknowledged_before_it_and_one_instant_of
         await node.create_many([{"queue": "q", "payload": "x" * 20_000} for _ in range(300)])
         before = {record.state.job_id for record in await node.list_jobs("q")}
         slow = make_settings({"cluster": {"snapshot_mib_per_s": 10}})
-        node.node.backups = BackupService(slow, node.store, node.clock, node.rng, OpenSnapshots(node.store).read)
+        node.node.backups = BackupService(slow, node.store, node.clock, node.rng, BackupSnapshotReader(node.store).read)
         backup = asyncio.create_task(back_up(node, tmp_path / "b"))
         while not backup.done():
             for _ in range(10):
@@ -286,7 +286,7 @@ async def test_one_backup_at_a_time_and_none_of_a_node_that_stops(tmp_path: Path
 async def test_a_group_is_read_again_under_its_next_leader_and_after_a_lost_view(tmp_path: Path) -> None:
     async with open_test_node() as node:
         await node.create_many([{"queue": "q", "payload": "x" * 60_000} for _ in range(400)])
-        views, other = OpenSnapshots(node.store), OpenSnapshots(node.store)
+        views, other = BackupSnapshotReader(node.store), BackupSnapshotReader(node.store)
         asked: list[tuple[int, int]] = []
 
         async def read(group: int, reader: bytes, sequence: int) -> SnapshotPage:
@@ -311,7 +311,7 @@ async def test_a_group_is_read_again_under_its_next_leader_and_after_a_lost_view
 async def test_a_view_that_nobody_reads_on_is_closed(tmp_path: Path) -> None:
     async with open_test_node() as node:
         await node.create_many([{"queue": "q", "payload": "x" * 60_000} for _ in range(400)])
-        views = OpenSnapshots(node.store, view_s=0.01)
+        views = BackupSnapshotReader(node.store, view_s=0.01)
         first = await views.read(0, b"r", 0)
         assert not first.is_last and not first.is_gone
         assert sum(map(len, first.chunks)) <= 4 * 1024 * 1024
@@ -319,7 +319,7 @@ async def test_a_view_that_nobody_reads_on_is_closed(tmp_path: Path) -> None:
             while len(views):  # noqa: ASYNC110  # its timer
                 await asyncio.sleep(0.005)
         assert (await views.read(0, b"r", 1)).is_gone
-        again = OpenSnapshots(node.store)
+        again = BackupSnapshotReader(node.store)
         await again.read(0, b"r", 0)
         assert (await again.read(0, b"r", 2)).is_gone  # a slice is never skipped
         assert (await again.read(0, b"other", 1)).is_gone

@@ -22,7 +22,7 @@ from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, networ
 from tests.harness.node import open_test_node
 from tests.support.backups import back_up, restored_cluster, restored_node
 from wheelsched.cli import main
-from wheelsched.cluster.membership.bootstrap import StartRefused
+from wheelsched.cluster.membership.bootstrap import BootstrapRefused
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.settings import NodeSettings, Settings
@@ -210,7 +210,7 @@ async def test_nodes_that_were_not_restored_alike_refuse_each_other(tmp_path: Pa
             n3 = MeetingNode("n3")
     async with network(n1, n2, n3):
         tasks = [node.bootstrap() for node in (n1, n2, n3)]
-        with pytest.raises(StartRefused, match="restored from backup"):
+        with pytest.raises(BootstrapRefused, match="restored from backup"):
             await tasks[2]
         for task in tasks:
             task.cancel()
@@ -229,7 +229,7 @@ async def test_a_restored_node_does_not_join_a_cluster_that_exists(tmp_path: Pat
     for node in nodes:
         node.answers.table = FakeTable("n4")
     async with network(*nodes, late, names=four):
-        with pytest.raises(StartRefused, match="can only join with an empty data directory"):
+        with pytest.raises(BootstrapRefused, match="can only join with an empty data directory"):
             await late.bootstrap()
     assert late.identity.is_blank
 

@@ -21,7 +21,7 @@ from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFoun
 from wheelsched.core.limits import BLOB_BYTES_MAX
 from wheelsched.core.settings import SettingsError
 from wheelsched.runtime.config import load_settings
-from wheelsched.store.object_store import PIECE_BYTES, ObjectStore, PartFile
+from wheelsched.store.object_store import PIECE_BYTES, ObjectStore, TemporaryObjectFile
 from wheelsched.worker import App
 
 DAY_S = 86_400
@@ -296,7 +296,7 @@ async def test_commands_and_a_backup_under_a_url(call: Call, tmp_path: Path) -> 
 def test_a_part_is_synced_as_it_grows_and_gone_when_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced_kib = []
     monkeypatch.setattr(os, "fsync", lambda file: synced_kib.append(os.fstat(file).st_size // 1024))
-    with PartFile(tmp_path / "blob") as part:
+    with TemporaryObjectFile(tmp_path / "blob") as part:
         for _ in range(6):
             part.write(bytes(200 * 1024))
     assert (synced_kib, list(tmp_path.iterdir())) == ([600, 1_200], [])

@@ -106,7 +106,7 @@ async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max,
         if format_max:  # what a format 1 release left after a larger burst
             key = feed.key_of(0, feed.EVENTS, "default") + feed.POSITION.pack(first.clock.wall_ms(), 0)
             states = feed.decode(event_rows(first.store.scan(keys.META, b"", b"", 1_000))[-1][1]).states[:1]
-            first.store.write({keys.META: {key: feed.encode(feed.FeedRow(states * 15_000, {}))}})
+            first.store.write({keys.META: {key: feed.encode(feed.EventFeedRow(states * 15_000, {}))}})
 
         address = f"127.0.0.1:{cluster.ports['n2']}"
         await first.cluster.add("n2", address, address)

@@ -23,7 +23,7 @@ from wheelsched.model.rows import TIMER_BYTES
 from wheelsched.model.tenants import TenantRow
 from wheelsched.node import Node
 from wheelsched.scheduler import claims as claiming
-from wheelsched.services.tenants.quotas import Quotas
+from wheelsched.services.tenants.quotas import QuotaEnforcer
 
 pytestmark = pytest.mark.virtual_time
 
@@ -158,7 +158,7 @@ async def test_nobody_is_refused_because_nobody_could_be_asked(monkeypatch: pyte
             raise OutcomeUnknown("no answer")
 
         monkeypatch.setattr(node.leaders, "ask_node", unanswered)
-        quotas: Quotas = node.quotas
+        quotas: QuotaEnforcer = node.quotas
         for _ in range(34):  # its third of the rate
             await quotas.admit("acme", 1)
         with pytest.raises(QuotaExceeded):

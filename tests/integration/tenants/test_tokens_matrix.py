@@ -11,7 +11,7 @@ from tests.harness.callers import ADMIN, SCOPES, Callers, open_callers
 from wheelsched.api import token_queue_scope
 from wheelsched.api.routes import ROUTES, Route
 from wheelsched.model.tenants import scope_name
-from wheelsched.services.tenants.auth import Level
+from wheelsched.services.tenants.auth import RouteAccessLevel
 
 # What each name in a path is filled with: nothing that exists, so that a call that is let in does no harm.
 NAMES = {
@@ -73,7 +73,7 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
                 body = None if route.body is None else b"[]"  # no call takes that, and none looks at it before the token
                 called = await callers.call(route.method, path_of(route), body, token=token)
                 is_let_in = route.scope is None or (
-                    scope_name(route.scope) in scopes and (is_cluster or route.level in (Level.TENANT, Level.EITHER))
+                    scope_name(route.scope) in scopes and (is_cluster or route.level in (RouteAccessLevel.TENANT, RouteAccessLevel.EITHER))
                 )
                 expected = 0 if is_let_in else 403 if scopes else 401
                 cells += 1

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.certificates import Authority
 from wheelsched.cli.doctor import examine
-from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, TlsSettings
+from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, PeerTlsSettings
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings,
 def test_the_certificate_must_be_valid_and_name_the_node(tmp_path: Path, node: str, days: int, verdict: str, found: str) -> None:
     authority = Authority(tmp_path)
     issued = authority.issue("nodes", "DNS:n1", "DNS:n2", days=days)
-    tls = TlsSettings(cert_file=issued.cert_file, key_file=issued.key_file, ca_file=authority.ca_file)
+    tls = PeerTlsSettings(cert_file=issued.cert_file, key_file=issued.key_file, ca_file=authority.ca_file)
     cluster = ClusterSettings(nodes=(NodeAddress(id=node, http="127.0.0.1:8080", peer="127.0.0.1:7080"),), tls=tls)
     findings = examine(Settings(cluster=cluster, node=NodeSettings(id=node, data_dir=str(tmp_path))))
     (finding,) = [finding for finding in findings if finding.check == "peer TLS"]

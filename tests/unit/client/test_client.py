@@ -37,7 +37,7 @@ from wheelsched.core.errors import (
     WheelschedError,
 )
 from wheelsched.core.limits import BATCH_BYTES_MAX
-from wheelsched.core.urls import Address, parse_address
+from wheelsched.core.urls import NodeEndpoint, parse_address
 
 SOON = Backoff(initial_s=0.001, cap_s=0.002)
 
@@ -616,8 +616,8 @@ async def test_a_password_in_the_address_is_sent_and_shown_to_nobody() -> None:
 
 
 def test_an_address_says_who_asks() -> None:
-    assert parse_address("http://node:8080/base/") == Address("http://node:8080/base")
-    assert parse_address("http://a%40b:p%3Aw@[::1]:1") == Address("http://[::1]:1", "Basic YUBiOnA6dw==")
+    assert parse_address("http://node:8080/base/") == NodeEndpoint("http://node:8080/base")
+    assert parse_address("http://a%40b:p%3Aw@[::1]:1") == NodeEndpoint("http://[::1]:1", "Basic YUBiOnA6dw==")
     for url in ("node:8080", "http://"):
         with pytest.raises(ValueError, match="is not an http URL"):
             parse_address(url)

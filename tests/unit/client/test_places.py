@@ -15,7 +15,7 @@ from wheelsched.client.transport import Request, Transport
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_IN_KEY, format_place, is_placed
-from wheelsched.core.urls import Address
+from wheelsched.core.urls import NodeEndpoint
 
 A, B = "http://a.invalid", "http://b.invalid"
 JOB = {"job_id": "job_1", "queue": "mail", "status": "QUEUED", "fire_at": "2026-01-01T00:00:00Z"}
@@ -31,7 +31,7 @@ class Nodes(Transport):
         self.sent: list[tuple[str, list[str]]] = []
         self.created: set[str] = set()
 
-    async def exchange(self, address: Address, request: Request) -> Any:
+    async def exchange(self, address: NodeEndpoint, request: Request) -> Any:
         is_batch = request.target.endswith(":batch")
         keys = [job["idempotency_key"] for job in json.loads(request.body)["jobs"]] if is_batch else [request.headers["Idempotency-Key"]]
         self.sent.append((address.url, keys))

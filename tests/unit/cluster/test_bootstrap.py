@@ -11,7 +11,7 @@ import pytest
 import structlog
 
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
-from wheelsched.cluster.membership.bootstrap import BootstrapRequest, BootstrapResponse, StartRefused
+from wheelsched.cluster.membership.bootstrap import BootstrapRequest, BootstrapResponse, BootstrapRefused
 from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
@@ -19,7 +19,7 @@ from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.cluster import MemberRow
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.node.build import open_alone
-from wheelsched.node.peer_handler import PeerHandler
+from wheelsched.node.peer_handler import PeerMessageHandler
 from wheelsched.raft import Configuration
 from wheelsched.runtime.clock import RealClock
 from wheelsched.store import StoreRefused
@@ -90,7 +90,7 @@ async def test_an_operator_may_leave_one_out_that_never_ran() -> None:
     async with network(*(MeetingNode(node.name, node.store.crash()) for node in (n1, n2)), n3):
         await n3.bootstrap()
     assert n3.identity.cluster_id == n1.identity.cluster_id
-    with pytest.raises(StartRefused, match="lists n9"):
+    with pytest.raises(BootstrapRefused, match="lists n9"):
         await MeetingNode("n1").bootstrap(without=["n9"])
 
 
@@ -101,7 +101,7 @@ async def test_a_wiped_node_is_refused_with_the_remedy() -> None:
     n1, n2, _ = await founded()
     wiped = MeetingNode("n3", life=2)
     async with network(*(MeetingNode(node.name, node.store.crash()) for node in (n1, n2)), wiped):
-        with pytest.raises(StartRefused, match=r"n[12] knows n3 with a different data directory.*wheelsched cluster replace n3"):
+        with pytest.raises(BootstrapRefused, match=r"n[12] knows n3 with a different data directory.*wheelsched cluster replace n3"):
             await wiped.bootstrap()
     assert wiped.identity.is_blank
 
@@ -140,7 +140,7 @@ async def test_two_lists_make_no_cluster() -> None:
     n1, n2 = MeetingNode("n1", names=("n1", "n2")), MeetingNode("n2", names=("n1", "n2"), replication_factor=1)
     async with network(n1, n2, names=("n1", "n2")):
         with pytest.raises(
-            StartRefused, match=r"n1 and n2 cannot form a cluster because they differ in: cluster.replication_factor 3 and 1"
+            BootstrapRefused, match=r"n1 and n2 cannot form a cluster because they differ in: cluster.replication_factor 3 and 1"
         ):
             await n1.bootstrap()
 
@@ -187,7 +187,7 @@ async def test_a_node_that_was_added_joins_and_only_with_one_data_directory() ->
 
     wiped = MeetingNode("n4", names=names, life=2)
     async with network(*running, wiped, names=names):
-        with pytest.raises(StartRefused, match="knows n4 with a different data directory"):
+        with pytest.raises(BootstrapRefused, match="knows n4 with a different data directory"):
             await wiped.bootstrap()
 
 
@@ -228,7 +228,7 @@ async def test_a_removed_node_is_told_so() -> None:
 async def test_a_node_catches_up_before_it_tells_a_newcomer_that_it_was_not_added() -> None:
     node = (await founded())[0]
     table = node.answers.table = FakeTable("nobody")
-    gate, is_leader_reached = PeerHandler(node.answers), False
+    gate, is_leader_reached = PeerMessageHandler(node.answers), False
 
     async def catch_up() -> None:
         if not is_leader_reached:
@@ -251,7 +251,7 @@ async def test_a_node_that_nobody_added_is_told_so() -> None:
     for node in running:
         node.answers.table = FakeTable("n5")
     async with network(*running, n4, names=names):
-        with pytest.raises(StartRefused, match="wheelsched cluster add n4"):
+        with pytest.raises(BootstrapRefused, match="wheelsched cluster add n4"):
             await n4.bootstrap()
 
 

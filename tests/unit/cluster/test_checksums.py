@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.apply import Applier, GroupApplyState, PendingEntry
+from wheelsched.cluster.replication.apply import LogEntryApplier, GroupApplyState, UnappliedEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicasDiffer, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
@@ -61,7 +61,7 @@ def entries() -> list[list[AnyCommand]]:
 
 def state_after(store: Store, *, keeps_cache: bool = True) -> GroupState:
     raft_log = RaftLog(store, (GROUP,))
-    applier = Applier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
+    applier = LogEntryApplier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
     member = GroupApplyState(GROUP, raft_log.group_state(GROUP))
     for number, commands in enumerate(entries()):
         entry = EntryPayload(NEWEST_FORMAT, 1_700_000_000_000 + number, commands)
@@ -69,7 +69,7 @@ def state_after(store: Store, *, keeps_cache: bool = True) -> GroupState:
         puts: dict[str, dict[bytes, bytes | None]] = {}
         raft_log.append(puts, GROUP, [make_entry(GROUP, index, 1, EntryKind.COMMANDS, encode_entry(entry))], HardState(1, 0, index))
         store.write(puts)
-        applier.apply(PendingEntry(member, index, 1, entry))
+        applier.apply(UnappliedEntry(member, index, 1, entry))
         if not keeps_cache:
             applier.job_cache.clear()
             member.counts.clear()

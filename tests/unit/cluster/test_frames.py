@@ -11,16 +11,16 @@ from wheelsched.cluster.transport import frames
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     HEADER_BYTES,
-    Chunk,
+    SnapshotChunkFrame,
     ChunkAck,
-    ChunkVerdict,
-    ErrorBody,
+    SnapshotChunkResult,
+    RpcErrorBody,
     FrameError,
     FrameKind,
     FrameReader,
-    Hello,
+    HandshakeHello,
     Ping,
-    Refusal,
+    HandshakeRefusal,
     RequestFrame,
     ResponseFrame,
     ResponseStatus,
@@ -73,10 +73,10 @@ TEXT = st.text(max_size=20)
 BODY = st.one_of(
     st.tuples(st.just(FrameKind.REQUEST), st.builds(RequestFrame, NUMBER, TEXT, NUMBER, st.binary(max_size=50))),
     st.tuples(st.just(FrameKind.RESPONSE), st.builds(ResponseFrame, NUMBER, st.sampled_from(ResponseStatus), st.binary(max_size=50))),
-    st.tuples(st.just(FrameKind.CHUNK), st.builds(Chunk, GROUP, NUMBER, NUMBER, NUMBER, st.booleans(), NUMBER, st.binary(max_size=50))),
-    st.tuples(st.just(FrameKind.CHUNK_ACK), st.builds(ChunkAck, GROUP, NUMBER, NUMBER, st.sampled_from(ChunkVerdict), TEXT)),
+    st.tuples(st.just(FrameKind.CHUNK), st.builds(SnapshotChunkFrame, GROUP, NUMBER, NUMBER, NUMBER, st.booleans(), NUMBER, st.binary(max_size=50))),
+    st.tuples(st.just(FrameKind.CHUNK_ACK), st.builds(ChunkAck, GROUP, NUMBER, NUMBER, st.sampled_from(SnapshotChunkResult), TEXT)),
     st.tuples(st.just(FrameKind.PING), st.builds(Ping, NUMBER, NUMBER)),
-    st.tuples(st.just(FrameKind.REFUSAL), st.builds(Refusal, TEXT, TEXT)),
+    st.tuples(st.just(FrameKind.REFUSAL), st.builds(HandshakeRefusal, TEXT, TEXT)),
 )
 
 
@@ -192,7 +192,7 @@ def test_a_batch_is_pinned() -> None:
     assert encode_raft_batch(batch).hex() == "9292079707070102030405920899050801020304059195050302c400ceee539ec804"
 
 
-class _NewHello(Hello, frozen=True, array_like=True):
+class _NewHello(HandshakeHello, frozen=True, array_like=True):
     """What the next release may say: a field more."""
 
     shoe_size: int = 43
@@ -200,11 +200,11 @@ class _NewHello(Hello, frozen=True, array_like=True):
 
 def test_fields_of_the_next_release_are_passed_over_and_those_of_an_earlier_one_have_their_defaults() -> None:
     new = _NewHello("m", 1, 2, "c", b"", "n1", 1, 2, b"i", "2.0", b"n", 32, 1024, b"h", (), True, b"p", 44)
-    read = decode_body(FrameKind.HELLO, msgspec.msgpack.encode(new), Hello)
+    read = decode_body(FrameKind.HELLO, msgspec.msgpack.encode(new), HandshakeHello)
     assert (read.name, read.proof) == ("n1", b"p")
     old = msgspec.msgpack.encode(["m", 1, 1, "c", b"", "n1", 1, 2, b"i", "0.1", b"n", 32, 1024, b"h", []])
-    assert decode_body(FrameKind.HELLO, old, Hello).proof == b""
-    assert decode_problem(msgspec.msgpack.encode(["unavailable", "later"])) == ErrorBody("unavailable", "later")
+    assert decode_body(FrameKind.HELLO, old, HandshakeHello).proof == b""
+    assert decode_problem(msgspec.msgpack.encode(["unavailable", "later"])) == RpcErrorBody("unavailable", "later")
 
 
 def test_a_piece_of_a_snapshot_belongs_where_it_was_made_for() -> None:

@@ -12,11 +12,11 @@ from msgspec.structs import astuple
 
 from tests.support.placement_table import PlacementTable
 from wheelsched.cluster.membership.placement import STANDBY_CHANGES_MAX, plan_changes
-from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
+from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.rpcs import GroupReport, NodeReport
-from wheelsched.cluster.membership.spread import FailureDomain, Spread
-from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.cluster.membership.spread import FailureDomain, FailureDomainSpread
+from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 
 
@@ -112,8 +112,8 @@ def test_warnings_name_the_cause() -> None:
 def test_a_settled_cluster_with_unequal_zones_is_planned_without_trying_every_move(monkeypatch: pytest.MonkeyPatch) -> None:
     table = PlacementTable(list("abc" * 4 + "ab" * 4 + "a" * 12), group_count=128)
     table.settle()
-    calls, sharing = Counter[None](), Spread.sharing
-    monkeypatch.setattr(Spread, "sharing", lambda *arguments: calls.update([None]) or sharing(*arguments))
+    calls, sharing = Counter[None](), FailureDomainSpread.sharing
+    monkeypatch.setattr(FailureDomainSpread, "sharing", lambda *arguments: calls.update([None]) or sharing(*arguments))
     assert table.plan() == []
     assert calls.total() < 32 * 128
 
@@ -172,7 +172,7 @@ def test_after_a_swap_of_sides_each_copy_becomes_a_voter_and_each_voter_a_copy(a
 # Clusters that name no zones.
 
 
-def random_input(rng: random.Random) -> PlanInput:
+def random_input(rng: random.Random) -> MembershipPlanInput:
     """Return a table with nodes in every state, replicas anywhere, leftover learners and changes in progress."""
     nodes, factor = rng.sample(range(1, 100), rng.randint(1, 10)), rng.choice((1, 3, 3, 5))
     members, calm = {}, rng.random() < 0.5
@@ -187,10 +187,10 @@ def random_input(rng: random.Random) -> PlanInput:
         voters, others = tuple(sorted(order[:count])), order[count:]
         learners = tuple(sorted(others if group == META_GROUP and calm else others[: rng.random() < 0.1]))
         change = GroupChange(others[0], voters[0]) if others and rng.random() < 0.05 else None
-        groups[group] = GroupRow(group, voters, learners, rng.choice(voters), change)
+        groups[group] = GroupPlacementRow(group, voters, learners, rng.choice(voters), change)
         led[rng.choice(voters)].append(GroupReport(group, 2, 9, 9, 9, 0, voters, (), learners, 0, ()))
     reports = {node: NodeReport(node, "", 0, tuple(led[node])) for node in nodes if calm or rng.random() < 0.9}
-    return PlanInput(members, groups, factor, reports)
+    return MembershipPlanInput(members, groups, factor, reports)
 
 
 def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones() -> None:

@@ -9,17 +9,17 @@ import pytest
 from msgspec.structs import replace
 
 from wheelsched.cluster.membership.placement import plan_changes
-from wheelsched.cluster.membership.planner import PlanInput, next_step, plan_handovers, plan_transfer
-from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health, NodeReport, ReplicaReport
+from wheelsched.cluster.membership.planner import MembershipPlanInput, next_step, plan_handovers, plan_transfer
+from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeHealthReport, NodeReport, ReplicaReport
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.core.errors import Unavailable
-from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.raft import Change, ChangeKind, Configuration
 
 
 def a_picture(
-    groups: dict[int, GroupRow], leaders: dict[int, int], *, draining: tuple[int, ...] = (), off: tuple[int, ...] = (), nodes: int = 4
-) -> PlanInput:
+    groups: dict[int, GroupPlacementRow], leaders: dict[int, int], *, draining: tuple[int, ...] = (), off: tuple[int, ...] = (), nodes: int = 4
+) -> MembershipPlanInput:
     """`off`: nodes whose clock is."""
     members = {
         node: MemberRow(node, f"n{node}", f"n{node}:80", f"n{node}:70", MemberState.DRAINING if node in draining else MemberState.ACTIVE)
@@ -31,19 +31,19 @@ def a_picture(
         replicas = tuple(ReplicaReport(node, "replicate", 100, True) for node in voters)
         led[leader].append(GroupReport(group, 2, 100, 100, 100, 0, voters, (), groups[group].learners, 0, replicas))
     reports = {node: NodeReport(node, "", 100_000, tuple(found), is_clock_off=node in off) for node, found in led.items()}
-    return PlanInput(members, groups, 3, reports)
+    return MembershipPlanInput(members, groups, 3, reports)
 
 
-def a_row(group: int, *voters: int, **fields: Any) -> GroupRow:
-    return GroupRow(group, voters, **fields)
+def a_row(group: int, *voters: int, **fields: Any) -> GroupPlacementRow:
+    return GroupPlacementRow(group, voters, **fields)
 
 
 def test_who_drains_and_who_leaves_a_group_do_not_hand_it_to_each_other() -> None:
     row = a_row(0, 1, 2, 3, change=GroupChange(0, 1), preferred=2)
     picture = a_picture({0: row}, {0: 1}, draining=(2,))
-    assert next_step(picture, row) == GroupStep(0, GroupStepKind.TRANSFER, 3), "not to the preferred one, which drains"
+    assert next_step(picture, row) == MembershipStep(0, MembershipStepKind.TRANSFER, 3), "not to the preferred one, which drains"
     picture = a_picture({0: row}, {0: 2}, draining=(2,))
-    assert plan_handovers(picture) == [GroupStep(0, GroupStepKind.TRANSFER, 3)]
+    assert plan_handovers(picture) == [MembershipStep(0, MembershipStepKind.TRANSFER, 3)]
     picture = a_picture({0: row}, {0: 2}, draining=(2, 3))
     assert plan_handovers(picture) == [], "only the one that leaves is not draining"
 
@@ -54,7 +54,7 @@ def test_no_group_is_moved_to_a_node_with_a_broken_link() -> None:
     def taker(unreached: dict[int, tuple[int, ...]]) -> int | None:
         picture = a_picture(groups, dict.fromkeys(groups, 3), nodes=3)
         picture.reports = {
-            node: replace(report, health=Health((), 0, 0, "", unreached.get(node, ()))) for node, report in picture.reports.items()
+            node: replace(report, health=NodeHealthReport((), 0, 0, "", unreached.get(node, ()))) for node, report in picture.reports.items()
         }
         return order.node if (order := plan_transfer(picture)) else None
 
@@ -65,9 +65,9 @@ def test_no_group_is_moved_to_a_node_with_a_broken_link() -> None:
 def test_nobody_is_handed_what_it_would_hand_on() -> None:
     """A node whose clock is off does, and the two would go on for ever."""
     row = a_row(0, 1, 2, 3, change=GroupChange(0, 1), preferred=2)
-    assert next_step(a_picture({0: row}, {0: 1}, off=(2,)), row) == GroupStep(0, GroupStepKind.TRANSFER, 3)
+    assert next_step(a_picture({0: row}, {0: 1}, off=(2,)), row) == MembershipStep(0, MembershipStepKind.TRANSFER, 3)
     assert plan_handovers(a_picture({0: a_row(0, 1, 2, 3, preferred=2)}, {0: 1}, draining=(1,), off=(2,))) == [
-        GroupStep(0, GroupStepKind.TRANSFER, 3)
+        MembershipStep(0, MembershipStepKind.TRANSFER, 3)
     ]
     groups = {group: a_row(group, 1, 2, preferred=2) for group in range(4)}
     assert plan_transfer(a_picture(groups, dict.fromkeys(groups, 1), nodes=2)) is not None
@@ -86,7 +86,7 @@ def test_who_is_gone_is_replaced_before_who_only_leaves() -> None:
     picture = a_picture(groups, {0: 1, 1: 1}, draining=(2, 3), nodes=5)
     members = dict(picture.members)
     members[3] = MemberRow(3, "n3", "", "", MemberState.DRAINING, leaves=True, is_gone=True)
-    picture = PlanInput(members, groups, 3, picture.reports)
+    picture = MembershipPlanInput(members, groups, 3, picture.reports)
     assert [row.change and row.change.leave for row in plan_changes(picture, slots=4)] == [3, 3]
 
 
@@ -95,7 +95,7 @@ def test_a_newcomer_without_its_snapshot_gets_no_vote_however_short_the_log_is()
     row = a_row(0, 1, 2, 3, learners=(4,), change=GroupChange(4, 3))
     picture = a_picture({0: row}, {0: 1})
     (seen,) = picture.reports[1].led
-    for match, state, step in ((0, "snapshot", None), (95, "replicate", GroupStep(0, GroupStepKind.PROMOTE, 4, instead=3))):
+    for match, state, step in ((0, "snapshot", None), (95, "replicate", MembershipStep(0, MembershipStepKind.PROMOTE, 4, instead=3))):
         learner = ReplicaReport(4, state, match, True)
         picture.leaders[0] = (1, msgspec.structs.replace(seen, replicas=(*seen.replicas, learner)))
         assert next_step(picture, row) == step

@@ -19,11 +19,11 @@ import structlog
 from tests.harness.certificates import Authority
 from wheelsched.cluster.replication.peer_outbox import PeerSender
 from wheelsched.cluster.transport import (
-    Busy,
+    PeerBusy,
     HandshakeIdentity,
-    NotConnected,
+    PeerNotConnected,
     PeerAddress,
-    Tls,
+    PeerTlsContexts,
     Transport,
     TransportCallbacks,
     TransportOptions,
@@ -36,9 +36,9 @@ from wheelsched.cluster.transport.frames import (
     FrameKind,
     FrameReader,
     HandshakeConfirm,
-    Hello,
+    HandshakeHello,
     Ping,
-    Refusal,
+    HandshakeRefusal,
     RequestFrame,
     ResponseFrame,
     ResponseStatus,
@@ -51,11 +51,11 @@ from wheelsched.cluster.transport.handshake import find_refusal, make_hello, pro
 from wheelsched.cluster.transport.inbound_rpc import REQUEST_BODY_BYTES_MAX
 from wheelsched.cluster.transport.peer import Peer, PendingRequest, message_bytes
 from wheelsched.cluster.transport.setup import follow_tls, make_transport, read_secret, read_tls
-from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW, Throttle
+from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW, SnapshotRateLimiter
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.invariants import InvariantBroken, invariant
-from wheelsched.core.settings import NodeAddress, Settings, TlsSettings, raft_id_of
+from wheelsched.core.settings import NodeAddress, Settings, PeerTlsSettings, raft_id_of
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -69,7 +69,7 @@ class Node:
     """A transport, and everything that came in, each in a queue of its own to wait for."""
 
     def __init__(
-        self, number: int, *, clock: Clock | None = None, options: TransportOptions = QUICK, tls: Tls | None = None, **identity: Any
+        self, number: int, *, clock: Clock | None = None, options: TransportOptions = QUICK, tls: PeerTlsContexts | None = None, **identity: Any
     ) -> None:
         self.number = number
         self.name = f"n{number}"
@@ -78,7 +78,7 @@ class Node:
         self.failures: asyncio.Queue[str] = asyncio.Queue()
         self.pieces: asyncio.Queue[tuple[int, int, int, int, bytes, bool]] = asyncio.Queue()
         self.lost: asyncio.Queue[tuple[int, int, int]] = asyncio.Queue()
-        self.hellos: list[Hello] = []
+        self.hellos: list[HandshakeHello] = []
         self.answer: Callable[[int, str, bytes], Awaitable[bytes]] = self._echo
         self.write_piece: Callable[[int, bytes, bool], Awaitable[bool]] = self._good
         self.refuse_hello: str | None = None
@@ -123,7 +123,7 @@ class Node:
         self.pieces.put_nowait((sender, group, snapshot_id, sequence, data, last))
         return await self.write_piece(sequence, data, last)
 
-    async def _admit(self, hello: Hello) -> str | None:
+    async def _admit(self, hello: HandshakeHello) -> str | None:
         self.hellos.append(hello)
         return self.refuse_hello
 
@@ -436,7 +436,7 @@ async def test_peers_that_left_are_let_go_and_new_ones_found() -> None:
         del one.peers[2]
         one.transport.set_peers(one.peers)
         assert await two.unreachable.get() == 1
-        with pytest.raises(NotConnected, match="no node with raft id 2"):
+        with pytest.raises(PeerNotConnected, match="no node with raft id 2"):
             await one.transport.request(2, "echo", b"", 1_000)
         assert "n2 (raft id 2) is not known to n1" in await two.failures.get()
         one.knows(two)
@@ -448,7 +448,7 @@ async def test_peers_that_left_are_let_go_and_new_ones_found() -> None:
 # ---- who may talk
 
 
-def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Hello:
+def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> HandshakeHello:
     return make_hello(replace(Node(number).transport.identity, **identity), expects=expects, nonce=b"n" * 16, bulk=False)
 
 
@@ -598,10 +598,10 @@ async def test_a_caller_that_asks_for_no_proof_must_give_one_all_the_same() -> N
         kind, welcome = await read_frame(reader, frames)
         assert kind == FrameKind.WELCOME
         # What the listener itself gave as proof does not serve the caller.
-        theirs = decode_body(FrameKind.WELCOME, welcome, Hello)
+        theirs = decode_body(FrameKind.WELCOME, welcome, HandshakeHello)
         writer.write(encode_frame(FrameKind.CONFIRM, encode_body(HandshakeConfirm(theirs.proof)), 1))
         kind, refusal = await read_frame(reader, frames)
-        assert (kind, decode_body(FrameKind.REFUSAL, refusal, Refusal).code) == (FrameKind.REFUSAL, "secret")
+        assert (kind, decode_body(FrameKind.REFUSAL, refusal, HandshakeRefusal).code) == (FrameKind.REFUSAL, "secret")
         assert not two.hellos
         writer.close()
 
@@ -618,8 +618,8 @@ def test_a_proof_holds_for_one_direction_of_one_connection() -> None:
     assert len(proofs) == 5
 
 
-def replace_nonce(hello: Hello) -> Hello:
-    return decode_body(FrameKind.HELLO, encode_body(hello).replace(b"n" * 16, b"o" * 16), Hello)
+def replace_nonce(hello: HandshakeHello) -> HandshakeHello:
+    return decode_body(FrameKind.HELLO, encode_body(hello).replace(b"n" * 16, b"o" * 16), HandshakeHello)
 
 
 async def test_a_listener_that_cannot_prove_the_secret_gets_no_proof_to_play_back() -> None:
@@ -654,8 +654,8 @@ async def test_a_node_that_was_removed_believes_who_has_proven_the_secret() -> N
         assert not two.hellos, "nothing is made durable for it"
 
 
-STOPS_A_MEMBER = Refusal("removed", "n1 was removed from the cluster")
-RENAMES_A_BLANK_NODE = Refusal("other-raft-id", "n1 has another raft id", 77)
+STOPS_A_MEMBER = HandshakeRefusal("removed", "n1 was removed from the cluster")
+RENAMES_A_BLANK_NODE = HandshakeRefusal("other-raft-id", "n1 has another raft id", 77)
 
 
 @pytest.mark.parametrize(("cluster_id", "offered"), [(CLUSTER_ID, 77), (b"", 0)])
@@ -674,7 +674,7 @@ def heeds_nobody(node: Node) -> bool:
 
 
 @pytest.mark.parametrize(("refusal", "cluster_id"), [(STOPS_A_MEMBER, CLUSTER_ID), (RENAMES_A_BLANK_NODE, b"")])
-async def test_a_caller_without_the_secret_cannot_change_what_a_node_does(refusal: Refusal, cluster_id: bytes) -> None:
+async def test_a_caller_without_the_secret_cannot_change_what_a_node_does(refusal: HandshakeRefusal, cluster_id: bytes) -> None:
     """It says the name of a member, and refuses the answer: one message to the peer port once stopped a node."""
     one = Node(1, secret=b"s" * 16, cluster_id=cluster_id)
     async with running(one, meet=False):
@@ -690,7 +690,7 @@ async def test_a_caller_without_the_secret_cannot_change_what_a_node_does(refusa
 
 
 @pytest.mark.parametrize(("refusal", "cluster_id"), [(STOPS_A_MEMBER, CLUSTER_ID), (RENAMES_A_BLANK_NODE, b"")])
-async def test_who_answers_at_the_address_of_a_node_that_is_down_cannot_change_what_others_do(refusal: Refusal, cluster_id: bytes) -> None:
+async def test_who_answers_at_the_address_of_a_node_that_is_down_cannot_change_what_others_do(refusal: HandshakeRefusal, cluster_id: bytes) -> None:
     one, two = Node(1, secret=b"s" * 16, cluster_id=cluster_id), Node(2)
 
     async def impostor(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -898,7 +898,7 @@ async def test_a_request_without_a_connection_was_not_sent_and_says_why_there_is
         two.knows(one)
         one.knows(two)
         await one.failures.get()
-        with pytest.raises(NotConnected, match=r"n2 is not connected \(the peer rejected the connection: n1 belongs to cluster other"):
+        with pytest.raises(PeerNotConnected, match=r"n2 is not connected \(the peer rejected the connection: n1 belongs to cluster other"):
             await one.transport.request(2, "echo", b"", 5_000)
 
 
@@ -936,7 +936,7 @@ async def test_a_request_that_was_still_queued_was_not_sent() -> None:
         asked = asyncio.create_task(one.transport.request(2, "create", b"", 60_000))
         await asyncio.sleep(0)  # it is queued; the turn's write is still to come
         wire.connection_lost(None)
-        with pytest.raises(NotConnected, match="n2 is not connected"):
+        with pytest.raises(PeerNotConnected, match="n2 is not connected"):
             await asked
 
 
@@ -1029,10 +1029,10 @@ async def test_too_many_and_too_large_requests_are_refused_and_nothing_is_done(m
     async with running(one, two):
         first = asyncio.create_task(one.transport.request(2, "create", b"a", 5_000))
         await arrived.wait()
-        with pytest.raises(Busy, match="n2: 1 requests from one node are already in progress"):
+        with pytest.raises(PeerBusy, match="n2: 1 requests from one node are already in progress"):
             await one.transport.request(2, "create", b"b", 5_000)
         monkeypatch.setattr(peer_module, "REQUESTS_MAX", 1)
-        with pytest.raises(Busy, match="too much data is queued for n2"):
+        with pytest.raises(PeerBusy, match="too much data is queued for n2"):
             await one.transport.request(2, "create", b"c", 5_000)
         with pytest.raises(PayloadTooLarge, match="split the request"):
             await one.transport.request(2, "create", bytes(REQUEST_BODY_BYTES_MAX), 5_000)
@@ -1397,7 +1397,7 @@ async def test_a_snapshot_for_a_node_that_is_gone_is_given_up() -> None:
 
 
 async def test_the_throttle_spreads_bytes_over_time(clock: VirtualClock) -> None:
-    throttle = Throttle(1_000, clock)
+    throttle = SnapshotRateLimiter(1_000, clock)
     await throttle.take(500)
     second = asyncio.create_task(throttle.take(100))
     third = asyncio.create_task(throttle.take(100))
@@ -1446,9 +1446,9 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def tls_of(folder: Path, file: str) -> Tls:
+def tls_of(folder: Path, file: str) -> PeerTlsContexts:
     paths = {"cert_file": folder / f"{file}.pem", "key_file": folder / f"{file}.key", "ca_file": folder / "ca.pem"}
-    return read_tls(TlsSettings(**{name: str(path) for name, path in paths.items()}))
+    return read_tls(PeerTlsSettings(**{name: str(path) for name, path in paths.items()}))
 
 
 @pytest.mark.blocking_allowed
@@ -1471,7 +1471,7 @@ async def test_certificates_and_authority_are_replaced_while_nodes_run(certifica
             paths = {name: tmp_path / f"{node.name}.{name}" for name in ("cert_file", "key_file", "ca_file")}
             for path, name in zip(paths.values(), (f"{node.name}.pem", f"{node.name}.key", "ca.pem"), strict=True):
                 shutil.copy(certificates / name, path)
-            follow_tls(node.transport, files, TlsSettings(**{name: str(path) for name, path in paths.items()}))
+            follow_tls(node.transport, files, PeerTlsSettings(**{name: str(path) for name, path in paths.items()}))
             fresh = authority.issue(f"fresh-{node.name}", f"DNS:{node.name}")
             for path, source in zip(paths.values(), (fresh.cert_file, fresh.key_file, authority.ca_file), strict=True):
                 shutil.copy(source, path)
@@ -1505,9 +1505,9 @@ async def test_who_has_no_certificate_for_its_name_is_not_let_in(certificates: P
 def test_files_that_cannot_be_used_are_named(certificates: Path, tmp_path: Path) -> None:
     paths = {name: str(certificates / file) for name, file in (("cert_file", "n1.pem"), ("key_file", "n1.key"), ("ca_file", "ca.pem"))}
     with pytest.raises(ValueError, match=r"cluster.tls.ca_file gone.pem cannot be used: No such file"):
-        read_tls(TlsSettings(**{**paths, "ca_file": "gone.pem"}))
+        read_tls(PeerTlsSettings(**{**paths, "ca_file": "gone.pem"}))
     with pytest.raises(ValueError, match=r"cluster.tls.cert_file .*n1.pem with cluster.tls.key_file .*n2.key cannot be used"):
-        read_tls(TlsSettings(**{**paths, "key_file": str(certificates / "n2.key")}))
+        read_tls(PeerTlsSettings(**{**paths, "key_file": str(certificates / "n2.key")}))
     with pytest.raises(ValueError, match=r"cluster\.secret_file gone cannot be read"):
         read_secret("gone")
     short = tmp_path / "secret"
@@ -1559,4 +1559,4 @@ def test_all_of_it_works_on_the_loop_of_production() -> None:
 
 
 def test_refusals_are_bodies_like_others() -> None:
-    assert decode_body(FrameKind.REFUSAL, encode_body(Refusal("code", "reason")), Refusal) == Refusal("code", "reason")
+    assert decode_body(FrameKind.REFUSAL, encode_body(HandshakeRefusal("code", "reason")), HandshakeRefusal) == HandshakeRefusal("code", "reason")

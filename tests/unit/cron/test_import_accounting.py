@@ -12,8 +12,8 @@ import pytest
 from tests.harness.commands import Call
 from tests.support.imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import Plan, PlannedSchedule, read_crontab, read_kubernetes, read_log
-from wheelsched.cron.importers.plan import PlanBuilder, Rejected
+from wheelsched.cron.importers import ImportPlan, PlannedSchedule, read_crontab, read_kubernetes, read_log
+from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
 
 # The collector
 
@@ -25,14 +25,14 @@ def a_schedule(payload: Any) -> PlannedSchedule:
 
 
 def test_an_entry_that_a_reader_forgets_is_a_problem() -> None:
-    collector = PlanBuilder("crontab", the_settings())
+    collector = ImportPlanBuilder("crontab", the_settings())
     with collector.entry("line 1"):
         collector.add(a_schedule(Decimal("1.10")))
     with collector.entry("line 2"):
         collector.skip("line 2", "not recurring")
     with collector.entry("line 3"):
         collector.identify("c")
-        raise Rejected("a typo", "correct it")
+        raise ImportEntryRejected("a typo", "correct it")
     with collector.entry("line 4"):
         collector.note("line 4", "a note does not account for an entry")
     plan = collector.plan()
@@ -42,7 +42,7 @@ def test_an_entry_that_a_reader_forgets_is_a_problem() -> None:
 
 
 def test_a_payload_that_is_not_json_is_a_problem_of_its_entry() -> None:
-    collector = PlanBuilder("crontab", the_settings())
+    collector = ImportPlanBuilder("crontab", the_settings())
     with collector.entry("line 1"):
         collector.add(a_schedule({1, 2}))
     assert "a value that JSON cannot represent" in refusal(collector.plan())
@@ -52,7 +52,7 @@ def test_a_payload_that_is_not_json_is_a_problem_of_its_entry() -> None:
 # Crontabs
 
 
-def crontab(text: str, **options: Any) -> Plan:
+def crontab(text: str, **options: Any) -> ImportPlan:
     return read_crontab(text, the_settings(), **options)
 
 
@@ -143,7 +143,7 @@ spec:
 """
 
 
-def cronjobs(text: str) -> Plan:
+def cronjobs(text: str) -> ImportPlan:
     return read_kubernetes(text, the_settings())
 
 

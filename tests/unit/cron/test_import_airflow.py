@@ -9,12 +9,12 @@ import pytest
 
 from tests.support.imports_reference import only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import Plan, read_airflow
+from wheelsched.cron.importers import ImportPlan, read_airflow
 
 TOKYO = 'pendulum.datetime(2026, 1, 1, tz="Asia/Tokyo")'
 
 
-def read(text: str, **settings: Any) -> Plan:
+def read(text: str, **settings: Any) -> ImportPlan:
     return read_airflow(text, the_settings(**settings))
 
 

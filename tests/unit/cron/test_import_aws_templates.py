@@ -12,14 +12,14 @@ from tests.support.aws_samples import CLOUDFORMATION_JSON, SAM, SERVERLESS
 from tests.support.imports_reference import only, refusal, the_settings
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import Plan, read_eventbridge
+from wheelsched.cron.importers import ImportPlan, read_eventbridge
 
 
-def read(text: str) -> Plan:
+def read(text: str) -> ImportPlan:
     return read_eventbridge(text, the_settings())
 
 
-def jobs(plan: Plan) -> list[tuple[str, bool, str, str]]:
+def jobs(plan: ImportPlan) -> list[tuple[str, bool, str, str]]:
     assert not plan.problems
     return [(one.name, one.paused, one.job_template["queue"], exact_json.write(one.job_template["payload"])) for one in plan.schedules]
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tests.support.imports_reference import only, ours, refusal, sunday_0, the_settings, theirs
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import Plan, PlannedSchedule, read_celery_beat
+from wheelsched.cron.importers import ImportPlan, PlannedSchedule, read_celery_beat
 
 MODULE = """\
 import os
@@ -347,7 +347,7 @@ def fields(low: int, high: int, words: tuple[str, ...] = ()) -> st.SearchStrateg
     return st.lists(items(low, high, words), min_size=1, max_size=3).map(",".join)
 
 
-def read_crontab_call(**names: Any) -> Plan:
+def read_crontab_call(**names: Any) -> ImportPlan:
     return read_celery_beat(json.dumps({"a": entry(schedule={"crontab": names})}), the_settings(zone="UTC"))
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.imports_reference import only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import Plan, read_celery_beat
+from wheelsched.cron.importers import ImportPlan, read_celery_beat
 
 REPORT = '{"report": {"task": "shop.report", "schedule": crontab(hour=7, minute=30)}}'
 TWO = 'beat_schedule = {"a": {"task": "t", "schedule": 10}, "b": {"task": "t", "schedule": 20}}\n'
@@ -28,11 +28,11 @@ def celery_init_app(app):
 """
 
 
-def read(text: str, **settings: Any) -> Plan:
+def read(text: str, **settings: Any) -> ImportPlan:
     return read_celery_beat(text, the_settings(**settings))
 
 
-def intervals(plan: Plan) -> dict[str, float | None]:
+def intervals(plan: ImportPlan) -> dict[str, float | None]:
     return {schedule.name: schedule.every_s for schedule in plan.schedules}
 
 

@@ -14,7 +14,7 @@ from tests.support.imports_reference import NOW_MS, ZONES, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron.importers import (
-    Comparison,
+    RunLogComparison,
     ImportSettings,
     LoggedRun,
     PlannedRuns,
@@ -132,7 +132,7 @@ def runs(*times_ms: int, name: str = "a", slack_ms: int = 0, user: str | None = 
     return PlannedRuns(name, frozenset((name,)), times_ms, slack_ms, user)
 
 
-def compared(planned: Sequence[PlannedRuns], *times_ms: int, tolerance_ms: int = 1_000, to_ms: int = 1_000_000) -> Comparison:
+def compared(planned: Sequence[PlannedRuns], *times_ms: int, tolerance_ms: int = 1_000, to_ms: int = 1_000_000) -> RunLogComparison:
     entries = [LoggedRun("a", at_ms) for at_ms in times_ms]
     return compare(planned, entries, from_ms=0, to_ms=to_ms, tolerance_ms=tolerance_ms)
 
@@ -228,7 +228,7 @@ def test_a_week_of_cron_against_its_syslog() -> None:
     log += [(f"{day}T{hour:02}:00:02Z", "cd /srv && ./sweep --all") for day in days for hour in (5, 11, 17, 23)]
     lines = [f"{time} h CRON[1]: (ada) CMD ({command})" for time, command in sorted(log)]
 
-    def difference(lines: list[str]) -> Comparison:
+    def difference(lines: list[str]) -> RunLogComparison:
         entries = read_log("\n".join(lines), zone=UTC_ZONE, until_ms=NOW_MS)
         bounds = {"from_ms": at("2026-11-02T00:00:00Z"), "to_ms": at("2026-11-09T00:00:00Z"), "tolerance_ms": 30_000}
         return compare(planned_runs(schedules, entries, ZONES, **bounds), entries, **bounds)

@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.harness.process import share
-from wheelsched.cron import LIST_MAX, Timing, ZoneData, between, count_every, jitter_of, last_every, next_every, nominal_reading, parse
+from wheelsched.cron import LIST_MAX, ScheduleTiming, TimeZoneDatabase, between, count_every, jitter_of, last_every, next_every, nominal_reading, parse
 
-ZONES = ZoneData.of_package()
+ZONES = TimeZoneDatabase.of_package()
 ZONE_NAMES = sorted(ZONES.names)
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 FAR_MS = 4_102_444_800_000  # 2100
@@ -75,18 +75,18 @@ def test_jitter_lies_below_its_bound_and_spreads_over_all_of_it() -> None:
 # -- the value ----------------------------------------------------------------------------------------------------------------
 
 
-def timings(data: st.DataObject, from_ms: int, to_ms: int) -> tuple[Timing, list[int]]:
+def timings(data: st.DataObject, from_ms: int, to_ms: int) -> tuple[ScheduleTiming, list[int]]:
     """A timing, and its runs in [from, to) the obvious way."""
     bounds = st.one_of(st.just(-1), st.integers(from_ms - DAY_MS, to_ms + DAY_MS))
     start_at_ms, end_at_ms = data.draw(bounds), data.draw(bounds)
     if data.draw(st.booleans()):
         expression = parse(data.draw(st.sampled_from(["0 */6 * * *", "30 2 * * *", "*/40 1-3 * * *", "0 0-23/3 * * *", "0 0 L * *"])))
         zone = ZONES.zone(data.draw(st.sampled_from(ZONE_NAMES)))
-        timing = Timing.of_cron(expression, zone, start_at_ms, end_at_ms)
+        timing = ScheduleTiming.of_cron(expression, zone, start_at_ms, end_at_ms)
         runs = list(between(expression, zone, from_ms, to_ms))
     else:
         every_ms, anchor_at_ms = data.draw(st.integers(HOUR_MS, DAY_MS)), data.draw(st.integers(from_ms - DAY_MS, to_ms + DAY_MS))
-        timing = Timing.of_interval(every_ms, anchor_at_ms, start_at_ms, end_at_ms)
+        timing = ScheduleTiming.of_interval(every_ms, anchor_at_ms, start_at_ms, end_at_ms)
         runs = [run for run in range(anchor_at_ms, to_ms, every_ms) if run >= from_ms]
     return timing, [run for run in runs if start_at_ms <= run and (end_at_ms == -1 or run < end_at_ms)]
 
@@ -110,37 +110,37 @@ def test_a_timing_answers_as_a_list_of_its_runs_would(data: st.DataObject, from_
 
 
 def test_the_start_is_a_run_and_the_end_is_none() -> None:
-    timing = Timing.of_cron(parse("0 * * * *"), NEW_YORK, utc_ms("2026-06-01T10:00"), utc_ms("2026-06-01T12:00"))
+    timing = ScheduleTiming.of_cron(parse("0 * * * *"), NEW_YORK, utc_ms("2026-06-01T10:00"), utc_ms("2026-06-01T12:00"))
     ten, eleven = utc_ms("2026-06-01T10:00"), utc_ms("2026-06-01T11:00")
     assert timing.upcoming(0, 5) == [ten, eleven] == timing.last_few(FAR_MS, 5)
     assert [timing.next_after(at_ms) for at_ms in (-1, ten - 1, ten, eleven)] == [ten, ten, eleven, -1]
     assert [timing.last_before(at_ms) for at_ms in (FAR_MS, eleven, ten)] == [eleven, ten, -1]
     assert timing.count(-1, FAR_MS) == 2 and timing.count(ten + 1, eleven + 1) == 1
     assert timing.last_few(FAR_MS, 5, eleven) == [eleven] and timing.last_few(FAR_MS, 1) == [eleven]
-    every = Timing.of_interval(HOUR_MS, ten, ten + 1, eleven + 1)
+    every = ScheduleTiming.of_interval(HOUR_MS, ten, ten + 1, eleven + 1)
     assert every.upcoming(0, 5) == [eleven] == every.last_few(FAR_MS, 5)
 
 
 def test_a_definition_without_a_time_has_no_run() -> None:
-    timing = Timing.none()
+    timing = ScheduleTiming.none()
     assert timing.next_after(0) == -1 == timing.last_before(FAR_MS)
     assert timing.count(0, FAR_MS) == 0 and timing.upcoming(0, 5) == [] == timing.last_few(FAR_MS, 5)
     assert timing.nominal(0) == ""
 
 
 def test_a_timing_whose_times_are_all_skipped_has_no_run() -> None:
-    timing = Timing.of_cron(parse("*/15 2 * 3 SUN#2"), NEW_YORK, utc_ms("2026-01-01"))
+    timing = ScheduleTiming.of_cron(parse("*/15 2 * 3 SUN#2"), NEW_YORK, utc_ms("2026-01-01"))
     assert timing.next_after(0) == -1 == timing.last_before(FAR_MS) and timing.count(0, FAR_MS) == 0
 
 
 def test_a_timing_is_a_value() -> None:
     expression = parse("0 9 * * *")
-    assert Timing.of_cron(expression, NEW_YORK) == Timing.of_cron(expression, NEW_YORK, -1, -1)
-    assert Timing.of_cron(expression, NEW_YORK) != Timing.of_cron(expression, NEW_YORK, 0)
+    assert ScheduleTiming.of_cron(expression, NEW_YORK) == ScheduleTiming.of_cron(expression, NEW_YORK, -1, -1)
+    assert ScheduleTiming.of_cron(expression, NEW_YORK) != ScheduleTiming.of_cron(expression, NEW_YORK, 0)
     with pytest.raises(FrozenInstanceError):
-        Timing.none().every_ms = 1  # type: ignore[misc]
+        ScheduleTiming.none().every_ms = 1  # type: ignore[misc]
     with pytest.raises(AssertionError):
-        Timing.of_interval(1, 0).last_few(FAR_MS, LIST_MAX + 1)
+        ScheduleTiming.of_interval(1, 0).last_few(FAR_MS, LIST_MAX + 1)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_a_timing_is_a_value() -> None:
     ],
 )
 def test_the_nominal_reading_is_told_only_where_the_clock_does_not_show_it(text: str, at: str, nominal: str) -> None:
-    timing, at_ms = Timing.of_cron(parse(text), NEW_YORK), utc_ms(at)
+    timing, at_ms = ScheduleTiming.of_cron(parse(text), NEW_YORK), utc_ms(at)
     assert timing.next_after(at_ms - 1) == at_ms
     assert timing.nominal(at_ms) == nominal
     quoted = nominal_reading(parse(text), NEW_YORK, at_ms)
@@ -166,7 +166,7 @@ def test_the_nominal_reading_is_told_only_where_the_clock_does_not_show_it(text:
 
 def test_a_lost_day_is_told_by_its_date() -> None:
     """Apia went from 29 to 31 December 2011."""
-    timing = Timing.of_cron(parse("30 12 30 12 *"), ZONES.zone("Pacific/Apia"))
+    timing = ScheduleTiming.of_cron(parse("30 12 30 12 *"), ZONES.zone("Pacific/Apia"))
     at_ms = timing.next_after(utc_ms("2011-12-01"))
     assert ZONES.zone("Pacific/Apia").local_text(at_ms) == "2011-12-31T00:00:00+14:00"
     assert timing.nominal(at_ms) == "2011-12-30T12:30"

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.builders import EngineGroup
 from wheelsched.model import cluster, keys
-from wheelsched.model.audit import Author
-from wheelsched.model.cluster import ClusterRow, GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.model.audit import AuditAuthor
+from wheelsched.model.cluster import ClusterIdentityRow, GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, EntryPayload, Reply, decode_entry, encode_entry
 
 CLUSTER_ID = b"c" * 16
@@ -24,18 +24,18 @@ def a_member(number: int, **fields: Any) -> MemberRow:
 @pytest.fixture
 def meta() -> EngineGroup:
     group = EngineGroup(group=keys.META_GROUP)
-    groups = [GroupRow(0, (1, 2, 3), preferred=1), GroupRow(keys.META_GROUP, (1, 2, 3))]
+    groups = [GroupPlacementRow(0, (1, 2, 3), preferred=1), GroupPlacementRow(keys.META_GROUP, (1, 2, 3))]
     [reply] = group.apply(ChangeMembers(0, [a_member(number) for number in (1, 2, 3)], groups, CLUSTER_ID, 3))
     assert not reply.refusal
     return group
 
 
-def change(meta: EngineGroup, *rows: MemberRow, groups: tuple[GroupRow, ...] = ()) -> Reply:
+def change(meta: EngineGroup, *rows: MemberRow, groups: tuple[GroupPlacementRow, ...] = ()) -> Reply:
     [reply] = meta.apply(ChangeMembers(cluster_of(meta).version, list(rows), list(groups)))
     return reply
 
 
-def cluster_of(meta: EngineGroup) -> ClusterRow:
+def cluster_of(meta: EngineGroup) -> ClusterIdentityRow:
     return cluster.decode_cluster(meta.reader.families[keys.META][cluster.CLUSTER_KEY])
 
 
@@ -47,7 +47,7 @@ def test_the_first_rows_are_written_once(meta: EngineGroup) -> None:
     """Each of the first leaders of a new cluster proposes them."""
     [reply] = meta.apply(ChangeMembers(0, [a_member(1, name="other")], [], CLUSTER_ID, 5))
     assert reply.replayed
-    assert cluster_of(meta) == ClusterRow(1, CLUSTER_ID, 3)
+    assert cluster_of(meta) == ClusterIdentityRow(1, CLUSTER_ID, 3)
     assert member_of(meta, 1) == a_member(1)
 
 
@@ -86,7 +86,7 @@ def test_a_new_member_is_bound_to_its_directory_once(meta: EngineGroup) -> None:
 def test_a_removed_member_stays_removed(meta: EngineGroup) -> None:
     assert change(meta, a_member(3, state=MemberState.REMOVED)).refusal == "invalid-request"
     assert not change(meta, a_member(3, state=MemberState.DRAINING)).refusal
-    groups = (GroupRow(0, (1, 2)), GroupRow(keys.META_GROUP, (1, 2)))
+    groups = (GroupPlacementRow(0, (1, 2)), GroupPlacementRow(keys.META_GROUP, (1, 2)))
     assert not change(meta, a_member(3, state=MemberState.REMOVED), groups=groups).refusal
     for state in (MemberState.JOINING, MemberState.ACTIVE, MemberState.DRAINING):
         assert "is REMOVED" in change(meta, a_member(3, state=state)).detail
@@ -94,17 +94,17 @@ def test_a_removed_member_stays_removed(meta: EngineGroup) -> None:
 
 @pytest.mark.parametrize(
     "row",
-    [GroupRow(0, (1, 2, 3)), GroupRow(0, (1, 2), learners=(3,)), GroupRow(0, (1, 2), change=GroupChange(enter=3))],
+    [GroupPlacementRow(0, (1, 2, 3)), GroupPlacementRow(0, (1, 2), learners=(3,)), GroupPlacementRow(0, (1, 2), change=GroupChange(enter=3))],
     ids=["voter", "learner", "on its way in"],
 )
-def test_nobody_is_removed_while_a_group_counts_on_it(meta: EngineGroup, row: GroupRow) -> None:
-    assert not change(meta, a_member(3, state=MemberState.DRAINING), groups=(GroupRow(keys.META_GROUP, (1, 2)), row)).refusal
+def test_nobody_is_removed_while_a_group_counts_on_it(meta: EngineGroup, row: GroupPlacementRow) -> None:
+    assert not change(meta, a_member(3, state=MemberState.DRAINING), groups=(GroupPlacementRow(keys.META_GROUP, (1, 2)), row)).refusal
     reply = change(meta, a_member(3, state=MemberState.REMOVED))
     assert "n3 cannot be removed while it is a member of group 0" in reply.detail
 
 
 def test_the_command_goes_through_the_log_unchanged() -> None:
-    command = ChangeMembers(7, [a_member(1)], [GroupRow(3, (1, 2), (3,), 1, GroupChange(4, 1))], CLUSTER_ID, 3, Author("me"))
+    command = ChangeMembers(7, [a_member(1)], [GroupPlacementRow(3, (1, 2), (3,), 1, GroupChange(4, 1))], CLUSTER_ID, 3, AuditAuthor("me"))
     entry = EntryPayload(1, 5, [command])
     assert decode_entry(encode_entry(entry)) == entry
 
@@ -123,4 +123,4 @@ def test_format_2_stores_locations_and_an_era_that_only_grows(meta: EngineGroup)
     member = a_member(4, zone="a", machine="m", standby=True)
     meta.apply(ChangeMembers(1, [member], era=2), ChangeMembers(2, [a_member(5)]), ChangeMembers(3, era=1))
     assert member_of(meta, 4) == member
-    assert cluster_of(meta) == ClusterRow(4, CLUSTER_ID, 3, era=2)
+    assert cluster_of(meta) == ClusterIdentityRow(4, CLUSTER_ID, 3, era=2)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.builders import GROUP, NOW_MS, a_create, an_id
 from tests.support.engine_model import merged, random_stories
-from wheelsched.cluster.replication.apply import Applier, GroupApplyState, PendingEntry
+from wheelsched.cluster.replication.apply import LogEntryApplier, GroupApplyState, UnappliedEntry
 from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.engine import job_cache
@@ -29,7 +29,7 @@ class Group:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.log = RaftLog(self.store, (GROUP,))
-        self.applier = Applier(self.store, self.log, on_effects=lambda _group, _effects: None)
+        self.applier = LogEntryApplier(self.store, self.log, on_effects=lambda _group, _effects: None)
         self.member = GroupApplyState(GROUP, self.log.group_state(GROUP))
 
     def apply(self, entry: EntryPayload) -> None:
@@ -37,7 +37,7 @@ class Group:
         puts: dict[str, dict[bytes, bytes | None]] = {}
         self.log.append(puts, GROUP, [make_entry(GROUP, index, 1, EntryKind.COMMANDS, encode_entry(entry))], HardState(1, 0, index))
         self.store.write(puts)
-        self.applier.apply(PendingEntry(self.member, index, 1, entry))
+        self.applier.apply(UnappliedEntry(self.member, index, 1, entry))
         self.check()
 
     def check(self) -> None:

@@ -11,7 +11,7 @@ from tests.support.builders import NOW_MS, EngineGroup, a_completion, a_create, 
 from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model import keys
-from wheelsched.model.audit import Author
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import Cancel, Claim, Discard, Fire, Purge, Redrive, RunNow, Update, WipeTenant
 from wheelsched.model.effects import WatermarkAdvanced
 from wheelsched.model.rows import JobState, decode_spec, idempotency_instant_ms, job_key_of, split_job
@@ -358,7 +358,7 @@ def test_run_of_a_job_that_is_due_or_runs_changes_nothing(group: EngineGroup) ->
 def test_a_redriven_job_keeps_its_key_and_counts_attempts_on(group: EngineGroup) -> None:
     dead = group.dead(max_attempts=2, payload=b"[7]")
     group.advance(MINUTE_MS)
-    again = must(group.do(Redrive(dead.job_id, "acme", 5_000, Author("ann"))))
+    again = must(group.do(Redrive(dead.job_id, "acme", 5_000, AuditAuthor("ann"))))
     assert (again.status, again.fire_at_ms, again.finished_at_ms) == (Status.SCHEDULED, group.now_ms + 5_000, 0)
     assert idempotency_instant_ms(again) == dead.fire_at_ms
     assert job_parts(group, again)[1] == b"[7]"

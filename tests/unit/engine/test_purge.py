@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tests.support.builders import NOW_MS, DictReader, EngineGroup, a_completion, a_create, must
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.limits import KEEP_KEYED_MS
-from wheelsched.engine import GroupMachine, Transaction
+from wheelsched.engine import GroupStateMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, EntryPayload, Expire, PauseQueue, Purge, PutQueue, Release, RunNow, Update
 from wheelsched.model.effects import QueueChanged
@@ -152,7 +152,7 @@ def test_settings_are_replaced_and_a_pause_outlives_them(meta: EngineGroup) -> N
 
 def test_an_entry_of_another_version_stops_the_node() -> None:
     with pytest.raises(InvariantBroken, match="entry_version_known"):
-        GroupMachine(1).apply(GroupState(), Transaction(1, DictReader()), EntryPayload(NEWEST_FORMAT + 1, NOW_MS, []))
+        GroupStateMachine(1).apply(GroupState(), Transaction(1, DictReader()), EntryPayload(NEWEST_FORMAT + 1, NOW_MS, []))
 
 
 def test_a_missing_job_row_stops_the_node() -> None:

@@ -39,7 +39,7 @@ from wheelsched.model.commands import (
 )
 from wheelsched.model.effects import JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.rows import JobState, encode_row
-from wheelsched.model.schedules import NextOccurrence, Overlap, RunCause, RunPhase, SkipReason, SkipRow, Successor
+from wheelsched.model.schedules import NextOccurrence, Overlap, RunCause, RunPhase, SkipReason, SkipRow, SuccessorOccurrence
 from wheelsched.model.states import Outcome, Status
 
 POLICIES = [Overlap.FORBID, Overlap.REPLACE, Overlap.BUFFER_ONE]
@@ -194,7 +194,7 @@ def outdated_commands(group: ScheduleGroup) -> dict[str, AnyCommand]:
     """As a leader would propose them that has not seen the last change."""
     definition, successor, waiting = group.definition(), group.successor(), group.waiting()
     following = NextOccurrence(at(30))
-    elsewhere = Successor(definition.version, at(7), following)
+    elsewhere = SuccessorOccurrence(definition.version, at(7), following)
     return {
         "occur of an old version": group.occur_command(version=definition.version - 1),
         "occur of another instant": group.occur_command(at_ms=at(7)),

@@ -28,7 +28,7 @@ from wheelsched.executor import sender as caller_module
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import Addresses, DnsResolver
 from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallReport, HttpResponse, NoResponse, end_of
+from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackOutcomeReport, HttpResponse, NoResponse, end_of
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.webhooks import verify
 
@@ -75,7 +75,7 @@ async def caller() -> AsyncIterator[CallbackSender]:
         yield caller
 
 
-async def called(caller: CallbackSender, job: ClaimedCallback) -> CallReport:
+async def called(caller: CallbackSender, job: ClaimedCallback) -> CallbackOutcomeReport:
     """How the attempt ends."""
     return end_of(job.lease_token, await caller.call(job), retry_on=job.target.retry_on, now_s=time.time(), jitter=0)
 

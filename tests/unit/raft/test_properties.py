@@ -47,7 +47,7 @@ from wheelsched.raft import (
     make_configuration,
     make_entry,
 )
-from wheelsched.raft.configuration import ChangeRefused, ConfChange, ConfChangeType, enter_joint, leave_joint, simple
+from wheelsched.raft.configuration import ConfChangeRefused, ConfChange, ConfChangeType, enter_joint, leave_joint, simple
 from wheelsched.raft.log import Log
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 
@@ -201,14 +201,14 @@ def test_joint_and_back_is_what_simple_steps_give(conf: Configuration, batch: li
     start = make_configuration(conf.voters, learners=conf.learners)
     try:
         joint = enter_joint(start, batch, auto_leave=False)
-    except ChangeRefused as refused:
+    except ConfChangeRefused as refused:
         assert refused.code == "no_voters"
         return
     stepwise = start
     for change in batch:
         try:
             stepwise = simple(stepwise, [change])
-        except ChangeRefused:
+        except ConfChangeRefused:
             return  # without voters for a moment, which only the joint way can pass over
     assert leave_joint(joint) == stepwise
     check_configuration(joint)
@@ -228,7 +228,7 @@ def check_configuration(conf: Configuration) -> None:
 def test_a_refused_change_leaves_no_trace(conf: Configuration, batch: list[Change]) -> None:
     before = conf.encode()
     for step in ConfChangeType:
-        with suppress(ChangeRefused):
+        with suppress(ConfChangeRefused):
             check_configuration(conf.apply(ConfChange(step, tuple(batch))))
         assert conf.encode() == before
 

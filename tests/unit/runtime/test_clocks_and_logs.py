@@ -15,7 +15,7 @@ import structlog
 
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.runtime.loop_lag import LoopLag
+from wheelsched.runtime.loop_lag import LoopLagMonitor
 
 
 async def settle() -> None:
@@ -107,7 +107,7 @@ async def test_cancelled_sleeper_of_a_virtual_clock_is_forgotten(clock: VirtualC
 
 @pytest.mark.blocking_allowed
 async def test_loop_lag_sees_a_blocked_loop_at_once_and_later_forgets_it() -> None:
-    lag = LoopLag()
+    lag = LoopLagMonitor()
     assert lag.lag_ms == 0
     task = asyncio.create_task(lag.run(), name="lag")
     try:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.certificates import Authority
-from wheelsched.core.settings import NodeAddress, Settings, SettingsError, TlsSettings, raft_id_of, raft_ids, shared_settings, split_address
+from wheelsched.core.settings import NodeAddress, Settings, SettingsError, PeerTlsSettings, raft_id_of, raft_ids, shared_settings, split_address
 from wheelsched.core.tokens import new_token
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, is_loopback, load_settings, reference_yaml
 
@@ -282,7 +282,7 @@ def test_faults_in_lists_of_texts_are_told(write, text: str, told: str) -> None:
 
 def test_nested_section_is_read(write) -> None:
     text = "cluster:\n  tls:\n    cert_file: a.pem\n    key_file: b.pem\n    ca_file: c.pem\n"
-    assert load_settings(write(text), environment={}).cluster.tls == TlsSettings(cert_file="a.pem", key_file="b.pem", ca_file="c.pem")
+    assert load_settings(write(text), environment={}).cluster.tls == PeerTlsSettings(cert_file="a.pem", key_file="b.pem", ca_file="c.pem")
     assert faults_of(write("cluster:\n  tls:\n    cert: a.pem\n"))[0].startswith(
         "3: cluster.tls.cert is not a setting; did you mean cluster.tls.cert_file?"
     )

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from wheelsched.cluster.transport import ClockOffsets
-from wheelsched.node.clock_skew_check import ClockGuard
+from wheelsched.node.clock_skew_check import ClockSkewMonitor
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, VirtualClock
 from wheelsched.testing.clock import SteppedClock
 
@@ -42,7 +42,7 @@ def test_small_corrections_and_steps_back_are_followed() -> None:
 
 def test_a_leap_counts_once_most_clocks_confirm_it() -> None:
     machine = SteppedClock(START_MS)
-    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
+    guard = ClockSkewMonitor(JumpGuardedClock(machine), ClockOffsets(3))
     machine.step_wall(ms=HOUR_MS)
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
@@ -59,7 +59,7 @@ def test_a_leap_counts_once_most_clocks_confirm_it() -> None:
 
 def test_a_clock_that_most_others_contradict_is_off() -> None:
     machine = SteppedClock(START_MS)
-    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
+    guard = ClockSkewMonitor(JumpGuardedClock(machine), ClockOffsets(3))
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
     guard.check()
@@ -91,7 +91,7 @@ def test_a_virtual_clock_can_be_guarded_too() -> None:
 
 async def test_a_node_that_starts_with_its_clock_ahead_takes_the_time_of_the_others() -> None:
     machine = SteppedClock(START_MS + HOUR_MS)
-    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
+    guard = ClockSkewMonitor(JumpGuardedClock(machine), ClockOffsets(3))
     for peer in (2, 3):
         _told(guard.offsets, machine, peer, ahead_ms=0)
     await guard.settle()
@@ -103,7 +103,7 @@ async def test_a_node_that_starts_with_its_clock_ahead_takes_the_time_of_the_oth
 
 async def test_a_node_that_starts_alone_does_not_wait_for_ever() -> None:
     machine = SteppedClock(START_MS)
-    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
+    guard = ClockSkewMonitor(JumpGuardedClock(machine), ClockOffsets(3))
     waiting = asyncio.ensure_future(guard.settle())
     while not waiting.done():
         await asyncio.sleep(0)
@@ -113,7 +113,7 @@ async def test_a_node_that_starts_alone_does_not_wait_for_ever() -> None:
 
 async def test_with_one_other_the_earlier_clock_counts() -> None:
     machine = SteppedClock(START_MS + HOUR_MS)
-    guard = ClockGuard(JumpGuardedClock(machine), ClockOffsets(3))
+    guard = ClockSkewMonitor(JumpGuardedClock(machine), ClockOffsets(3))
     _told(guard.offsets, machine, 2, ahead_ms=0)
     waiting = asyncio.ensure_future(guard.settle())
     while not waiting.done():

@@ -10,11 +10,11 @@ import pytest
 
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.placement import plan_changes
-from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
+from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import first_rows
 from wheelsched.cluster.membership.risks import outgrown_groups
 from wheelsched.cluster.membership.rpcs import NodeReport
-from wheelsched.cluster.transport.frames import Hello
+from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.cluster.transport.handshake import certificate_refusal
 from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import Settings, SettingsError, shared_settings
@@ -97,7 +97,7 @@ def test_rebalancing_keeps_voters_apart_before_the_machines_are_recorded(machine
     members, groups = first_rows(founding, {node.raft_id: b"i" for node in founding.nodes})
     machine_of = {row.raft_id: split_process_name(row.name)[0] for row in members}
     reports = {node: NodeReport(node, "", 0, (), machine=machine) for node, machine in machine_of.items()}
-    state = PlanInput({row.raft_id: row for row in members}, {row.group: row for row in groups}, 3, reports)
+    state = MembershipPlanInput({row.raft_id: row for row in members}, {row.group: row for row in groups}, 3, reports)
     planned = plan_changes(state, slots=CHANGES_MAX)
     assert planned
     for row in planned:
@@ -114,7 +114,7 @@ def test_the_cluster_warns_when_it_has_more_nodes_than_groups() -> None:
 
 @pytest.mark.parametrize(("processes", "subject", "is_accepted"), [("2", "n1", True), ("2", "n2", False), ("1", "n1", False)])
 def test_a_process_may_present_the_certificate_of_its_own_machine(processes: str, subject: str, is_accepted: bool) -> None:
-    hello = Hello("wheelsched", 1, 1, "c", b"", "n1-p2", 1, 2, b"i", "1", b"n", 8, 1024, b"h", (("cluster.processes", processes),))
+    hello = HandshakeHello("wheelsched", 1, 1, "c", b"", "n1-p2", 1, 2, b"i", "1", b"n", 8, 1024, b"h", (("cluster.processes", processes),))
     assert (certificate_refusal(hello, {"subjectAltName": [("DNS", subject)]}) is None) == is_accepted
 
 

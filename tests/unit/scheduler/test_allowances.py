@@ -24,10 +24,10 @@ from wheelsched.scheduler.remote.limit_coordinator import (
     TURN_MS,
     AllowanceResponse,
     LimitCoordinator,
-    QueueReport,
-    UsageReport,
-    _Ledger,
-    _NodeShare,
+    QueueLimitUsage,
+    LimitUsageReport,
+    _QueueLimitLedger,
+    _NodeLimitShare,
 )
 
 GROUPS = 4
@@ -59,7 +59,7 @@ class Node:
     token: int = 0
     count: int = 0
     allowance: int = 0
-    asked: UsageReport | None = None
+    asked: LimitUsageReport | None = None
     is_up: bool = True
 
 
@@ -75,8 +75,8 @@ class World:
         self.nodes = {number: Node(number, number) for number in NODES}
         self.lives = 10
         self.coordinators = 0
-        self.reports: list[tuple[int, UsageReport]] = []
-        self.answers: list[tuple[int, UsageReport, AllowanceResponse]] = []
+        self.reports: list[tuple[int, LimitUsageReport]] = []
+        self.answers: list[tuple[int, LimitUsageReport, AllowanceResponse]] = []
         self.asks: dict[int, bool] = dict.fromkeys(NODES, False)
         self.new_home()
         for group in range(GROUPS):
@@ -151,8 +151,8 @@ class World:
         running, reserved = self.used(node)
         led = sorted(node.view.items()) if node.reported_epoch != node.epoch else None
         node.count += 1
-        entry = QueueReport("t", "q", node.allowance, running, reserved, self.ready(node))
-        node.asked = UsageReport(node.token, node.run_id, node.count, node.epoch, led, [entry])
+        entry = QueueLimitUsage("t", "q", node.allowance, running, reserved, self.ready(node))
+        node.asked = LimitUsageReport(node.token, node.run_id, node.count, node.epoch, led, [entry])
         self.reports.append((node.number, node.asked))
 
     def deliver(self, place: int) -> None:
@@ -284,13 +284,13 @@ def test_never_do_more_run_than_the_cap_and_all_run_in_the_end(seed: int, cap: i
 
 
 def forgets_what_was_lost(
-    ledger: _Ledger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _NodeShare | None
-) -> _NodeShare | None:
+    ledger: _QueueLimitLedger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, before: _NodeLimitShare | None
+) -> _NodeLimitShare | None:
     ledger.allotments.pop(node, None)
     return begin(ledger, node, run_id, epoch, led, entry, None)
 
 
-begin = _Ledger._begin
+begin = _QueueLimitLedger._begin
 
 
 def goes_on(node: Node) -> None:
@@ -301,9 +301,9 @@ def goes_on(node: Node) -> None:
     ("owner", "name", "broken"),
     [
         pytest.param(World, "change_epoch", staticmethod(goes_on), id="a node goes on under its allowance when it won or lost a group"),
-        pytest.param(_Ledger, "is_blind", False, id="a new coordinator gives out room before every group was told of"),
-        pytest.param(_Ledger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"),
-        pytest.param(_NodeShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"),
+        pytest.param(_QueueLimitLedger, "is_blind", False, id="a new coordinator gives out room before every group was told of"),
+        pytest.param(_QueueLimitLedger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"),
+        pytest.param(_NodeLimitShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"),
     ],
 )
 def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, broken: object) -> None:
@@ -325,16 +325,16 @@ def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: typ
 def report(
     coordinator: LimitCoordinator,
     number: int,
-    *entries: QueueReport,
+    *entries: QueueLimitUsage,
     led: list[tuple[int, int]] | None = None,
     epoch: int = 1,
     run_id: int = 1,
-) -> UsageReport:
-    return UsageReport(coordinator.token, run_id, number, epoch, led, list(entries))
+) -> LimitUsageReport:
+    return LimitUsageReport(coordinator.token, run_id, number, epoch, led, list(entries))
 
 
-def entry(allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int = 0, tokens: int = 0, returned: int = 0) -> QueueReport:
-    return QueueReport("t", "q", allowance, running, reserved, ready, tokens, returned)
+def entry(allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int = 0, tokens: int = 0, returned: int = 0) -> QueueLimitUsage:
+    return QueueLimitUsage("t", "q", allowance, running, reserved, ready, tokens, returned)
 
 
 def a_coordinator(cap: int = 6, rate: float = -1.0, groups: int = 3) -> LimitCoordinator:
@@ -368,7 +368,7 @@ def test_what_nodes_hold_outlives_a_home() -> None:
 
 def test_a_home_believes_nobody_who_told_another_one() -> None:
     coordinator = a_coordinator()
-    stale = UsageReport(6, 1, 1, 1, [(0, 1)], [entry(5)])
+    stale = LimitUsageReport(6, 1, 1, 1, [(0, 1)], [entry(5)])
     answer = coordinator.on_report(1, stale, 0)
     assert (answer.token, answer.result, answer.given) == (7, REPORT_ALL, [])
     assert coordinator.on_report(1, report(coordinator, 2, entry()), 0).result == REPORT_ALL, "it told of no groups yet"
@@ -560,9 +560,9 @@ def test_a_rate_is_used_to_the_full_and_by_all(rate: float) -> None:
 
 def test_a_node_is_not_asked_to_report_for_a_free_slot_that_is_kept_for_another() -> None:
     """It would get nothing and be asked again at once, without end."""
-    ledger = _Ledger(3, -1.0, 0, is_capped=True)
+    ledger = _QueueLimitLedger(3, -1.0, 0, is_capped=True)
     # Of two slots, one is free. The other is held by node 3, which has no use for it.
     for node, allowance, ready in ((1, 0, 5), (2, 0, 5), (3, 1, 0)):
-        ledger.record(node, node, 1, {node - 1: 1}, QueueReport("t", "q", allowance, 0, 0, ready, 0, 0, None), 0)
+        ledger.record(node, node, 1, {node - 1: 1}, QueueLimitUsage("t", "q", allowance, 0, 0, ready, 0, 0, None), 0)
     assert ledger.give(ledger.allotments[2], 2, 0) == (0, True)
     assert ledger.to_ask(2, 0) == [1, 3]

@@ -10,7 +10,7 @@ from tests.formats.fixtures import RECORDED, unpack
 from tests.formats.golden import DATA, Replica, read_golden
 from tests.harness.checks import all_rows, check_rows, check_schedules
 from tests.harness.node import make_settings
-from wheelsched.cluster.replication.snapshots import RowsChunk
+from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.core.ids import group_of, schedule_partition
 from wheelsched.model import events, keys
 from wheelsched.model.blobs import naming_key
@@ -18,7 +18,7 @@ from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.promotion import promotion_key
 from wheelsched.services.backup import BackupUnusable
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
-from wheelsched.services.backup.split import GroupSplitter, groups_from
+from wheelsched.services.backup.split import BackupGroupSplitter, groups_from
 from wheelsched.services.events.cloudevents import events_in
 from wheelsched.store.memory import MemoryStore
 
@@ -28,10 +28,10 @@ def split(rows, old_count, new_count, wanted=None):
     store = MemoryStore()
     for group in range(old_count):
         groups = [new for new in groups_from(group, old_count, new_count) if wanted is None or new in wanted]
-        splitter = GroupSplitter(group, old_count, new_count, groups)
+        splitter = BackupGroupSplitter(group, old_count, new_count, groups)
         for family, of_family in rows.items():
             own = [(key, value) for key, value in of_family.items() if key.startswith(keys.group_prefix(group))]
-            store.write({family: dict(splitter.split(RowsChunk(family, own, 0)))})
+            store.write({family: dict(splitter.split(SnapshotRowsChunk(family, own, 0)))})
         store.write({keys.COUNTS: splitter.counts_rows()})
     return store
 
@@ -76,10 +76,10 @@ def test_schedules_stay_with_their_runs(tmp_path):
 
 def test_every_kind_of_row_has_a_place(replayed):
     placed = Counter()
-    splitter = GroupSplitter(DATA, 1, 4, range(4))
+    splitter = BackupGroupSplitter(DATA, 1, 4, range(4))
     for family, key, value in replayed[1]:
         if key.startswith(keys.group_prefix(DATA)) and family in (keys.SCHEDULES, keys.META):
-            placed[family, key[2:3]] += len(list(splitter.split(RowsChunk(family, [(key, value)], 0))))
+            placed[family, key[2:3]] += len(list(splitter.split(SnapshotRowsChunk(family, [(key, value)], 0))))
     assert len(placed) >= 10 and all(placed.values())
 
 
@@ -128,7 +128,7 @@ def test_rows_about_a_whole_group_are_copied_or_divided():
 
 def test_a_sink_starts_in_each_new_group_where_it_started_in_the_old_one():
     key, sink = events.key_of(keys.META_GROUP, events.SINKS, "a", "s"), events.SinkRow(b"{}", events.EventFilter(), 9, [(1, 2), (3, 4)])
-    ((new_key, value),) = GroupSplitter(keys.META_GROUP, 2, 4, [keys.META_GROUP]).split(
-        RowsChunk(keys.META, [(key, events.encode(sink))], 0)
+    ((new_key, value),) = BackupGroupSplitter(keys.META_GROUP, 2, 4, [keys.META_GROUP]).split(
+        SnapshotRowsChunk(keys.META, [(key, events.encode(sink))], 0)
     )
     assert (new_key, events.decode_sink(value).starts) == (key, [(1, 2), (1, 2), (3, 4), (3, 4)])

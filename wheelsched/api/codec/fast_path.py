@@ -14,7 +14,7 @@ from typing import Any, Final
 from wheelsched._native import compiled
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
-from wheelsched.api.codec.job_spec import ParsedSpec, PendingCreate
+from wheelsched.api.codec.job_spec import ParsedJobSpec, PendingCreate
 from wheelsched.core import ids
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import strict_json
@@ -42,7 +42,7 @@ def choose_canonical(plain: Callable[[bytes], bytes]) -> Callable[[bytes], bytes
     return plain if BATCHES is None else BATCHES.canonical
 
 
-def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> Any:
+def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedJobSpec]) -> Any:
     """Parse the body of a request that creates one job, in compiled code. Return None if the caller must decode it in Python instead.
 
     Otherwise return a tuple of the job's fields, such as its queue, priority and payload. `scan_jobs` documents the tuple's layout. `specs`
@@ -54,7 +54,7 @@ def scan_job(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dic
     return BATCHES.scan_job(body, payload_bytes_max, run_at_ms_max, specs)
 
 
-def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedSpec]) -> tuple[list[Any], int] | None:
+def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: dict[bytes, ParsedJobSpec]) -> tuple[list[Any], int] | None:
     """Parse the body of a batch create in compiled code. Return None if the caller must decode the body in Python instead.
 
     Otherwise return the items, and the batch's `spread_s` in milliseconds. Each item is a tuple whose length tells its kind:

@@ -58,13 +58,13 @@ def _attempt(number: int, worker: str, started_ms: int, ended_ms: int, lease_ms:
     )
 
 
-class _CallbackStatus(msgspec.Struct):
+class _CallbackHttpStatus(msgspec.Struct):
     """The HTTP status that the executor stores in a callback's result or error."""
 
     http_status: int | UnsetType = UNSET
 
 
-_decode_callback_status: Final = msgspec.json.Decoder(_CallbackStatus).decode
+_decode_callback_status: Final = msgspec.json.Decoder(_CallbackHttpStatus).decode
 
 
 def _http_status(stored: bytes) -> int | UnsetType:
@@ -77,10 +77,10 @@ def _instant(ms: int) -> str | None:
 
 def events(record: JobRecord, rows: Sequence[tuple[int, AttemptRow]]) -> Events:
     """Return the response for `/events`: every status transition, including those that are not stored and must be inferred."""
-    return Events(events=_TransitionBuilder(record, rows).build())
+    return Events(events=_StatusHistoryBuilder(record, rows).build())
 
 
-class _TransitionBuilder:
+class _StatusHistoryBuilder:
     """Reconstructs a job's status transitions, in order, from its history rows and its current state.
 
     Four transitions have no row and must be inferred: creation, becoming due, being claimed and succeeding. For example, a row that starts

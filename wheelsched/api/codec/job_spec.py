@@ -38,7 +38,7 @@ ReadContent = Callable[[flow_schemas.FlowTask, str, list[Fault]], tuple[int, byt
 _TASK_ONLY_FIELDS: Final = ("target", "retry", "timeout_s", "start_deadline_s")
 
 
-class ParsedSpec(NamedTuple):
+class ParsedJobSpec(NamedTuple):
     """A job's options (its `JobSpec`), together with their encodings for storage and for the response to a create.
 
     Most jobs of a queue have the same options, so instances are cached and shared.
@@ -66,7 +66,7 @@ def check_queues(request: Request, queue: str, spec: bytes) -> None:
             request.check_queue(name)
 
 
-def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
+def content_of(node: Node, tenant: str, model: JobTemplate, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedJobSpec]:
     """Validate everything about a job except when it runs, and return its priority, its payload and its parsed options.
 
     Some validation errors are raised. Others are appended to `faults`, which the caller must check.
@@ -92,7 +92,7 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
     return _parse_graph(tasks, read_content)
 
 
-def _content(node: Node, model: JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedSpec]:
+def _content(node: Node, model: JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedJobSpec]:
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
@@ -159,16 +159,16 @@ def too_large(field: str, size: int, most: int) -> PayloadTooLarge:
     return PayloadTooLarge(detail, errors=({"pointer": "/" + field.replace(".", "/"), "detail": detail},))
 
 
-def parsed_spec(spec: JobSpec) -> ParsedSpec:
-    """Build a `ParsedSpec` by encoding `spec` for storage and for responses."""
-    return ParsedSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_fragments(spec))
+def parsed_spec(spec: JobSpec) -> ParsedJobSpec:
+    """Build a `ParsedJobSpec` by encoding `spec` for storage and for responses."""
+    return ParsedJobSpec(spec.window_ms, encode_spec(spec), spec, *responses.spec_fragments(spec))
 
 
 _DEFAULTS: Final = JobSpec()
 PLAIN: Final = parsed_spec(_DEFAULTS)
 
 
-def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedSpec:
+def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedJobSpec:
     if (
         model.retry is UNSET
         and model.timeout_s is UNSET
@@ -187,7 +187,7 @@ def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Faul
     return spec if model.retry is UNSET else spec._replace(names_retry=True)
 
 
-def with_default_retry(spec: ParsedSpec, default: RetryDefault | None) -> ParsedSpec:
+def with_default_retry(spec: ParsedJobSpec, default: RetryDefault | None) -> ParsedJobSpec:
     """Return `spec` with the queue's default retry policy, `default`, filled in.
 
     Return `spec` unchanged if the job has its own policy, or if it is a flow, because only a flow's tasks are retried.
@@ -272,4 +272,4 @@ class PendingCreate(msgspec.Struct, gc=False):
     """A validated create command that has yet to be proposed, with the spec that is needed to render its response."""
 
     command: Create
-    spec: ParsedSpec
+    spec: ParsedJobSpec

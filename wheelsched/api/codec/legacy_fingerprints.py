@@ -24,7 +24,7 @@ from wheelsched.model.idempotency import is_short_lived
 _refusal_of: Final = attrgetter("refusal")
 
 
-class _Batch(msgspec.Struct):
+class _BatchJobsField(msgspec.Struct):
     jobs: list[msgspec.Raw] = []
 
 
@@ -64,7 +64,7 @@ async def replay_creates(
         return list(replies)
     wanted = {creates[index].fingerprint for index in rejected}
     try:
-        items = [bytes(item) for item in msgspec.json.decode(body, type=_Batch).jobs] or [body]
+        items = [bytes(item) for item in msgspec.json.decode(body, type=_BatchJobsField).jobs] or [body]
         old = {new: format_0_fingerprint(item) for item in items if (new := fingerprint(item)) in wanted}
         again = [replace(creates[index], fingerprint=old[creates[index].fingerprint]) for index in rejected]
     except (ValueError, KeyError, RecursionError):  # a body that the format 0 release could not have read either

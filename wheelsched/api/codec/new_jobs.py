@@ -15,7 +15,7 @@ from msgspec.structs import astuple, replace
 from wheelsched.api.codec import blob_refs, credential_detection, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
-from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
+from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedJobSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import PayloadTooLarge, WheelschedError
@@ -33,7 +33,7 @@ from wheelsched.node import Node
 ITEMS_AT_ONCE: Final = 100
 _BATCH_OPAQUE: Final = frozenset({"jobs"})
 # Caches recent specs by the JSON of the fields that they came from, so that each is decoded and encoded only once.
-_specs: dict[bytes, ParsedSpec] = {b"": PLAIN}
+_specs: dict[bytes, ParsedJobSpec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
 
 
@@ -92,7 +92,7 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
     return items
 
 
-def _cache_spec(cache_key: bytes, spec: ParsedSpec) -> None:
+def _cache_spec(cache_key: bytes, spec: ParsedJobSpec) -> None:
     if has_body(spec.spec.target):
         return  # the scanner would not reject a payload that comes with a target body
     if len(_specs) >= _SPECS_MAX:
@@ -103,7 +103,7 @@ def _cache_spec(cache_key: bytes, spec: ParsedSpec) -> None:
 
 def _add_trace(items: list[Any], traceparent: str) -> None:
     """Set the request's `traceparent` on every scanned item, in place."""
-    traced: dict[tuple[bytes, bool], ParsedSpec] = {}
+    traced: dict[tuple[bytes, bool], ParsedJobSpec] = {}
     for index, item in enumerate(items):
         if len(item) != 2:
             spec = item[5]
@@ -171,7 +171,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
 
 
 def _from_fields(
-    node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedSpec], body: bytes, key: str, spread_ms: int, order: int
+    node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedJobSpec], body: bytes, key: str, spread_ms: int, order: int
 ) -> PendingCreate:
     """Build the create command from a job's parsed fields, and assign the job's id."""
     queue, priority, run_at_ms, delay_ms, payload, spec = item

@@ -24,7 +24,7 @@ from wheelsched.core.schemas.queues import DefaultRetryInfo, LatenessInfo, Pause
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import Pause
-from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, Graph, TaskState, decode_graph
+from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, FlowTaskGraph, TaskState, decode_graph
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
 from wheelsched.model.schedules import REASONS, Definition, MissedRunPolicy, Overlap, RunCause, RunPhase, SkipRow
 from wheelsched.model.states import Outcome, Status
@@ -101,7 +101,7 @@ def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]
     }
 
 
-def _in_graph(graph: Graph, task: FlowTask) -> dict[str, Any]:
+def _in_graph(graph: FlowTaskGraph, task: FlowTask) -> dict[str, Any]:
     """Return the response fields for a task's dependencies and queue."""
     after = [graph.tasks[index].name for index in task.after]
     return {"after": after, "when": "failed" if task.when_failed else "ended" if task.when_ended else "succeeded", "queue": task.queue}

@@ -34,7 +34,7 @@ _TYPES: Final = {".html": b"text/html; charset=utf-8", ".css": b"text/css; chars
 
 
 @dataclass(frozen=True, slots=True)
-class Asset:
+class ConsoleAsset:
     """One static file of the console, held in memory."""
 
     body: bytes
@@ -43,11 +43,11 @@ class Asset:
 
 
 @cache
-def files() -> dict[str, Asset]:
+def files() -> dict[str, ConsoleAsset]:
     """Return the console's files, keyed by their path below `/ui`."""
     table = {}
     for path in ASSETS.rglob("*"):
         if path.suffix in _TYPES:
             body = path.read_bytes()
-            table[f"/{path.relative_to(ASSETS).as_posix()}"] = Asset(body, _TYPES[path.suffix], f'"{sha256(body).hexdigest()[:20]}"')
+            table[f"/{path.relative_to(ASSETS).as_posix()}"] = ConsoleAsset(body, _TYPES[path.suffix], f'"{sha256(body).hexdigest()[:20]}"')
     return table | {"/": table["/index.html"]}

@@ -21,7 +21,7 @@ _QUOTAS: Final = ("creates_per_s", "max_pending", "max_stored_bytes", "max_due_p
 log = structlog.get_logger(__name__)
 
 
-class RouteCounter:
+class RouteMetrics:
     """The number of responses by status, and the latency histogram, of one route."""
 
     __slots__ = ("seconds", "statuses")
@@ -58,14 +58,14 @@ class RequestMetrics:
     def __init__(self, routes: Sequence[tuple[str, str]]) -> None:
         """Create counters for `routes`, each given as its method and path."""
         self._routes = routes
-        self._counters = [RouteCounter() for _ in routes]
+        self._counters = [RouteMetrics() for _ in routes]
         # Requests that matched no route: an unknown path, an unsupported method or malformed HTTP.
-        self.unrouted = RouteCounter()
+        self.unrouted = RouteMetrics()
         self.connections = 0
         self.refused_connections = 0
         self.given_back = 0
 
-    def of(self, route_index: int) -> RouteCounter:
+    def of(self, route_index: int) -> RouteMetrics:
         return self._counters[route_index] if route_index >= 0 else self.unrouted
 
     def statistics(self) -> ConnectionStatistics:

@@ -8,13 +8,13 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api.context.shared_state import SharedState
+from wheelsched.api.context.shared_state import SharedApiState
 from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.tenants import DEFAULT, covers
-from wheelsched.services.blobs.service import Download
+from wheelsched.services.blobs.service import BlobDownload
 from wheelsched.services.tenants.auth import ANYBODY, Principal
 
 JSON: Final = b"application/json"
@@ -33,7 +33,7 @@ class Request(msgspec.Struct, gc=False):
         tenant: The tenant whose resources the request concerns. On the few routes that can span tenants, empty means all of them.
     """
 
-    shared: SharedState
+    shared: SharedApiState
     method: str
     path: str
     headers: Mapping[str, str]
@@ -45,7 +45,7 @@ class Request(msgspec.Struct, gc=False):
     caller: Principal = ANYBODY
     traceparent: str = ""
     dedup_id: int = 0  # identifies a change, so that the state machine can recognise a repeat
-    author: Author = NOBODY  # set for a change that is recorded in the audit log
+    author: AuditAuthor = NOBODY  # set for a change that is recorded in the audit log
     pieces: AsyncIterator[bytes] | None = None  # replaces `body` on routes that stream a non-JSON body
 
     @property
@@ -77,7 +77,7 @@ class Response(msgspec.Struct, gc=False):
     headers: tuple[bytes, ...] = ()
     claimed_jobs: list[ClaimedJob] | None = None
     payload_ref: str = ""  # a blob to send instead of `body`; the node that the client called opens it as `download`
-    download: Download | None = None
+    download: BlobDownload | None = None
     may_be_stored: bool = False  # a browser may cache the response, but must revalidate it before each use
 
 

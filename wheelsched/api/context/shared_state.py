@@ -14,7 +14,7 @@ from wheelsched.core.ids import CreationSequenceCounter
 from wheelsched.services.tenants.auth import AccessControl
 
 
-class SharedState:
+class SharedApiState:
     """The queues, caches and counters that handlers reach through `Request.shared`.
 
     Attributes:
@@ -22,7 +22,7 @@ class SharedState:
         work_queue: The fair queue of `RequestCategory.WORK`.
         orders: Issues the sequence numbers that record the order in which jobs were created.
         document: Returns the body of `/openapi.json`.
-        subrequest: Makes an internal request on behalf of a caller, on whichever node must handle it (`Forwarder.subrequest`).
+        subrequest: Makes an internal request on behalf of a caller, on whichever node must handle it (`RequestForwarder.subrequest`).
         draining: The node is shutting down, so long polls must not wait.
     """
 

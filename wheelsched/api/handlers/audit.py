@@ -13,7 +13,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import shown
 from wheelsched.core.schemas.tenants import AuditActor, AuditEntry, AuditPage
-from wheelsched.model.audit import AuditRow, Author
+from wheelsched.model.audit import AuditRow, AuditAuthor
 from wheelsched.node import Node
 from wheelsched.services.tenants.audit import AuditFilter
 
@@ -26,12 +26,12 @@ _FILTER_LENGTH_MAX: Final = 255
 _SKEW_MS: Final = 2_000
 
 
-def author_of(node: Node, request: Request, action: str) -> Author:
+def author_of(node: Node, request: Request, action: str) -> AuditAuthor:
     """Return the audit details of a request: who made it, when, its action and its body without secrets."""
     caller = request.caller
     # The high bits order this node's requests, and the random low bits tell them apart from those of other nodes.
     number = request.shared.orders.take() << 10 | node.rng.getrandbits(10)
-    return Author(caller.name, caller.token_id, action, _detail(request.body), node.clock.wall_ms(), number)
+    return AuditAuthor(caller.name, caller.token_id, action, _detail(request.body), node.clock.wall_ms(), number)
 
 
 def _detail(body: bytes) -> str:

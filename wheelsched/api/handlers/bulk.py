@@ -20,7 +20,7 @@ from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.core.schemas.diagnostics import BulkDiscard, BulkFilter, BulkRedrive, BulkRequest, BulkResult
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.engine.schedules import OUTDATED
-from wheelsched.model.audit import Author
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
@@ -39,7 +39,7 @@ _COMMANDS_AT_ONCE: Final = 50
 _Command = Cancel | RunNow | Redrive | Discard
 
 
-class _Action(NamedTuple):
+class _BulkAction(NamedTuple):
     """A bulk action, such as cancel or redrive, and the job statuses that it applies to.
 
     Attributes:
@@ -53,11 +53,11 @@ class _Action(NamedTuple):
 
 
 _TIMED: Final = frozenset({Status.SCHEDULED, Status.RETRYING})
-_CANCEL: Final = _Action("cancel", _TIMED | {Status.QUEUED, Status.RUNNING}, (Status.CANCEL_REQUESTED, Status.CANCELLED))
-_RUN: Final = _Action("run", _TIMED, (Status.QUEUED, Status.RUNNING))
-_REDRIVE: Final = _Action("redrive", frozenset({Status.DEAD}))
-_DISCARD: Final = _Action("discard", frozenset({Status.DEAD}))
-_DISCARD_FINISHED: Final = _Action("discard finished", FINAL)
+_CANCEL: Final = _BulkAction("cancel", _TIMED | {Status.QUEUED, Status.RUNNING}, (Status.CANCEL_REQUESTED, Status.CANCELLED))
+_RUN: Final = _BulkAction("run", _TIMED, (Status.QUEUED, Status.RUNNING))
+_REDRIVE: Final = _BulkAction("redrive", frozenset({Status.DEAD}))
+_DISCARD: Final = _BulkAction("discard", frozenset({Status.DEAD}))
+_DISCARD_FINISHED: Final = _BulkAction("discard finished", FINAL)
 
 
 async def cancel_many(node: Node, request: Request) -> Response:
@@ -100,7 +100,7 @@ async def discard_many(node: Node, request: Request) -> Response:
     return await _run_action(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
 
 
-async def _run_action(node: Node, request: Request, action: _Action, model: BulkRequest, spread_ms: int = 0) -> Response:
+async def _run_action(node: Node, request: Request, action: _BulkAction, model: BulkRequest, spread_ms: int = 0) -> Response:
     """Select one page of jobs, apply the action to them unless this is a dry run, and return the counts."""
     if (model.job_ids is UNSET) == (model.filter is UNSET):
         raise invalid("/filter", "send exactly one of job_ids and filter")
@@ -129,15 +129,15 @@ def _runs_with_its_flow(reply: Reply) -> bool:
     return not is_final(state) and (is_running_flow(state) or state.attempt == state.attempt_base > 0)
 
 
-def _command(request: Request, action: _Action, job_id: bytes, delay_ms: int) -> _Command:
+def _command(request: Request, action: _BulkAction, job_id: bytes, delay_ms: int) -> _Command:
     tenant, actor, dedup_id = request.tenant, request.actor, request.author.number >> 1
     if action is _CANCEL:
         return Cancel(job_id, tenant, actor)
     if action is _RUN:
         return RunNow(job_id, tenant, actor, dedup_id=dedup_id)
     if action is _REDRIVE:
-        return Redrive(job_id, tenant, delay_ms, Author(actor), dedup_id=dedup_id)
-    return Discard(job_id, tenant, Author(actor), finished=action is _DISCARD_FINISHED)
+        return Redrive(job_id, tenant, delay_ms, AuditAuthor(actor), dedup_id=dedup_id)
+    return Discard(job_id, tenant, AuditAuthor(actor), finished=action is _DISCARD_FINISHED)
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:
@@ -171,7 +171,7 @@ async def _apply_at_leader(request: Request, command: _Command) -> Reply:
     return Reply()
 
 
-async def _select_by_ids(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+async def _select_by_ids(node: Node, request: Request, action: _BulkAction, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
     """Select jobs from the next page of the request's `job_ids`, keeping those whose status the action can change.
 
     Return their ids and a `BulkResult`. Its `changed` is 0, because the action has not been applied yet.
@@ -189,7 +189,7 @@ async def _select_by_ids(node: Node, request: Request, action: _Action, model: B
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused=dict(+refused), next_cursor=next_cursor)
 
 
-async def _select_by_filter(node: Node, request: Request, action: _Action, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
+async def _select_by_filter(node: Node, request: Request, action: _BulkAction, model: BulkRequest) -> tuple[list[bytes], BulkResult]:
     """Select the next page of jobs that match the request's filter.
 
     Return their ids and a `BulkResult`. Its `changed` is 0, because the action has not been applied yet. A dry run only counts the matching
@@ -219,7 +219,7 @@ def _invalid_cursor() -> InvalidRequest:
     return invalid("/cursor", "the cursor is invalid or belongs to a different action or selection of jobs; start again without a cursor")
 
 
-def _filter(node: Node, request: Request, action: _Action, model: BulkFilter) -> JobFilter:
+def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter) -> JobFilter:
     if replace(model, labels=model.labels or UNSET) == BulkFilter():
         raise invalid("/filter", "filter is empty and would match every job; set at least one field, such as queue, status or labels")
     for field, name in (("queue", model.queue), ("schedule", model.schedule)):

@@ -27,7 +27,7 @@ from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.signing import host_secret
 from wheelsched.node import Node
 from wheelsched.scheduler.circuit_breaker import BreakerState
-from wheelsched.services.callbacks.target_health import TargetView
+from wheelsched.services.callbacks.target_health import CallbackTargetHealth
 
 STATE_NAMES: Final[dict[int, TargetStateName]] = {
     int(BreakerState.CLOSED): "closed",
@@ -51,7 +51,7 @@ async def list_targets(node: Node, request: Request) -> Response:
     return ok(TargetPage(targets=[_target(view) for view in page], next_cursor=next_cursor))
 
 
-def _target(view: TargetView) -> TargetInfo:
+def _target(view: CallbackTargetHealth) -> TargetInfo:
     return TargetInfo(
         target=view.target,
         state=STATE_NAMES[view.state],

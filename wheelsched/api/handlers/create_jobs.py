@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
-from wheelsched.api.codec.job_spec import ParsedSpec, PendingCreate, with_default_retry
+from wheelsched.api.codec.job_spec import ParsedJobSpec, PendingCreate, with_default_retry
 from wheelsched.api.codec.new_jobs import ITEMS_AT_ONCE, parse_batch, parse_job
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
@@ -96,7 +96,7 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
     defaults = {queue: node.queues.settings(tenant, queue).retry for queue in set(map(_queue_of, commands))}
     if not any(defaults.values()):
         return False
-    changed: dict[tuple[str, bytes], ParsedSpec] = {}
+    changed: dict[tuple[str, bytes], ParsedJobSpec] = {}
     for draft in drafts:
         if isinstance(draft, PendingCreate) and not draft.spec.names_retry:
             queue, row = key = draft.command.queue, draft.spec.row

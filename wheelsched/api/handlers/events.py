@@ -13,7 +13,7 @@ import msgspec
 from wheelsched.api.codec import credential_detection, cursors, redaction
 from wheelsched.api.codec.query_params import bound_of
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.cluster.routing.paging import PageBudget
+from wheelsched.cluster.routing.paging import PageByteBudget
 from wheelsched.core import limits
 from wheelsched.core.errors import CursorExpired, NotFound, QuotaExceeded
 from wheelsched.core.instants import format_instant
@@ -150,7 +150,7 @@ async def delete_sink(node: Node, request: Request) -> Response:
 
 
 async def list_sinks(node: Node, request: Request) -> Response:
-    limit, budget = cursors.limit_of(request.query), PageBudget()
+    limit, budget = cursors.limit_of(request.query), PageByteBudget()
     codec = cursors.CursorCodec(node.settings.cluster.name, "sinks", request.tenant)
     after = cursors.position_of(request.query, codec) or b""
     sinks = node.sinks.of(request.tenant)

@@ -16,7 +16,7 @@ from wheelsched.api.codec import blob_refs, credential_detection, cursors, job_h
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.context.shared_state import SharedState
+from wheelsched.api.context.shared_state import SharedApiState
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants, limits
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
@@ -284,11 +284,11 @@ async def discard(node: Node, request: Request) -> Response:
     return ok(Discarded(discarded=1))
 
 
-class _Status(msgspec.Struct):
+class _JobStatusField(msgspec.Struct):
     status: str
 
 
-_decode_status: Final = msgspec.json.Decoder(_Status).decode
+_decode_status: Final = msgspec.json.Decoder(_JobStatusField).decode
 
 
 async def wait_for_result(node: Node, request: Request, read: Callable[[Request], Awaitable[Response]]) -> Response:
@@ -329,7 +329,7 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 
 @contextmanager
-def _count_wait(shared: SharedState, tenant: str) -> Iterator[None]:
+def _count_wait(shared: SharedApiState, tenant: str) -> Iterator[None]:
     """Count the request as waiting for a job's result while the block runs. A node allows at most `RESULT_WAITS_MAX` such requests.
 
     Raise `Unavailable` if the tenant already has at least as many waiting requests as the node has room left for. One tenant can thus use

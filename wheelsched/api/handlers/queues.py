@@ -36,7 +36,7 @@ from wheelsched.core.schemas.queues import (
     Weights,
 )
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.audit import Author
+from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import Discard, Redrive, StoreBulkResponse
 from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
@@ -224,7 +224,7 @@ async def redrive(node: Node, request: Request) -> Response:
     model = strict_json.decode(DeadRedrive, request.body)
     spread_ms = ms_of(model.spread_s, 0)
 
-    author = Author(request.actor)
+    author = AuditAuthor(request.actor)
 
     def command(job_id: bytes, dedup_id: int) -> Redrive:
         delay_ms = ids.spread_hash(job_id) % spread_ms if spread_ms else 0

@@ -16,7 +16,7 @@ from wheelsched.core import exact_json
 from wheelsched.core.errors import NotFound, WheelschedError
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import Plan
+    from wheelsched.cron.importers import ImportPlan
 
 
 @dataclass
@@ -44,7 +44,7 @@ class ImportOutcome:
         return {"applied": self.applied, "refused": refused, **lists}
 
 
-def apply_plan(session: CommandContext, plan: Plan, *, shadow: bool, prune: bool) -> ImportOutcome:
+def apply_plan(session: CommandContext, plan: ImportPlan, *, shadow: bool, prune: bool) -> ImportOutcome:
     there, outcome = _existing_schedules(session, plan), ImportOutcome()
     wanted = []
     for schedule in plan.schedules:
@@ -76,7 +76,7 @@ def apply_plan(session: CommandContext, plan: Plan, *, shadow: bool, prune: bool
     return outcome
 
 
-def _existing_schedules(session: CommandContext, plan: Plan) -> dict[str, dict[str, Any]]:
+def _existing_schedules(session: CommandContext, plan: ImportPlan) -> dict[str, dict[str, Any]]:
     """Fetch the existing schedules that importing `plan` could overwrite or delete, by name.
 
     These have a name that is in the plan, were imported from the same source, or have a planned name plus a number. A command gets such a
@@ -94,7 +94,7 @@ def _existing_schedules(session: CommandContext, plan: Plan) -> dict[str, dict[s
     return found
 
 
-def _first(plan: Plan, name: str) -> str | None:
+def _first(plan: ImportPlan, name: str) -> str | None:
     from wheelsched.cron.importers import first_of
 
     return first_of(name) if plan.source == "crontab" else None
@@ -107,12 +107,12 @@ def _mark(schedule: Mapping[str, Any]) -> str | None:
     return mark
 
 
-def _is_of(plan: Plan, schedule: Mapping[str, Any]) -> bool:
+def _is_of(plan: ImportPlan, schedule: Mapping[str, Any]) -> bool:
     return plan.mark is not None and _mark(schedule) == plan.mark
 
 
 def _delete_obsolete(
-    session: CommandContext, plan: Plan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool
+    session: CommandContext, plan: ImportPlan, there: Mapping[str, Any], outcome: ImportOutcome, *, shadow: bool, prune: bool
 ) -> None:
     """Delete existing schedules that duplicate a newly imported one and, with `prune`, those that the source no longer has.
 
@@ -146,14 +146,14 @@ def _delete_obsolete(
         outcome.deleted.append(name)
 
 
-def _is_replaced(plan: Plan, name: str, schedule: Mapping[str, Any]) -> bool:
+def _is_replaced(plan: ImportPlan, name: str, schedule: Mapping[str, Any]) -> bool:
     """Return whether the plan runs the schedule's command at the same times under another name."""
     times = (schedule.get("cron"), schedule.get("every_s"), schedule.get("time_zone") or "UTC")
     first = _first(plan, name)
     return any(first in (one.name, _first(plan, one.name)) and (one.cron, one.every_s, one.time_zone) == times for one in plan.schedules)
 
 
-def report_outcome(session: CommandContext, plan: Plan, outcome: ImportOutcome, *, shadow: bool) -> None:
+def report_outcome(session: CommandContext, plan: ImportPlan, outcome: ImportOutcome, *, shadow: bool) -> None:
     output = session.output
     for name, problem in outcome.refused:
         output.say(f"rejected: {name}: {problem.get('detail')}")

@@ -21,7 +21,7 @@ from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import Output
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import ImportSettings, Plan, PlannedSchedule
+    from wheelsched.cron.importers import ImportSettings, ImportPlan, PlannedSchedule
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -210,11 +210,11 @@ def airflow(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
     return _import(session, wanted, lambda settings: read_airflow(read_file(file), settings))
 
 
-def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[ImportSettings], Plan]) -> int:
-    from wheelsched.cron import ZoneData
+def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[ImportSettings], ImportPlan]) -> int:
+    from wheelsched.cron import TimeZoneDatabase
     from wheelsched.cron.importers import ImportSettings
 
-    plan = read(ImportSettings(ZoneData.of_package(), common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
+    plan = read(ImportSettings(TimeZoneDatabase.of_package(), common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
     stopped: CommandFailed | None = None
     _tell_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)
@@ -238,7 +238,7 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
 # Output
 
 
-def _tell_plan(output: Output, plan: Plan) -> None:
+def _tell_plan(output: Output, plan: ImportPlan) -> None:
     if plan.schedules:
         output.table(
             ("NAME", "WHEN", "ZONE", "~NEXT RUNS (UTC)", ">WARNINGS"),

@@ -9,17 +9,17 @@ from typing import Final, NoReturn
 
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planned_promotion import find_obstacles
-from wheelsched.cluster.membership.planner import PlanInput, plan_members
+from wheelsched.cluster.membership.planner import MembershipPlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
 from wheelsched.cluster.membership.risks import find_risks, outgrown_groups, unnamed_places
-from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, Health
+from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeHealthReport
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
 from wheelsched.core.settings import Settings
-from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.cluster import GroupRow, MemberRow
+from wheelsched.model.audit import NOBODY, AuditAuthor
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow
 from wheelsched.model.formats import offered_format
 from wheelsched.model.keys import META_GROUP
 
@@ -54,7 +54,7 @@ class MemberView:
     holds: int
     clock_offset_ms: int | None
     is_clock_off: bool
-    health: Health | None
+    health: NodeHealthReport | None
     format_max: int | None
     zone: str
     machine: str
@@ -150,16 +150,16 @@ class ClusterAdmin:
 
     # ---- changes. These raise `NotFound`, `NameTaken` or `InvalidRequest`, and like any write, `Unavailable` or `OutcomeUnknown`.
 
-    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberView:
+    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: AuditAuthor = NOBODY) -> MemberView:
         return self._member(await self._changes.add(name, http, peer, standby=standby, author=author), None)
 
-    async def replace(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
+    async def replace(self, name: str, http: str, peer: str, *, author: AuditAuthor = NOBODY) -> MemberView:
         return self._member(await self._changes.replace(name, http, peer, author=author), None)
 
-    async def drain(self, name: str, *, author: Author = NOBODY) -> MemberView:
+    async def drain(self, name: str, *, author: AuditAuthor = NOBODY) -> MemberView:
         return self._member(await self._changes.drain(name, author=author), None)
 
-    async def remove(self, name: str, *, force: bool = False, author: Author = NOBODY) -> MemberView:
+    async def remove(self, name: str, *, force: bool = False, author: AuditAuthor = NOBODY) -> MemberView:
         return self._member(await self._changes.remove(name, force=force, author=author), None)
 
     async def transfer(self, group: str, name: str) -> None:
@@ -176,9 +176,9 @@ class ClusterAdmin:
             voters = ", ".join(self._table.name_of(node) for node in seen.voters)
             raise InvalidRequest(f"{name} is not a voter in group {group}; choose one of {voters}")
         if leader != member.raft_id:
-            await self._membership.send(leader, GroupStep(found.group, GroupStepKind.TRANSFER, member.raft_id))
+            await self._membership.send(leader, MembershipStep(found.group, MembershipStepKind.TRANSFER, member.raft_id))
 
-    async def promote_planned(self, *, author: Author = NOBODY) -> int:
+    async def promote_planned(self, *, author: AuditAuthor = NOBODY) -> int:
         """Start swapping the roles of the standby and active nodes, without losing data. Return this promotion's number (its *era*).
 
         Call this on a standby node. If the swap would be unsafe, raise `InvalidRequest` with the reason and change nothing. Repeating the
@@ -199,7 +199,7 @@ class ClusterAdmin:
             raise InvalidRequest(f"the promotion was not started: {obstacle}")
         raise Unavailable("the promotion was not started, because the cluster's members are changing; retry shortly", retry_after_s=1)
 
-    def _require_standby(self, state: PlanInput) -> None:
+    def _require_standby(self, state: MembershipPlanInput) -> None:
         if state.is_switching:
             raise InvalidRequest("a planned promotion is still moving groups away from this node's side; wait until it has finished")
         if not state.is_standby(self._own_id):
@@ -232,16 +232,16 @@ class ClusterAdmin:
             ),
         )
 
-    async def _plan_input(self) -> PlanInput:
+    async def _plan_input(self) -> MembershipPlanInput:
         table = self._table
         table.refresh()
         if table.cluster is None:
             raise Unavailable("the cluster is still forming; retry in a second", retry_after_s=1)
         reports = await self._membership.reports()
         table.refresh()
-        return PlanInput(table.members, table.groups, table.replication_factor, reports)
+        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports)
 
-    def _member(self, row: MemberRow, state: PlanInput | None) -> MemberView:
+    def _member(self, row: MemberRow, state: MembershipPlanInput | None) -> MemberView:
         report = state.reports.get(row.raft_id) if state is not None else None
         name, leads = row.name, 0
         if state is not None:
@@ -269,7 +269,7 @@ class ClusterAdmin:
             row.standby,
         )
 
-    def _group(self, row: GroupRow, state: PlanInput, fault: str) -> GroupView:
+    def _group(self, row: GroupPlacementRow, state: MembershipPlanInput, fault: str) -> GroupView:
         name_of = self._table.name_of
         leader, seen = state.leaders.get(row.group, (0, None))
         change = row.change
@@ -291,7 +291,7 @@ class ClusterAdmin:
             seen.standby_lag_ms if seen is not None else None,
         )
 
-    def _replicas(self, row: GroupRow, seen: GroupReport | None, state: PlanInput) -> tuple[ReplicaView, ...]:
+    def _replicas(self, row: GroupPlacementRow, seen: GroupReport | None, state: MembershipPlanInput) -> tuple[ReplicaView, ...]:
         """Return a group's replicas as its leader reports them, or as the table records them if there is no leader."""
         voters = {*seen.voters, *seen.outgoing} if seen is not None else set(row.voters)
         members = seen.members() if seen is not None else {*row.voters, *row.learners}
@@ -313,7 +313,7 @@ class SingleNodeAdmin:
     """The counterpart of `ClusterAdmin` for a single node with no peer address. It provides the view and rejects all changes."""
 
     def __init__(
-        self, settings: Settings, replicas: MultiRaft, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], Health]
+        self, settings: Settings, replicas: MultiRaft, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], NodeHealthReport]
     ) -> None:
         self._settings = settings
         self._replicas = replicas
@@ -365,19 +365,19 @@ class SingleNodeAdmin:
             self._replicas.group_state(group).format,
         )
 
-    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberView:
+    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: AuditAuthor = NOBODY) -> MemberView:
         self._reject()
 
-    async def promote_planned(self, *, author: Author = NOBODY) -> int:
+    async def promote_planned(self, *, author: AuditAuthor = NOBODY) -> int:
         self._reject()
 
-    async def replace(self, name: str, http: str, peer: str, *, author: Author = NOBODY) -> MemberView:
+    async def replace(self, name: str, http: str, peer: str, *, author: AuditAuthor = NOBODY) -> MemberView:
         self._reject()
 
-    async def drain(self, name: str, *, author: Author = NOBODY) -> MemberView:
+    async def drain(self, name: str, *, author: AuditAuthor = NOBODY) -> MemberView:
         self._reject()
 
-    async def remove(self, name: str, *, force: bool = False, author: Author = NOBODY) -> MemberView:
+    async def remove(self, name: str, *, force: bool = False, author: AuditAuthor = NOBODY) -> MemberView:
         self._reject()
 
     async def transfer(self, group: str, name: str) -> None:

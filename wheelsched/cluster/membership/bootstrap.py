@@ -39,7 +39,7 @@ REQUEST_TIMEOUT_MS, RETRY_MS, REPORT_MS = 2_000, 100, 5_000
 RETRY_FOR_MS: Final = 3_000
 
 
-class StartRefused(StoreRefused):
+class BootstrapRefused(StoreRefused):
     """This node must not start with its current data directory. The message gives the remedy."""
 
 
@@ -179,7 +179,7 @@ async def bootstrap(
     report_ms: int = REPORT_MS,
     patience_ms: int = RETRY_FOR_MS,
 ) -> None:
-    """Create a new cluster or join an existing one, and return once this node belongs to it. Raise `StartRefused` if it must not start.
+    """Create a new cluster or join an existing one, and return once this node belongs to it. Raise `BootstrapRefused` if it must not start.
 
     The transport must already be running, with bootstrap requests routed to a `BootstrapHandler`.
 
@@ -191,9 +191,9 @@ async def bootstrap(
         return
     unknown = sorted(set(without) - {node.id for node in settings.cluster.nodes})
     if unknown:
-        raise StartRefused(f"--without lists {', '.join(unknown)}, which is not in cluster.nodes")
+        raise BootstrapRefused(f"--without lists {', '.join(unknown)}, which is not in cluster.nodes")
     if identity.name in without:
-        raise StartRefused(f"--without cannot list {identity.name}, because it is this node")
+        raise BootstrapRefused(f"--without cannot list {identity.name}, because it is this node")
     await _Bootstrap(identity, identity.wanted_founding(settings), transport, clock, frozenset(without), report_ms, patience_ms).run()
 
 
@@ -234,7 +234,7 @@ class _Bootstrap:
                 await self._done.wait()
                 for task in helpers:
                     task.cancel()
-        except* StartRefused as group:
+        except* BootstrapRefused as group:
             raise group.exceptions[0] from None
         if self._identity.is_blank:
             await self._identity.found(self._founding)
@@ -249,7 +249,7 @@ class _Bootstrap:
                 response = await self._ask(node)
                 if not self._is_founder_with(response) and not await self._join(node, response):
                     return  # joined an existing cluster, possibly through another peer
-            except StartRefused:
+            except BootstrapRefused:
                 now_ms = self._clock.mono_ms()
                 refused_mono_ms = now_ms if refused_mono_ms is None else refused_mono_ms
                 if now_ms - refused_mono_ms >= self._patience_ms:
@@ -279,11 +279,11 @@ class _Bootstrap:
     def _is_founder_with(self, response: BootstrapResponse) -> bool:
         """Return whether this node and the responder are initial members of the same cluster. If not, this node may have to join instead.
 
-        Raise `StartRefused` if the responder knows a different data directory for this node, or has conflicting settings.
+        Raise `BootstrapRefused` if the responder knows a different data directory for this node, or has conflicting settings.
         """
         identity = self._identity
         if response.recorded not in (b"", identity.incarnation):
-            raise StartRefused(lost_data(identity.name, recorder=response.name, recorder_is_blank=not response.cluster_id))
+            raise BootstrapRefused(lost_data(identity.name, recorder=response.name, recorder_is_blank=not response.cluster_id))
         if identity.raft_id not in {node.raft_id for node in self._founding.nodes}:
             return False  # this node replaces an earlier one, which may have voted
         if response.cluster_id:
@@ -292,7 +292,7 @@ class _Bootstrap:
             return response.cluster_id == self._founding.cluster_id and response.founding is not None
         differences = self._founding.differences(response.founding) if response.founding is not None else ["its list of nodes is unknown"]
         if differences:
-            raise StartRefused(
+            raise BootstrapRefused(
                 f"{identity.name} and {response.name} cannot form a cluster because they differ in: {'; '.join(differences)}. Give both "
                 "the same settings"
             )
@@ -301,12 +301,12 @@ class _Bootstrap:
     async def _join(self, node: int, response: BootstrapResponse) -> bool:
         """Join the cluster of `node`, which sent `response`. An operator must have added this node to that cluster.
 
-        Always return False, which tells the caller that this node is not one of the cluster's initial members. Raise `StartRefused` if this
+        Always return False, which tells the caller that this node is not one of the cluster's initial members. Raise `BootstrapRefused` if this
         node may not join, or `Unavailable` if `node` has no cluster yet.
         """
         identity = self._identity
         if identity.restored is not None and response.cluster_id:
-            raise StartRefused(
+            raise BootstrapRefused(
                 f"{identity.name} was restored from a backup, but {response.name} already belongs to a cluster, which {identity.name} "
                 f"can only join with an empty data directory. Check that {response.name} was restored from the same backup and still has "
                 "its data"
@@ -314,14 +314,14 @@ class _Bootstrap:
         if not response.cluster_id:
             raise Unavailable(f"{response.name} does not belong to a cluster yet")
         if not response.is_member:
-            raise StartRefused(
+            raise BootstrapRefused(
                 f"{response.name} belongs to a cluster that does not include this copy of {identity.name}; add it with `wheelsched "
                 f"cluster add {identity.name}`, or run `wheelsched cluster replace` if it lost its data"
             )
         body = await self._transport.request(node, JOIN, self._request_body(), REQUEST_TIMEOUT_MS)
         joined = msgspec.msgpack.decode(body, type=JoinResponse)
         if joined.refusal:
-            raise StartRefused(joined.refusal)
+            raise BootstrapRefused(joined.refusal)
         if identity.is_blank:
             await identity.join(joined.cluster_id, era=joined.era)
             # The list in the settings may be out of date and name nodes that have been replaced.

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.cluster.membership.initial_placement import InitialCluster
-from wheelsched.cluster.transport.frames import Hello
+from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.core.clock import Rng
 from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.appended_fields import used_fields
@@ -181,7 +181,7 @@ class LocalIdentity:
         """Return the id (incarnation) of the first data directory seen for a raft id, or empty bytes if none was seen."""
         return self.incarnation if raft_id == self.raft_id else self._row.known.get(raft_id, b"")
 
-    async def admit(self, hello: Hello) -> str | None:
+    async def admit(self, hello: HandshakeHello) -> str | None:
         """Record a connecting peer's data directory id. Return a reason to reject the peer if that id has changed, or else None.
 
         The transport calls this during the handshake. A peer without a cluster is always admitted: it cannot take part in consensus, and

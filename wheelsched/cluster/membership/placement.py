@@ -12,16 +12,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.cluster.membership.initial_placement import META_VOTERS, meta_voter_count
-from wheelsched.cluster.membership.planner import CHANGES_MAX, PlanInput
-from wheelsched.cluster.membership.spread import UNCROWDED, FailureDomain, Spread
-from wheelsched.model.cluster import GroupChange, GroupRow, MemberState
+from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
+from wheelsched.cluster.membership.spread import UNCROWDED, FailureDomain, FailureDomainSpread
+from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberState
 from wheelsched.model.keys import META_GROUP
 
 # Copying a group to another region can take long, and must leave room for a change that repairs a group's voters.
 STANDBY_CHANGES_MAX: Final = CHANGES_MAX - 1
 
 
-def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
+def plan_changes(state: MembershipPlanInput, *, slots: int) -> list[GroupPlacementRow]:
     """Choose up to `slots` groups that should add, remove or move a replica now. Return their rows, each with its `change` set.
 
     The meta group comes first. Next are the data groups that lack voters or must move a voter off a node, and then those whose voters could
@@ -29,7 +29,7 @@ def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
     last.
     """
     rows = dict(state.groups)
-    planned: list[GroupRow] = []
+    planned: list[GroupPlacementRow] = []
     for row, change in _wanted_changes(state, rows) if slots > 0 else ():
         rows[row.group] = replace(row, change=change)
         planned.append(rows[row.group])
@@ -38,7 +38,7 @@ def plan_changes(state: PlanInput, *, slots: int) -> list[GroupRow]:
     return planned
 
 
-def _wanted_changes(state: PlanInput, rows: Mapping[int, GroupRow]) -> Iterator[tuple[GroupRow, GroupChange]]:
+def _wanted_changes(state: MembershipPlanInput, rows: Mapping[int, GroupPlacementRow]) -> Iterator[tuple[GroupPlacementRow, GroupChange]]:
     """Yield a (group row, change) pair for each replica that should be added, removed or moved, the most urgent first.
 
     The caller must record each change in `rows` before it takes the next pair, because later choices depend on earlier ones.
@@ -46,7 +46,7 @@ def _wanted_changes(state: PlanInput, rows: Mapping[int, GroupRow]) -> Iterator[
     meta = rows.get(META_GROUP)
     if meta is not None and meta.change is None and (change := _meta_change(state, meta)):
         yield meta, change
-    voters, copies = _Side(state, rows, standby=False), _Side(state, rows, standby=True)
+    voters, copies = _ReplicaPlacer(state, rows, standby=False), _ReplicaPlacer(state, rows, standby=True)
     for side, choose in (
         (voters, voters.needed_voter_change),
         (voters, voters.spreading_change),
@@ -63,13 +63,13 @@ def _wanted_changes(state: PlanInput, rows: Mapping[int, GroupRow]) -> Iterator[
                 yield found
 
 
-class _Side:
+class _ReplicaPlacer:
     """Chooses the nodes for the data groups' replicas, either among the active nodes or among the standby nodes.
 
     It places voters on the active nodes or, with `standby`, learners on the standby nodes.
     """
 
-    def __init__(self, state: PlanInput, rows: Mapping[int, GroupRow], *, standby: bool) -> None:
+    def __init__(self, state: MembershipPlanInput, rows: Mapping[int, GroupPlacementRow], *, standby: bool) -> None:
         self._state = state
         self._rows = rows
         self._standby = standby
@@ -84,7 +84,7 @@ class _Side:
         changes = (row.change for row in self._rows.values() if row.change is not None)
         return not self._standby or sum(change.as_learner for change in changes) < STANDBY_CHANGES_MAX
 
-    def _holders(self, row: GroupRow) -> list[int]:
+    def _holders(self, row: GroupPlacementRow) -> list[int]:
         """Return the nodes that will hold the group's voters once its membership change in progress, if any, is complete.
 
         If this object places replicas on standby nodes, return the nodes that will hold the standby learners instead.
@@ -106,12 +106,12 @@ class _Side:
                         found[node] += 1
         return found
 
-    def _free(self, row: GroupRow) -> list[int]:
+    def _free(self, row: GroupPlacementRow) -> list[int]:
         """Return the nodes that could take a new replica of the group: those available that neither have one nor are about to get one."""
         taken = {*row.voters, *self._holders(row)}
         return [node for node in self._candidates if node not in taken]
 
-    def _newcomer(self, row: GroupRow, *, preferred: Collection[int] = ()) -> int:
+    def _newcomer(self, row: GroupPlacementRow, *, preferred: Collection[int] = ()) -> int:
         """Return the best node for another replica of the group, or 0 if there is none.
 
         The best node shares a zone or machine with the fewest other replicas. Ties go to a node in `preferred`, then to the least loaded.
@@ -123,7 +123,7 @@ class _Side:
         loads = self._loads()
         return min(free, key=lambda node: (self._spread.sharing(node, staying), node not in preferred, loads[node], node))
 
-    def needed_voter_change(self, row: GroupRow) -> GroupChange | None:
+    def needed_voter_change(self, row: GroupPlacementRow) -> GroupChange | None:
         """Return the change that moves a data group off a departing node or restores its number of voters, if it needs one."""
         state = self._state
         # Replace lost nodes first, because each of them reduces the number of failures that the group can survive.
@@ -147,7 +147,7 @@ class _Side:
                 return GroupChange(0, node)  # a learner left over from a cancelled change
         return None
 
-    def needed_copy_change(self, row: GroupRow) -> GroupChange | None:
+    def needed_copy_change(self, row: GroupPlacementRow) -> GroupChange | None:
         """Return the change that a data group's replicas on standby nodes need, or None if they need none.
 
         The change moves a replica off a departing node, or brings the number of standby replicas closer to the replication factor.
@@ -168,7 +168,7 @@ class _Side:
             return GroupChange(free, as_learner=True)
         return None
 
-    def spreading_change(self, row: GroupRow) -> GroupChange | None:
+    def spreading_change(self, row: GroupPlacementRow) -> GroupChange | None:
         """Return the replica move that best spreads a data group over more zones or machines, or None if no move helps."""
         state, nodes = self._state, self._holders(row)
         if len(nodes) >= len(self._least_crowding) or self._spread.crowding(nodes) <= self._least_crowding[len(nodes)]:
@@ -179,7 +179,7 @@ class _Side:
         enter, leave = min(moves, key=lambda move: (loads[move[0]] - loads.get(move[1], 0), move[1] == leader, move))
         return GroupChange(enter, leave, as_learner=self._standby)
 
-    def balancing_change(self) -> tuple[GroupRow, GroupChange] | None:
+    def balancing_change(self) -> tuple[GroupPlacementRow, GroupChange] | None:
         """Choose a replica to move from a node with many groups to a node with few. Return its group's row and the change, or None.
 
         A move that would concentrate the group in fewer zones or machines is never chosen.
@@ -208,7 +208,7 @@ class _Side:
         return None
 
 
-def _best_swaps(state: PlanInput, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
+def _best_swaps(state: MembershipPlanInput, nodes: Collection[int], free: Collection[int]) -> list[tuple[int, int]]:
     """Return the best ways to spread a group over more zones or machines by replacing one of its `nodes` with one of `free`.
 
     Each is a pair of (node to add, node to remove). The list is empty if no swap helps, or while one of `nodes` is down.
@@ -220,7 +220,7 @@ def _best_swaps(state: PlanInput, nodes: Collection[int], free: Collection[int])
     return [move for move, gain in gains.items() if gain == best] if best > UNCROWDED else []
 
 
-def _next_demoted(state: PlanInput, row: GroupRow) -> int:
+def _next_demoted(state: MembershipPlanInput, row: GroupPlacementRow) -> int:
     """Return the group's next voter to replace during a planned promotion, or 0 if there is none.
 
     A planned promotion swaps the roles of the active and standby nodes, so the voters on what are now standby nodes must be replaced. A
@@ -232,7 +232,7 @@ def _next_demoted(state: PlanInput, row: GroupRow) -> int:
     return min(voters, key=lambda node: (node in state.reports, node == state.leader(row.group), node), default=0)
 
 
-def _demotion(state: PlanInput, row: GroupRow, node: int, successor: int) -> GroupChange | None:
+def _demotion(state: MembershipPlanInput, row: GroupPlacementRow, node: int, successor: int) -> GroupChange | None:
     """Return the change that replaces the voter `node`, which has become a standby node, with `successor`.
 
     A `successor` of 0 means that no node can take its place. The change then just removes the voter if the group has more voters than there
@@ -246,7 +246,7 @@ def _demotion(state: PlanInput, row: GroupRow, node: int, successor: int) -> Gro
 # ---- the meta group
 
 
-def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
+def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> GroupChange | None:
     """Return the next change to the meta group, if it needs one. Every node is a member of it, but only some are voters."""
     candidates, spread = state.candidates(), state.spread
     spare = [node for node in row.learners if node in candidates]
@@ -281,7 +281,7 @@ def _meta_change(state: PlanInput, row: GroupRow) -> GroupChange | None:
     return GroupChange(*min(moves, key=lambda move: (move[1] == state.leader(row.group), move))) if moves else None
 
 
-def meta_voters_wanted(spread: Spread, nodes: Collection[int], replication_factor: int) -> int:
+def meta_voters_wanted(spread: FailureDomainSpread, nodes: Collection[int], replication_factor: int) -> int:
     """Return how many voters the meta group should have among these nodes.
 
     A large cluster normally has five. It has three instead if they are the safer choice: three voters could keep a majority after the loss

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from wheelsched.cluster.membership.planner import PlanInput
+from wheelsched.cluster.membership.planner import MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import FAR_MS
 from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.cluster.membership.table import group_name, state_name
@@ -22,7 +22,7 @@ from wheelsched.model.cluster import MemberState
 LAG_MS_MAX: Final = 5_000
 
 
-def find_obstacles(state: PlanInput, *, round_trip_ms: Callable[[int], int]) -> Iterator[str]:
+def find_obstacles(state: MembershipPlanInput, *, round_trip_ms: Callable[[int], int]) -> Iterator[str]:
     """Yield each reason why the standby and active nodes cannot safely swap roles now, the most fundamental first.
 
     This runs on a standby node. `round_trip_ms(node)` returns the round-trip time from there to a node that has sent a status report.
@@ -40,7 +40,7 @@ def find_obstacles(state: PlanInput, *, round_trip_ms: Callable[[int], int]) -> 
     yield from _group_obstacles(state, min(state.replication_factor, len(standby)))
 
 
-def _node_obstacles(state: PlanInput, active: list[int]) -> Iterator[str]:
+def _node_obstacles(state: MembershipPlanInput, active: list[int]) -> Iterator[str]:
     for node, row in state.members.items():
         if not row.standby or row.state == MemberState.REMOVED:
             continue
@@ -59,7 +59,7 @@ def _node_obstacles(state: PlanInput, active: list[int]) -> Iterator[str]:
                     yield f"standby node {row.name} could not serve: {reason}"
 
 
-def _group_obstacles(state: PlanInput, copy_count: int) -> Iterator[str]:
+def _group_obstacles(state: MembershipPlanInput, copy_count: int) -> Iterator[str]:
     for group, row in sorted(state.groups.items()):
         name = group_name(group)
         if group not in state.leaders:

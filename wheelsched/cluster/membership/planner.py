@@ -12,11 +12,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.membership.rpcs import GroupReport, GroupStep, GroupStepKind, NodeReport
-from wheelsched.cluster.membership.spread import Spread
+from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeReport
+from wheelsched.cluster.membership.spread import FailureDomainSpread
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
-from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 
 CHANGES_MAX: Final = 4  # concurrent group changes; each node can send two snapshots and receive two at a time
@@ -26,7 +26,7 @@ YOUNG_MS: Final = 60_000  # a node with less uptime is left out of leader balanc
 
 
 @dataclass(slots=True)
-class PlanInput:
+class MembershipPlanInput:
     """The input for planning replica moves and leadership transfers: the member table, and the status reports of the nodes that responded.
 
     `leaders`: maps each group to its leader and that leader's report on the group. If several nodes claim to lead, the highest term wins.
@@ -34,17 +34,17 @@ class PlanInput:
     """
 
     members: Mapping[int, MemberRow]
-    groups: Mapping[int, GroupRow]
+    groups: Mapping[int, GroupPlacementRow]
     replication_factor: int
     reports: Mapping[int, NodeReport]
     leaders: dict[int, tuple[int, GroupReport]] = field(default_factory=dict)
-    spread: Spread = field(init=False)
+    spread: FailureDomainSpread = field(init=False)
     is_switching: bool = field(init=False)
 
     def __post_init__(self) -> None:
         # A new cluster can record its machines only once it has switched formats, and must not crowd one by rebalancing before that.
         reported = {node: report.machine for node, report in self.reports.items() if report.machine}
-        self.spread = Spread(replace(row, machine=reported[node]) if node in reported else row for node, row in self.members.items())
+        self.spread = FailureDomainSpread(replace(row, machine=reported[node]) if node in reported else row for node, row in self.members.items())
         self.is_switching = is_switching(self.members, self.groups)
         for node, report in sorted(self.reports.items()):
             for group in report.led:
@@ -60,7 +60,7 @@ class PlanInput:
         row = self.members.get(node)
         return row is not None and row.standby
 
-    def standby_copies(self, row: GroupRow) -> list[int]:
+    def standby_copies(self, row: GroupPlacementRow) -> list[int]:
         """Return the group's learners that are on standby nodes."""
         return [node for node in row.learners if self.is_standby(node)]
 
@@ -115,7 +115,7 @@ class PlanInput:
 # ---- advancing group changes
 
 
-def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
+def next_step(state: MembershipPlanInput, row: GroupPlacementRow) -> MembershipStep | GroupPlacementRow | None:
     """Decide how to continue the membership change that is in progress in a group's `row`.
 
     Return the next step for the group's leader, or the updated row if the change is complete, or None if the change has to wait.
@@ -132,23 +132,23 @@ def next_step(state: PlanInput, row: GroupRow) -> GroupStep | GroupRow | None:
     demote = leave in row.voters and state.is_standby(leave) and not state.members[leave].leaves
     if enter and enter not in seen.voters:
         if enter not in seen.learners:
-            return GroupStep(row.group, GroupStepKind.LEARN, enter)
+            return MembershipStep(row.group, MembershipStepKind.LEARN, enter)
         # A standby copy is awaited too. That limits the snapshots under way, and keeps the copy that it replaces until it is usable.
         if (not change.as_learner or row.group != META_GROUP) and not seen.is_caught_up(enter, CAUGHT_UP_ENTRIES):
             return None
         if not change.as_learner:
             instead = leave if leave in seen.voters else 0
-            step = GroupStep(row.group, GroupStepKind.PROMOTE, enter, instead, demote=demote)
+            step = MembershipStep(row.group, MembershipStepKind.PROMOTE, enter, instead, demote=demote)
             return _hand_over(state, row, leader, seen, instead) or step
     if leave and leave in seen.voters:
-        step = GroupStep(row.group, GroupStepKind.REMOVE, leave, force=change.force, demote=demote)
+        step = MembershipStep(row.group, MembershipStepKind.REMOVE, leave, force=change.force, demote=demote)
         return _hand_over(state, row, leader, seen, leave) or step
     if leave and leave in seen.learners and not demote:
-        return GroupStep(row.group, GroupStepKind.REMOVE, leave)
+        return MembershipStep(row.group, MembershipStepKind.REMOVE, leave)
     return settled_row(state, row, seen)
 
 
-def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, leave: int) -> GroupStep | None:
+def _hand_over(state: MembershipPlanInput, row: GroupPlacementRow, leader: int, seen: GroupReport, leave: int) -> MembershipStep | None:
     """Return a step that transfers the leadership away from `leave`, the node being removed, so that no election timeout is needed.
 
     Return None if that node is not the leader, or no other voter can take over.
@@ -157,7 +157,7 @@ def _hand_over(state: PlanInput, row: GroupRow, leader: int, seen: GroupReport, 
         return None
     others = [node for node in seen.voters if node != leave]
     to = most_caught_up([node for node in others if state.may_lead(node)], seen, first=row.preferred) or most_caught_up(others, seen)
-    return GroupStep(row.group, GroupStepKind.TRANSFER, to) if to else None
+    return MembershipStep(row.group, MembershipStepKind.TRANSFER, to) if to else None
 
 
 def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
@@ -170,7 +170,7 @@ def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -
     return min(lags)[2] if lags else 0
 
 
-def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
+def settled_row(state: MembershipPlanInput, row: GroupPlacementRow, seen: GroupReport) -> GroupPlacementRow:
     """Return the group's row with its membership change cleared, and with the members listed in `seen`, the leader's report."""
     preferred = row.preferred
     if preferred not in seen.voters:
@@ -182,7 +182,7 @@ def settled_row(state: PlanInput, row: GroupRow, seen: GroupReport) -> GroupRow:
     return replace(row, voters=seen.voters, learners=seen.learners, preferred=preferred, change=None)
 
 
-def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupRow | None:
+def give_up(state: MembershipPlanInput, row: GroupPlacementRow, *, silent_too_long: bool) -> GroupPlacementRow | None:
     """Cancel a group's membership change if the node being added will never catch up. Return the updated row, or None to continue.
 
     The node is given up on if it is leaving or lost, or if `silent_too_long` says that it has stopped responding. If the node has already
@@ -206,7 +206,7 @@ def give_up(state: PlanInput, row: GroupRow, *, silent_too_long: bool) -> GroupR
 # ---- member states
 
 
-def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
+def plan_members(state: MembershipPlanInput, incarnations: Mapping[int, bytes]) -> list[MemberRow]:
     """Return the member rows that need updating, because a node has finished joining or leaving, or reports a new address or zone.
 
     `incarnations` has the data directory ids seen in handshakes, by raft id. They are copied into the rows of the cluster's initial nodes.
@@ -233,7 +233,7 @@ def plan_members(state: PlanInput, incarnations: Mapping[int, bytes]) -> list[Me
     return changed
 
 
-def _is_held(state: PlanInput, node: int) -> bool:
+def _is_held(state: MembershipPlanInput, node: int) -> bool:
     return any(
         node in row.voters or node in row.learners or (row.change is not None and node in (row.change.enter, row.change.leave))
         for row in state.groups.values()
@@ -243,12 +243,12 @@ def _is_held(state: PlanInput, node: int) -> bool:
 # ---- leadership
 
 
-def plan_handovers(state: PlanInput) -> list[GroupStep]:
+def plan_handovers(state: MembershipPlanInput) -> list[MembershipStep]:
     """Return transfers that move all leaderships off draining nodes at once.
 
     The meta group is transferred last, because its leader runs this planner.
     """
-    steps: list[GroupStep] = []
+    steps: list[MembershipStep] = []
     for group, (leader, seen) in sorted(state.leaders.items()):
         if state.must_leave(leader) and not seen.outgoing and not seen.transferee:
             row = state.groups.get(group)
@@ -257,17 +257,17 @@ def plan_handovers(state: PlanInput) -> list[GroupStep]:
             candidates = [node for node in seen.voters if state.may_lead(node) and node != leaves]
             to = most_caught_up(candidates, seen, first=_preferred(state, group))
             if to:
-                steps.append(GroupStep(group, GroupStepKind.TRANSFER, to))
+                steps.append(MembershipStep(group, MembershipStepKind.TRANSFER, to))
     others = [step for step in steps if step.group != META_GROUP]
     return others or steps
 
 
-def is_uneven(state: PlanInput) -> bool:
+def is_uneven(state: MembershipPlanInput) -> bool:
     """Return whether some node leads at least two more groups than another, and a leadership can be moved between them now."""
     return plan_transfer(state) is not None
 
 
-def plan_transfer(state: PlanInput) -> GroupStep | None:
+def plan_transfer(state: MembershipPlanInput) -> MembershipStep | None:
     """Return the transfer that best evens out the number of groups each node leads.
 
     Return None if the numbers are even, no suitable replica is caught up, or a transfer or joint configuration is in progress.
@@ -289,9 +289,9 @@ def plan_transfer(state: PlanInput) -> GroupStep | None:
             if seen.is_caught_up(node, TRANSFER_LAG_ENTRIES_MAX):
                 candidate = (led[node] - led[leader], node != _preferred(state, group), group, node)
                 best = candidate if best is None else min(best, candidate)
-    return None if best is None else GroupStep(best[2], GroupStepKind.TRANSFER, best[3])
+    return None if best is None else MembershipStep(best[2], MembershipStepKind.TRANSFER, best[3])
 
 
-def _preferred(state: PlanInput, group: int) -> int:
+def _preferred(state: MembershipPlanInput, group: int) -> int:
     row = state.groups.get(group)
     return row.preferred if row is not None else 0

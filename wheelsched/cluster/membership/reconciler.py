@@ -19,7 +19,7 @@ from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
-    PlanInput,
+    MembershipPlanInput,
     give_up,
     is_uneven,
     next_step,
@@ -27,12 +27,12 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupStep, MembershipRpcHandler, NodeReport
+from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipStep, MembershipRpcHandler, NodeReport
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.membership.table import MemberTable, Propose
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.model.cluster import GroupChange, GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers
 from wheelsched.model.keys import META_GROUP
 from wheelsched.store import StoreError
@@ -163,9 +163,9 @@ class MembershipReconciler:
             or is_switching(table.members, table.groups)
         )
 
-    def _plan_input(self, reports: Mapping[int, NodeReport]) -> PlanInput:
+    def _plan_input(self, reports: Mapping[int, NodeReport]) -> MembershipPlanInput:
         table = self._table
-        return PlanInput(table.members, table.groups, table.replication_factor, reports)
+        return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports)
 
     # ---- collecting reports
 
@@ -209,7 +209,7 @@ class MembershipReconciler:
     def _incarnations(self, nodes: Iterable[int]) -> dict[int, bytes]:
         return {node: self._identity.known(node) for node in nodes}
 
-    async def _record(self, state: PlanInput) -> bool:
+    async def _record(self, state: MembershipPlanInput) -> bool:
         """Propose updates to the member table: changed node states, and group changes that have ended or should start.
 
         Return True if anything was proposed, because `state` may then be out of date.
@@ -231,7 +231,7 @@ class MembershipReconciler:
         self._refresh()
         return True
 
-    def _next_row(self, state: PlanInput, row: GroupRow) -> GroupRow | None:
+    def _next_row(self, state: MembershipPlanInput, row: GroupPlacementRow) -> GroupPlacementRow | None:
         """Return a group's updated row if its membership change is complete or must be cancelled, or else None."""
         if row.change is None:
             self._silent_since.pop(row.group, None)
@@ -242,16 +242,16 @@ class MembershipReconciler:
             log.warning("group_change_given_up", group=row.group, newcomer=self._table.name_of(row.change.enter))
             return given_up
         step = next_step(state, row)
-        return step if isinstance(step, GroupRow) else None
+        return step if isinstance(step, GroupPlacementRow) else None
 
-    def _is_silent(self, state: PlanInput, row: GroupRow, change: GroupChange) -> bool:
+    def _is_silent(self, state: MembershipPlanInput, row: GroupPlacementRow, change: GroupChange) -> bool:
         now_ms = self._clock.mono_ms()
         if not change.enter or change.enter in state.reports:
             self._silent_since.pop(row.group, None)
             return False
         return now_ms - self._silent_since.setdefault(row.group, now_ms) >= SILENT_MS
 
-    def _log_changes(self, members: Iterable[MemberRow], groups: Iterable[GroupRow]) -> None:
+    def _log_changes(self, members: Iterable[MemberRow], groups: Iterable[GroupPlacementRow]) -> None:
         name_of = self._table.name_of
         for row in members:
             log.info("member_changed", member=row.name, raft_id=row.raft_id, state=MemberState(row.state).name.lower())
@@ -264,11 +264,11 @@ class MembershipReconciler:
 
     # ---- sending steps to the groups' leaders
 
-    def _steps(self, state: PlanInput) -> list[GroupStep]:
+    def _steps(self, state: MembershipPlanInput) -> list[MembershipStep]:
         steps = (next_step(state, row) for row in state.groups.values() if row.change is not None)
-        return [step for step in steps if isinstance(step, GroupStep)]
+        return [step for step in steps if isinstance(step, MembershipStep)]
 
-    def _transfers(self, state: PlanInput) -> list[GroupStep]:
+    def _transfers(self, state: MembershipPlanInput) -> list[MembershipStep]:
         """Return the leadership transfers to start now.
 
         All transfers away from draining nodes start immediately. If there are none, return at most one transfer that evens out how many
@@ -293,10 +293,10 @@ class MembershipReconciler:
         self._transferred_mono_ms = now_ms
         return [] if step is None else [step]
 
-    async def _send_steps(self, state: PlanInput, steps: Iterable[GroupStep]) -> None:
+    async def _send_steps(self, state: MembershipPlanInput, steps: Iterable[MembershipStep]) -> None:
         await asyncio.gather(*(self._send(state.leaders[step.group][0], step) for step in steps))
 
-    async def _send(self, leader: int, step: GroupStep) -> None:
+    async def _send(self, leader: int, step: MembershipStep) -> None:
         try:
             await self.send(leader, step)
         except (Unavailable, OutcomeUnknown) as error:
@@ -307,7 +307,7 @@ class MembershipReconciler:
         else:
             self._faults.pop(step.group, None)
 
-    async def send(self, leader: int, step: GroupStep) -> None:
+    async def send(self, leader: int, step: MembershipStep) -> None:
         """Ask a group's leader to start a configuration change or leadership transfer. Raise the leader's error if it refuses."""
         if leader == self._identity.raft_id:
             self._local.start_step(step)
@@ -315,7 +315,7 @@ class MembershipReconciler:
             await self._ask(leader, ORDER, msgspec.msgpack.encode(step), REQUEST_TIMEOUT_MS)
 
 
-def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupRow]]:
+def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupPlacementRow]]:
     """Return the member rows and group rows of a new cluster."""
     members = [
         MemberRow(node.raft_id, node.name, node.http, node.peer, int(MemberState.ACTIVE), incarnations.get(node.raft_id, b""))
@@ -324,5 +324,5 @@ def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> t
     groups = []
     for group in (*range(founding.group_count), META_GROUP):
         configuration = founding.configuration(group)
-        groups.append(GroupRow(group, configuration.voters, configuration.learners, founding.preferred_leader(group)))
+        groups.append(GroupPlacementRow(group, configuration.voters, configuration.learners, founding.preferred_leader(group)))
     return members, groups

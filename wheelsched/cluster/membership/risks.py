@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from wheelsched.cluster.membership.placement import meta_voters_wanted
-from wheelsched.cluster.membership.spread import FailureDomain, Spread
-from wheelsched.model.cluster import GroupRow, MemberRow, MemberState
+from wheelsched.cluster.membership.spread import FailureDomain, FailureDomainSpread
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +23,12 @@ class PlacementRisk:
     detail: str
 
 
-def find_risks(members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow], replication_factor: int) -> list[PlacementRisk]:
+def find_risks(members: Mapping[int, MemberRow], groups: Mapping[int, GroupPlacementRow], replication_factor: int) -> list[PlacementRisk]:
     """Return a warning if losing one zone would cost some group its majority, and another if losing one machine would.
 
     Zones are not checked if no node names its zone, and machines are not checked if no node names its machine.
     """
-    spread = Spread(members.values())
+    spread = FailureDomainSpread(members.values())
     live = [row for row in members.values() if row.state != MemberState.REMOVED and not row.is_gone and not row.standby]
     staying = [row.raft_id for row in live if row.state == MemberState.ACTIVE]
     lost = {row.raft_id for row in members.values() if row.is_gone}

@@ -76,7 +76,7 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return lag is not None and lag <= entries_max and any(replica.node == node and replica.match for replica in self.replicas)
 
 
-class Health(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node's own assessment of its health.
 
     `reasons`: why the node is not ready; empty if it is ready.
@@ -111,14 +111,14 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     faults: tuple[tuple[int, str], ...] = ()
     http: str = ""
     peer: str = ""
-    health: Health | None = None
+    health: NodeHealthReport | None = None
     format_max: int = 1  # the newest format that the node offers; a format 1 release does not report it
     zone: str = ""
     machine: str = ""
 
 
-class GroupStepKind(StrEnum):
-    """The operation that a `GroupStep` performs."""
+class MembershipStepKind(StrEnum):
+    """The operation that a `MembershipStep` performs."""
 
     LEARN = "learn"  # `node` becomes a learner
     PROMOTE = "promote"  # learner `node` becomes a voter, `instead` leaves
@@ -126,14 +126,14 @@ class GroupStepKind(StrEnum):
     TRANSFER = "transfer"  # `node` becomes the leader
 
 
-class GroupStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class MembershipStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One configuration change or leadership transfer, for a group's leader to perform.
 
     `demote`: if the step removes a voter, keep that node in the group as a learner.
     """
 
     group: int
-    kind: GroupStepKind
+    kind: MembershipStepKind
     node: int
     instead: int = 0
     force: bool = False
@@ -143,13 +143,13 @@ class GroupStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """Return the changes that this step makes to the group's Raft configuration. A transfer makes none."""
         leaving = ChangeKind.ADD_LEARNER if self.demote else ChangeKind.REMOVE
         match self.kind:
-            case GroupStepKind.LEARN:
+            case MembershipStepKind.LEARN:
                 return [Change(ChangeKind.ADD_LEARNER, self.node)]
-            case GroupStepKind.PROMOTE:
+            case MembershipStepKind.PROMOTE:
                 return [Change(ChangeKind.ADD_VOTER, self.node), *([Change(leaving, self.instead)] if self.instead else [])]
-            case GroupStepKind.REMOVE:
+            case MembershipStepKind.REMOVE:
                 return [Change(leaving, self.node)]
-            case GroupStepKind.TRANSFER:
+            case MembershipStepKind.TRANSFER:
                 return []
 
 
@@ -171,7 +171,7 @@ class MembershipRpcHandler:
         release: str,
         statistics: Callable[[], TransportStatistics],
         address: NodeAddress,
-        health: Callable[[], Health],
+        health: Callable[[], NodeHealthReport],
         format_max: int,
         node: NodeSettings,
         standby_lag_ms: Callable[[int], int | None],
@@ -194,7 +194,7 @@ class MembershipRpcHandler:
         if method == REPORT:
             return msgspec.msgpack.encode(self.report())
         try:
-            step = msgspec.msgpack.decode(body, type=GroupStep)
+            step = msgspec.msgpack.decode(body, type=MembershipStep)
         except msgspec.DecodeError as error:
             raise InvalidRequest(f"the request cannot be decoded: {error}") from error
         self.start_step(step)
@@ -244,7 +244,7 @@ class MembershipRpcHandler:
             self._standby_lag_ms(group),
         )
 
-    def start_step(self, step: GroupStep) -> None:
+    def start_step(self, step: MembershipStep) -> None:
         """Start a configuration change or leadership transfer in a group that this node leads.
 
         If this raises `NotLeader`, `Unavailable` or `InvalidRequest`, nothing was started.
@@ -252,7 +252,7 @@ class MembershipRpcHandler:
         replicas = self._replicas
         if step.group not in self._groups:
             raise InvalidRequest(f"there is no group {step.group}")
-        if step.kind is GroupStepKind.TRANSFER:
+        if step.kind is MembershipStepKind.TRANSFER:
             replicas.transfer(step.group, step.node)
         else:
             replicas.change_members(step.group, step.changes(), force=step.force)

@@ -10,9 +10,9 @@ from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
 from wheelsched.cluster.membership.risks import PlacementRisk, find_risks
-from wheelsched.cluster.membership.rpcs import Health, MembershipRpcHandler
+from wheelsched.cluster.membership.rpcs import NodeHealthReport, MembershipRpcHandler
 from wheelsched.cluster.membership.standby import StandbyRoster
-from wheelsched.cluster.membership.standby_lag import StandbyLag
+from wheelsched.cluster.membership.standby_lag import StandbyLagMonitor
 from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.handshake import PromotionFence
@@ -44,7 +44,7 @@ class MembershipService:
         *,
         release: str,
         nodes: Sequence[NodeAddress],
-        health: Callable[[], Health],
+        health: Callable[[], NodeHealthReport],
         format_max: int,
         node: NodeSettings,
         roster: StandbyRoster,
@@ -66,7 +66,7 @@ class MembershipService:
         self._replicas = replicas
         self.standby_lag_max_ms = standby_lag_max_s * 1_000
         self._risks: tuple[int, list[PlacementRisk]] = (0, [])  # with the version of the table that they were found in
-        self.standby_lag = StandbyLag(replicas, groups, roster, clock, transport.heard_at_mono_ms)
+        self.standby_lag = StandbyLagMonitor(replicas, groups, roster, clock, transport.heard_at_mono_ms)
         self.local = MembershipRpcHandler(
             replicas,
             groups,

@@ -21,14 +21,14 @@ UNCROWDED: Final[Crowding] = (0, 0)
 class FailureDomain(IntEnum):
     """A unit whose nodes can all fail together: a zone or a machine.
 
-    The value doubles as an index into the (zone, machine) pairs that `Spread` works with.
+    The value doubles as an index into the (zone, machine) pairs that `FailureDomainSpread` works with.
     """
 
     ZONE = 0
     MACHINE = 1
 
 
-class Spread:
+class FailureDomainSpread:
     """Measures how well sets of nodes are spread over zones and machines. Nodes are given by raft id."""
 
     def __init__(self, members: Iterable[MemberRow]) -> None:

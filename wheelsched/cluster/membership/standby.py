@@ -10,13 +10,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from wheelsched.model.cluster import GroupRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState
 
 # Why a standby node is not ready.
 STANDBY: Final = "standby"
 
 
-def is_switching(members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow]) -> bool:
+def is_switching(members: Mapping[int, MemberRow], groups: Mapping[int, GroupPlacementRow]) -> bool:
     """Return whether the standby and active nodes are in the middle of swapping roles (a planned promotion).
 
     The swap is unfinished as long as any group has a voter on a standby node.
@@ -42,7 +42,7 @@ class StandbyRoster:
     is_standby: bool = False
     left_out: frozenset[int] = frozenset()
 
-    def update(self, members: Mapping[int, MemberRow], groups: Mapping[int, GroupRow], own_id: int) -> None:
+    def update(self, members: Mapping[int, MemberRow], groups: Mapping[int, GroupPlacementRow], own_id: int) -> None:
         joined = [row for row in members.values() if row.state not in (MemberState.JOINING, MemberState.REMOVED) and not row.is_gone]
         idle = frozenset(() if is_switching(members, groups) else (row.raft_id for row in members.values() if row.standby))
         self.nodes = frozenset(row.raft_id for row in joined if row.standby)

@@ -22,7 +22,7 @@ BEHIND_MS: Final = 60_000
 _NOTES_PER_LAG: Final = 64
 
 
-class StandbyLag:
+class StandbyLagMonitor:
     """Measures, for each group that this node leads, how far its replicas on standby nodes are behind, in milliseconds.
 
     `heard_at_ms(node)`: returns the monotonic time at which a node last responded, or None if it is not connected.

@@ -17,8 +17,8 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, InvalidRequest, NameTaken, NotFound, Unavailable, WheelschedError
 from wheelsched.core.settings import raft_id_of, split_address
 from wheelsched.model import cluster
-from wheelsched.model.audit import NOBODY, Author
-from wheelsched.model.cluster import ClusterRow, GroupRow, MemberRow, MemberState
+from wheelsched.model.audit import NOBODY, AuditAuthor
+from wheelsched.model.cluster import ClusterIdentityRow, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.store import Store
@@ -39,9 +39,9 @@ class MemberTable:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._data: bytes | None = None
-        self.cluster: ClusterRow | None = None
+        self.cluster: ClusterIdentityRow | None = None
         self.members: Mapping[int, MemberRow] = {}
-        self.groups: Mapping[int, GroupRow] = {}
+        self.groups: Mapping[int, GroupPlacementRow] = {}
         self.refresh()
 
     def refresh(self) -> bool:
@@ -138,7 +138,7 @@ class MemberTableEditor:
 
     # ---- operator requests
 
-    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: Author = NOBODY) -> MemberRow:
+    async def add(self, name: str, http: str, peer: str, *, standby: bool | None = None, author: AuditAuthor = NOBODY) -> MemberRow:
         """Add a row for a node that is going to join, or reactivate a draining node.
 
         Raise `NameTaken` or `InvalidRequest` on a conflict.
@@ -164,7 +164,7 @@ class MemberTableEditor:
 
         return (await self._change(decide, author))[-1]
 
-    async def drain(self, name: str, *, author: Author = NOBODY) -> MemberRow:
+    async def drain(self, name: str, *, author: AuditAuthor = NOBODY) -> MemberRow:
         """Mark a node as draining, so that its leaderships move to other nodes. Calling `add` for the node reverses this.
 
         Its replicas move too, if other nodes can take them.
@@ -178,7 +178,7 @@ class MemberTableEditor:
 
         return (await self._change(decide, author))[-1]
 
-    async def remove(self, name: str, *, force: bool = False, author: Author = NOBODY) -> MemberRow:
+    async def remove(self, name: str, *, force: bool = False, author: AuditAuthor = NOBODY) -> MemberRow:
         """Mark a node for permanent removal once it holds no replicas. Raise `InvalidRequest` if too few nodes would remain.
 
         `force` declares the node lost: nothing waits for it, and its groups may end up with fewer replicas than the replication factor.
@@ -212,7 +212,7 @@ class MemberTableEditor:
 
         return (await self._change(decide, author))[-1]
 
-    async def replace(self, name: str, http: str = "", peer: str = "", *, author: Author = NOBODY) -> MemberRow:
+    async def replace(self, name: str, http: str = "", peer: str = "", *, author: AuditAuthor = NOBODY) -> MemberRow:
         """Declare a node's data lost, and add a row with the same name and a new raft id. An empty address keeps its old value."""
 
         def decide(table: MemberTable) -> list[MemberRow]:
@@ -229,7 +229,7 @@ class MemberTableEditor:
 
         return (await self._change(decide, author))[-1]
 
-    async def swap_sides(self, *, if_version: int, era: int, author: Author = NOBODY) -> bool:
+    async def swap_sides(self, *, if_version: int, era: int, author: AuditAuthor = NOBODY) -> bool:
         """Make the standby nodes active and the active nodes standby. Return False, and change nothing, if the table has changed.
 
         `if_version`: the version of the table at which the caller found the swap safe.
@@ -289,7 +289,7 @@ class MemberTableEditor:
 
     # ---- proposing
 
-    async def _change(self, decide: Callable[[MemberTable], list[MemberRow]], author: Author = NOBODY) -> list[MemberRow]:
+    async def _change(self, decide: Callable[[MemberTable], list[MemberRow]], author: AuditAuthor = NOBODY) -> list[MemberRow]:
         """Propose the member rows that `decide(table)` returns, and return them. If another change commits first, start again."""
         until_ms = self._clock.mono_ms() + RETRY_FOR_MS
         table = self._table

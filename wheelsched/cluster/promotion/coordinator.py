@@ -23,14 +23,14 @@ from wheelsched.cluster.promotion.participant import (
     INSPECT,
     LISTEN_MS,
     SEAL,
-    ParticipantReport,
+    PromotionParticipantReport,
     PromoteReplicasRequest,
     PromotionParticipant,
 )
-from wheelsched.cluster.promotion.plan import GroupPlan, group_rows, plan_group
+from wheelsched.cluster.promotion.plan import GroupPromotionPlan, group_rows, plan_group
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionMismatch
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import MemberRow, MemberState
 from wheelsched.model.commands import Promote
 from wheelsched.model.keys import META_GROUP
@@ -46,7 +46,7 @@ WAIT_MS_MAX: Final = 15_000
 _RETRY_MS: Final = 100
 _RUNS_MAX: Final = 5
 
-Reports = Mapping[int, ParticipantReport]
+Reports = Mapping[int, PromotionParticipantReport]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class PromotionOutcome:
     complete_until_ms: Mapping[int, int]
 
 
-class ForcedPromotion:
+class ForcedPromotionCoordinator:
     """Makes the standby nodes take over the cluster after the active nodes have been lost.
 
     It first *seals* each standby node, which durably promises to accept nothing more from the nodes that do not take part. It then
@@ -80,7 +80,7 @@ class ForcedPromotion:
         self._ask = ask
         self._clock = clock
 
-    async def promote(self, *, without: Collection[str] = (), hold: bool = False, author: Author = NOBODY) -> PromotionOutcome:
+    async def promote(self, *, without: Collection[str] = (), hold: bool = False, author: AuditAuthor = NOBODY) -> PromotionOutcome:
         """Make this node and the other standby nodes take over the cluster, or finish a takeover that was interrupted.
 
         `without`: the names of standby nodes to leave out.
@@ -96,7 +96,7 @@ class ForcedPromotion:
                 await self._sleep(_RETRY_MS)
         raise Unavailable("another promotion is in progress; repeat the command to see its result", retry_after_s=1)
 
-    async def _run(self, without: Collection[str], hold: bool, author: Author) -> PromotionOutcome:
+    async def _run(self, without: Collection[str], hold: bool, author: AuditAuthor) -> PromotionOutcome:
         seal, reports = await self._prepare(without, hold)
         if not _is_complete(reports):
             _plan(seal, reports)  # this refuses the promotion while nothing has changed yet
@@ -141,7 +141,7 @@ class ForcedPromotion:
                 raise InvalidRequest(obstacle)
             await self._sleep(_RETRY_MS)
 
-    def _check_side(self, own: ParticipantReport) -> None:
+    def _check_side(self, own: PromotionParticipantReport) -> None:
         """Raise `InvalidRequest` unless this node may run a forced promotion. `own` is its own report.
 
         It may if it is a standby node, if a planned promotion is under way, or if it is repeating the promotion that made it active.
@@ -155,7 +155,7 @@ class ForcedPromotion:
         if own.seal is None or any(other.standby for other in self._table.live()):
             raise InvalidRequest(f"{row.name} is not a standby node; run the command at a node of the side that is to take over")
 
-    def _check_table_is_newest(self, own: ParticipantReport, reports: Reports) -> None:
+    def _check_table_is_newest(self, own: PromotionParticipantReport, reports: Reports) -> None:
         """Raise `InvalidRequest` if another node's report shows a promotion, or a change of standby nodes, that this node has missed."""
         for node, report in reports.items():
             if report.table_version <= own.table_version or (own.seal is not None and report.era <= own.seal.era):
@@ -180,7 +180,7 @@ class ForcedPromotion:
             return f"{', '.join(starting)} has just started, and cannot tell yet whether the active side is alive; try again"
         return ""
 
-    async def _inspect(self, node: int, era: int) -> ParticipantReport | None:
+    async def _inspect(self, node: int, era: int) -> PromotionParticipantReport | None:
         try:
             return await self._call(node, INSPECT, era, timeout_ms=INSPECT_TIMEOUT_MS)
         except (Unavailable, OutcomeUnknown):
@@ -225,7 +225,7 @@ class ForcedPromotion:
             )
         await self._sleep(max(wait_ms, 0))
 
-    async def _append(self, seal: Seal, plans: Sequence[GroupPlan], author: Author) -> None:
+    async def _append(self, seal: Seal, plans: Sequence[GroupPromotionPlan], author: AuditAuthor) -> None:
         """Promote each group: ask the node named in its plan to append the log entries that make the standby replicas voters.
 
         Groups that are already promoted are skipped. The meta group is last, because promoting it lets all other groups resume.
@@ -259,8 +259,8 @@ class ForcedPromotion:
 
     # ---- requests
 
-    async def _call(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> ParticipantReport:
-        return msgspec.msgpack.decode(await self._send(node, method, request, timeout_ms=timeout_ms), type=ParticipantReport)
+    async def _call(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> PromotionParticipantReport:
+        return msgspec.msgpack.decode(await self._send(node, method, request, timeout_ms=timeout_ms), type=PromotionParticipantReport)
 
     async def _send(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> bytes:
         body = msgspec.msgpack.encode(request)
@@ -275,7 +275,7 @@ class ForcedPromotion:
         await self._clock.sleep_until(self._clock.mono_ms() + ms)
 
 
-def _new_seal(own_id: int, own: ParticipantReport) -> Seal:
+def _new_seal(own_id: int, own: PromotionParticipantReport) -> Seal:
     """Return the `Seal` for a new promotion: its number, the nodes that take part and those that it shuts out.
 
     The nodes come from the member table in `own`, this node's report.
@@ -321,7 +321,7 @@ def _merged(seal: Seal, earlier: Seal, table: MemberTable) -> Seal:
     return Seal(earlier.era, nodes, left_out, seal.old_side | earlier.old_side, seal.hold or earlier.hold)
 
 
-def _plan(seal: Seal, reports: Reports) -> list[GroupPlan]:
+def _plan(seal: Seal, reports: Reports) -> list[GroupPromotionPlan]:
     groups = sorted(reports[seal.nodes[0]].copies)
     return [plan_group(group, {node: report.copies[group] for node, report in reports.items()}, seal) for group in groups]
 

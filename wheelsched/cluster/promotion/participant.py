@@ -10,7 +10,7 @@ import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.table import MemberTable, group_name
-from wheelsched.cluster.promotion.plan import GroupPlan, StandbyReplicaReport, promotion_entries
+from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, promotion_entries
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.core.clock import Clock
@@ -33,7 +33,7 @@ _POLL_MS: Final = 10
 Body = TypeVar("Body")
 
 
-class ParticipantReport(msgspec.Struct, array_like=True, frozen=True):
+class PromotionParticipantReport(msgspec.Struct, array_like=True, frozen=True):
     """A node's report to the coordinator of a forced promotion, in which the standby nodes take over the cluster.
 
     `table_version`, `era`, `members`: the version, latest promotion number and rows of the node's member table.
@@ -62,7 +62,7 @@ class PromoteReplicasRequest(msgspec.Struct, array_like=True, frozen=True):
     """
 
     seal: Seal
-    groups: list[tuple[GroupPlan, Promote]]
+    groups: list[tuple[GroupPromotionPlan, Promote]]
 
 
 class PromotionParticipant:
@@ -117,7 +117,7 @@ class PromotionParticipant:
             return b""
         return msgspec.msgpack.encode(await self._seal(_decode(body, Seal)) if method == SEAL else self._report(_decode(body, int)))
 
-    async def _seal(self, seal: Seal) -> ParticipantReport:
+    async def _seal(self, seal: Seal) -> PromotionParticipantReport:
         """Durably promise to accept nothing more from the nodes that `seal` excludes, and freeze this node's logs.
 
         Return this node's report, once the state that it describes is on disk. Raise `VersionMismatch` if another run of the promotion has
@@ -181,7 +181,7 @@ class PromotionParticipant:
     def _overtaken(self) -> VersionMismatch:
         return VersionMismatch(f"{self._identity.name} is taking part in another run of the promotion")
 
-    def _report(self, era_min: int) -> ParticipantReport:
+    def _report(self, era_min: int) -> PromotionParticipantReport:
         """Describe this node's member table, replicas and promise (`Seal`) for the node that runs the promotion.
 
         A seal whose promotion number (era) is below `era_min` belongs to an earlier promotion, and is left out.
@@ -191,7 +191,7 @@ class PromotionParticipant:
         seal, era = self._identity.seal, table.era
         if seal is not None and seal.era < max(era, era_min):
             seal = None
-        return ParticipantReport(
+        return PromotionParticipantReport(
             seal,
             table.version,
             era,

@@ -10,7 +10,7 @@ import msgspec
 
 from wheelsched.cluster.membership.table import group_name
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.model.cluster import GroupRow
+from wheelsched.model.cluster import GroupPlacementRow
 from wheelsched.model.commands import AnyCommand, EntryPayload, Promote, RaiseFormat, encode_entry
 from wheelsched.model.promotion import Seal
 from wheelsched.raft import Change, ChangeKind, ConfChange, Configuration, EntryKind, encode_change, make_configuration
@@ -39,7 +39,7 @@ class StandbyReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=Fals
     has_left: bool = False
 
 
-class GroupPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class GroupPromotionPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How one group continues after a forced promotion.
 
     The replica on `node` keeps its log up to `index`. It then appends entries in `term` that change the group's members to `configuration`.
@@ -55,7 +55,7 @@ class GroupPlan(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_promoted: bool = False
 
 
-def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPlan:
+def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPromotionPlan:
     """Plan a group's forced promotion: choose the most complete replica to continue from, and the group's new voters.
 
     `copies` has the state of the group's replica on every node that takes part, by raft id. Raise `InvalidRequest` if none of them has any
@@ -78,20 +78,20 @@ def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Sea
             f"bring back {missing}, or restore a backup"
         )
     if best.is_promoted:
-        return GroupPlan(group, node, best.index, best.term, best.configuration, best.complete_until_ms, is_promoted=True)
+        return GroupPromotionPlan(group, node, best.index, best.term, best.configuration, best.complete_until_ms, is_promoted=True)
     # A copy that still waits for its snapshot stays a learner. So does one that had been moved away, so that it is removed in good order.
     with_data = {other for other, copy in copies.items() if copy.index}
     configuration = make_configuration(at_hand & with_data, learners=at_hand ^ with_data)
     term = max(seal.first_term, *(copy.term for copy in copies.values())) + 1
-    return GroupPlan(group, node, best.index, term, configuration, best.complete_until_ms)
+    return GroupPromotionPlan(group, node, best.index, term, configuration, best.complete_until_ms)
 
 
-def group_rows(plans: Iterable[GroupPlan]) -> list[GroupRow]:
+def group_rows(plans: Iterable[GroupPromotionPlan]) -> list[GroupPlacementRow]:
     """Return the member table's rows for the promoted groups.
 
     A group's preferred leader is the node whose replica the group continues from.
     """
-    return [GroupRow(plan.group, plan.configuration.voters, plan.configuration.learners, plan.node) for plan in plans]
+    return [GroupPlacementRow(plan.group, plan.configuration.voters, plan.configuration.learners, plan.node) for plan in plans]
 
 
 def promotion_entries(

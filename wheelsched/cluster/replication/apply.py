@@ -9,7 +9,7 @@ import msgspec
 from wheelsched.cluster.replication.checksums import end_window, fold
 from wheelsched.cluster.replication.proposals import PendingProposal
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import GroupMachine, JobCache, Transaction
+from wheelsched.engine import GroupStateMachine, JobCache, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
@@ -31,7 +31,7 @@ class GroupApplyState:
     def __init__(self, group: int, state: GroupState) -> None:
         self.group = group
         self.state = state
-        self.machine = GroupMachine(group)
+        self.machine = GroupStateMachine(group)
         self.counts: dict[tuple[str, str], QueueCounts] = {}  # cached job counts of recently changed queues
 
     @property
@@ -40,7 +40,7 @@ class GroupApplyState:
         return True
 
 
-class PendingEntry(msgspec.Struct):
+class UnappliedEntry(msgspec.Struct):
     """A committed entry that waits to be applied. `entry` is None if it holds no commands."""
 
     replica: GroupApplyState
@@ -52,7 +52,7 @@ class PendingEntry(msgspec.Struct):
     check: Callable[[], None] | None = None  # for a checksum note: compares it with the local checksum
 
 
-class Applier:
+class LogEntryApplier:
     """Applies the entries of all groups on this node.
 
     `on_effects(group, effects)`: called once for each applied entry that has commands, before its replies.
@@ -68,7 +68,7 @@ class Applier:
         self._on_effects = on_effects
         self.job_cache = JobCache(processes)
 
-    def apply(self, item: PendingEntry) -> None:
+    def apply(self, item: UnappliedEntry) -> None:
         """Apply an entry. Its rows and the group's applied index reach the store together, before any effect or reply is delivered."""
         replica, window = item.replica, self._digest_window
         group, state = replica.group, replica.state

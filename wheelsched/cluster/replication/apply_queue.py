@@ -8,7 +8,7 @@ from functools import partial
 
 import structlog
 
-from wheelsched.cluster.replication.apply import Applier, PendingEntry
+from wheelsched.cluster.replication.apply import LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, compare, note_of, read_note
 from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
@@ -38,7 +38,7 @@ class ApplyQueue:
 
     def __init__(
         self,
-        applier: Applier,
+        applier: LogEntryApplier,
         raft_log: RaftLog,
         clock: Clock,
         settings: ReplicaSettings,
@@ -62,7 +62,7 @@ class ApplyQueue:
         self._touch = touch
         self._review = review
         self._on_configuration = on_configuration
-        self.entries: deque[PendingEntry] = deque()
+        self.entries: deque[UnappliedEntry] = deque()
 
     def add(self, replica: Replica, entry: Entry) -> None:
         """Queue a committed entry for applying.
@@ -74,15 +74,15 @@ class ApplyQueue:
             self._inboxes.fail_in_log(lost, replica.not_leader())
         if own is not None:
             self._inboxes.in_log_count -= 1
-            item = PendingEntry(replica, entry.index, entry.term, own.entry, own.proposals)
+            item = UnappliedEntry(replica, entry.index, entry.term, own.entry, own.proposals)
         elif entry.kind == EntryKind.COMMANDS:
-            item = PendingEntry(replica, entry.index, entry.term, decode_entry(entry.payload))
+            item = UnappliedEntry(replica, entry.index, entry.term, decode_entry(entry.payload))
         elif entry.kind == EntryKind.CONFIGURATION:
-            item = PendingEntry(replica, entry.index, entry.term, None, configure=partial(self._configure, replica, entry))
+            item = UnappliedEntry(replica, entry.index, entry.term, None, configure=partial(self._configure, replica, entry))
         elif (note := read_note(entry.payload)) is not None:
-            item = PendingEntry(replica, entry.index, entry.term, None, check=partial(self._compare, replica, note))
+            item = UnappliedEntry(replica, entry.index, entry.term, None, check=partial(self._compare, replica, note))
         else:
-            item = PendingEntry(replica, entry.index, entry.term, None)
+            item = UnappliedEntry(replica, entry.index, entry.term, None)
         self.entries.append(item)
 
     def drop_overtaken(self, replica: Replica) -> None:

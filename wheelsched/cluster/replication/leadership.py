@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues
-from wheelsched.cluster.replication.replica import ReadRound, Replica
+from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
@@ -103,7 +103,7 @@ class LeadershipTracker:
             replica.lease_until_ms = replica.acts_from_index = 0
             if led_term:
                 # Start a lease round with the first heartbeats. It is confirmed at about the time when earlier entries are applied.
-                self.ask(replica, ReadRound(led_term, self._clock.mono_ms()))
+                self.ask(replica, ReadIndexRound(led_term, self._clock.mono_ms()))
                 self._touch(replica)
         if self.may_lead(replica) != replica.leading:
             self._set_leading(replica, not replica.leading)
@@ -145,7 +145,7 @@ class LeadershipTracker:
     def renew(self, replica: Replica, now_ms: int) -> None:
         """Ask a majority to confirm the leadership, which renews the leader lease. The request is sent with the heartbeat due now."""
         if replica.raft.leadership is not None:
-            self.ask(replica, ReadRound(replica.raft.term, now_ms))
+            self.ask(replica, ReadIndexRound(replica.raft.term, now_ms))
 
     def count_lost(self, replica: Replica) -> None:
         """Time out the entries that this node proposed before it lost the leadership, if their outcome is still unknown.
@@ -163,7 +163,7 @@ class LeadershipTracker:
 
     # Reads.
 
-    def ask(self, replica: Replica, read: ReadRound) -> None:
+    def ask(self, replica: Replica, read: ReadIndexRound) -> None:
         replica.rounds[read] = None
         replica.raft.read_index(read)
 
@@ -171,9 +171,9 @@ class LeadershipTracker:
         """Start one round of heartbeats (ReadIndex) to confirm the leadership for all reads that arrived since the last iteration."""
         if replica.reads and replica.raft.leadership is not None:
             waiting, replica.reads = replica.reads, []
-            self.ask(replica, ReadRound(replica.raft.term, self._clock.mono_ms(), waiting))
+            self.ask(replica, ReadIndexRound(replica.raft.term, self._clock.mono_ms(), waiting))
 
-    def on_read(self, replica: Replica, read: ReadRound, index: int) -> None:
+    def on_read(self, replica: Replica, read: ReadIndexRound, index: int) -> None:
         """Extend the leader lease now that a majority has confirmed a ReadIndex round. Its reads complete once `index` is applied."""
         replica.rounds.pop(read, None)
         if read.term == replica.raft.term and replica.raft.leadership is not None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Sequence
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.peer_outbox import PeerOutbox
-from wheelsched.cluster.replication.replica import ReadRound, Replica
+from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.core.clock import Clock
@@ -163,7 +163,7 @@ class LogWriter:
                 elif not is_muted:
                     self._outbox.add(message.to, replica.group, message)
         for result in ready.reads:
-            assert isinstance(result.ctx, ReadRound)
+            assert isinstance(result.ctx, ReadIndexRound)
             self._leaderships.on_read(replica, result.ctx, result.index)
         for entry in ready.committed:
             self._committed.add(replica, entry)

@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import suppress
 from functools import cached_property
 
-from wheelsched.cluster.replication.apply import Applier, EffectSink
+from wheelsched.cluster.replication.apply import LogEntryApplier, EffectSink
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.conf_change_checks import check_change
@@ -121,7 +121,7 @@ class MultiRaft:
         self._commands_max = commands_max
         self._replicas = {group: load_replica(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
-        self._applier = Applier(
+        self._applier = LogEntryApplier(
             store, raft_log, on_effects=self._give_effects, digest_window=self.settings.digest_window, processes=self.settings.processes
         )
         self._dirty: dict[Replica, None] = {}  # replicas whose Raft core may have work, as an ordered set

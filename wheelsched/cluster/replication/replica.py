@@ -56,7 +56,7 @@ class ProposedEntry(msgspec.Struct):
 
 
 @dataclass(slots=True, eq=False)
-class ReadRound:
+class ReadIndexRound:
     """One round of heartbeats (Raft's ReadIndex) in which a majority confirms that this node is still the leader.
 
     The confirmation lets the reads in `waiting` proceed, and renews the leader lease.
@@ -155,7 +155,7 @@ class Replica(GroupApplyState):
         self.acts_from_index = 0  # must be applied before this node acts for the group again in the same term
         self.transferring = 0  # the target of the leadership transfer in progress; 0 for none
         self.reads: list[asyncio.Future[None]] = []  # reads that wait for a round to start
-        self.rounds: dict[ReadRound, None] = {}  # rounds that have started and are not yet confirmed
+        self.rounds: dict[ReadIndexRound, None] = {}  # rounds that have started and are not yet confirmed
         self.awaiting_apply: deque[tuple[int, list[asyncio.Future[None]]]] = deque()
         self.incoming: IncomingSnapshot | None = None
         self.installed: asyncio.Future[bool] | None = None

@@ -50,14 +50,14 @@ class SnapshotRefused(Exception):
     """Raised if the received data is not a snapshot that this replica can install. The replica's state is unchanged."""
 
 
-class Header(msgspec.Struct, array_like=True, frozen=True, tag="h", gc=False):
+class SnapshotHeader(msgspec.Struct, array_like=True, frozen=True, tag="h", gc=False):
     """The first chunk of a snapshot, with the encoded `InstallSnapshot` message and the encoded `GroupState`."""
 
     message: bytes
     state: bytes
 
 
-class RowsChunk(msgspec.Struct, array_like=True, frozen=True, tag="r", gc=False):
+class SnapshotRowsChunk(msgspec.Struct, array_like=True, frozen=True, tag="r", gc=False):
     """Sorted rows of one column family. `crc` covers these rows and those of all earlier chunks."""
 
     family: str
@@ -65,7 +65,7 @@ class RowsChunk(msgspec.Struct, array_like=True, frozen=True, tag="r", gc=False)
     crc: int
 
 
-class ChunkPart(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False):
+class SnapshotChunkPart(msgspec.Struct, array_like=True, frozen=True, tag="p", gc=False):
     """A slice of an encoded chunk that is too large to travel whole."""
 
     data: bytes
@@ -79,7 +79,7 @@ class SnapshotTrailer(msgspec.Struct, array_like=True, frozen=True, tag="e", gc=
     crc: int
 
 
-_decode_chunk = msgspec.msgpack.Decoder(Header | RowsChunk | ChunkPart | SnapshotTrailer).decode
+_decode_chunk = msgspec.msgpack.Decoder(SnapshotHeader | SnapshotRowsChunk | SnapshotChunkPart | SnapshotTrailer).decode
 _encode_chunk = msgspec.msgpack.Encoder().encode
 
 
@@ -95,14 +95,14 @@ def _in_parts(chunk: bytes, bytes_max: int) -> Iterator[bytes]:
         yield chunk
         return
     for start in range(0, len(chunk), PART_BYTES):
-        yield _encode_chunk(ChunkPart(chunk[start : start + PART_BYTES], start + PART_BYTES >= len(chunk)))
+        yield _encode_chunk(SnapshotChunkPart(chunk[start : start + PART_BYTES], start + PART_BYTES >= len(chunk)))
 
 
 class SnapshotView:
     """A point-in-time view of a group's rows. Creating it takes constant time, however many rows there are."""
 
     def __init__(self, store: Store, message: InstallSnapshot, state: GroupState) -> None:
-        self._header = Header(encode_message(message), encode_row(state))
+        self._header = SnapshotHeader(encode_message(message), encode_row(state))
         self._prefix = keys.group_prefix(message.group)
         # All cursors are opened without an await, so no write can come between them.
         self._cursors = [(family, store.cursor(family)) for family in keys.STATE_FAMILIES]
@@ -112,7 +112,7 @@ class SnapshotView:
 
         Call this only once. The view's cursors keep old row versions alive, so each cursor is released as soon as it has been read.
 
-        A chunk larger than `bytes_max` is split into `ChunkPart` chunks. A release that only knows storage format 1 cannot read those.
+        A chunk larger than `bytes_max` is split into `SnapshotChunkPart` chunks. A release that only knows storage format 1 cannot read those.
         Nothing is lost by that, because it would also reject the oversized chunk.
         """
         yield _encode_chunk(self._header)
@@ -129,7 +129,7 @@ class SnapshotView:
                     row = cursor.next()
                 crc = _chain_crc(crc, family, rows)
                 count += len(rows)
-                for data in _in_parts(_encode_chunk(RowsChunk(family, rows, crc)), bytes_max):
+                for data in _in_parts(_encode_chunk(SnapshotRowsChunk(family, rows, crc)), bytes_max):
                     yield data
             del self._cursors[0]
         yield _encode_chunk(SnapshotTrailer(count, crc))
@@ -141,7 +141,7 @@ class SnapshotChunkValidator:
     def __init__(self, group: int) -> None:
         self.group = group
         self._prefix = keys.group_prefix(group)
-        self._header: Header | None = None
+        self._header: SnapshotHeader | None = None
         self._message: InstallSnapshot | None = None
         self._crc = 0
         self._parts = bytearray()
@@ -159,7 +159,7 @@ class SnapshotChunkValidator:
         assert self._header is not None, "no chunk has arrived"
         return decode_group(self._header.state)
 
-    def take(self, data: bytes) -> RowsChunk | None:
+    def take(self, data: bytes) -> SnapshotRowsChunk | None:
         """Validate the next chunk, and return it if it holds rows. Raise `SnapshotRefused` if it is invalid."""
         try:
             chunk = _decode_chunk(data)
@@ -168,12 +168,12 @@ class SnapshotChunkValidator:
         if self.is_complete:
             raise SnapshotRefused("a chunk arrived after the last one")
         match chunk:
-            case Header():
+            case SnapshotHeader():
                 self._begin(chunk)
-            case RowsChunk() if self._header is not None:
+            case SnapshotRowsChunk() if self._header is not None:
                 self._add(chunk)
                 return chunk
-            case ChunkPart() if self._header is not None:
+            case SnapshotChunkPart() if self._header is not None:
                 return self._join(chunk)
             case SnapshotTrailer() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
@@ -183,7 +183,7 @@ class SnapshotChunkValidator:
                 raise SnapshotRefused("the snapshot's first chunk is missing")
         return None
 
-    def _join(self, part: ChunkPart) -> RowsChunk | None:
+    def _join(self, part: SnapshotChunkPart) -> SnapshotRowsChunk | None:
         self._parts += part.data
         if len(self._parts) > JOINED_BYTES_MAX:
             raise SnapshotRefused(f"a chunk is larger than {JOINED_BYTES_MAX:,} bytes")
@@ -192,7 +192,7 @@ class SnapshotChunkValidator:
         whole, self._parts = bytes(self._parts), bytearray()
         return self.take(whole)
 
-    def _begin(self, header: Header) -> None:
+    def _begin(self, header: SnapshotHeader) -> None:
         if self._header is not None:
             raise SnapshotRefused("the snapshot has a second header")
         try:
@@ -204,7 +204,7 @@ class SnapshotChunkValidator:
             raise SnapshotRefused(f"the snapshot does not belong to group {self.group}")
         self._header, self._message = header, message
 
-    def _add(self, chunk: RowsChunk) -> None:
+    def _add(self, chunk: SnapshotRowsChunk) -> None:
         crc = _chain_crc(self._crc, chunk.family, chunk.rows)
         if crc != chunk.crc:
             raise SnapshotRefused(f"rows of {chunk.family} do not match their checksum, or a chunk is missing")
@@ -228,7 +228,7 @@ class IncomingSnapshot(SnapshotChunkValidator):
         self._rows: dict[str, dict[bytes, bytes | None]] = {}  # not staged yet
         self.is_staged = False
 
-    def _begin(self, header: Header) -> None:
+    def _begin(self, header: SnapshotHeader) -> None:
         super()._begin(header)
         message, state = self.message, self.state
         if message.to != self._node_id:
@@ -236,7 +236,7 @@ class IncomingSnapshot(SnapshotChunkValidator):
         if (state.applied_index, state.applied_term) != (message.index, message.snap_term):
             raise SnapshotRefused(f"the snapshot's state ends at index {state.applied_index}, but its header says {message.index}")
 
-    def _add(self, chunk: RowsChunk) -> None:
+    def _add(self, chunk: SnapshotRowsChunk) -> None:
         super()._add(chunk)
         self._bytes += sum(len(key) + len(value) for key, value in chunk.rows)
         self._rows.setdefault(chunk.family, {}).update(chunk.rows)
@@ -274,7 +274,7 @@ class IncomingSnapshot(SnapshotChunkValidator):
 def decode_description(row: bytes) -> tuple[InstallSnapshot, GroupState]:
     """Return the `InstallSnapshot` message and the group state from the marker row of an unfinished snapshot installation."""
     header = _decode_chunk(row)
-    assert isinstance(header, Header)
+    assert isinstance(header, SnapshotHeader)
     message = decode_message(header.message)
     assert isinstance(message, InstallSnapshot)
     return message, decode_group(header.state)

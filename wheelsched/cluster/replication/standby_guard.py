@@ -35,7 +35,7 @@ _NEVER: Final = -(1 << 62)
 
 
 @dataclass(slots=True)
-class _StandbyCopy:
+class _StandbyReplicaProgress:
     """The leader's record of how current one standby replica is.
 
     `confirmed_ms`: the monotonic time up to which the replica is known to be current.
@@ -47,7 +47,7 @@ class _StandbyCopy:
 
 
 @dataclass(slots=True)
-class _GuardedTerm:
+class _GroupLagState:
     """What `StandbyLagGuard` tracks for one group during one term in which this node leads it.
 
     `commits`: recent (commit index, monotonic time) pairs, which tell when the log was committed up to each index.
@@ -55,7 +55,7 @@ class _GuardedTerm:
 
     term: int
     commits: deque[tuple[int, int]] = field(default_factory=deque)
-    copies: dict[int, _StandbyCopy] = field(default_factory=dict)
+    copies: dict[int, _StandbyReplicaProgress] = field(default_factory=dict)
     probed_ms: int = _NEVER
     is_stopped: bool = False
 
@@ -71,7 +71,7 @@ class StandbyLagGuard:
         self._lag_max_ms = 0
         self._is_configured = False
         self._standby: frozenset[int] = frozenset()
-        self._terms: dict[int, _GuardedTerm] = {}
+        self._terms: dict[int, _GroupLagState] = {}
 
     @property
     def is_on(self) -> bool:
@@ -104,13 +104,13 @@ class StandbyLagGuard:
             return
         guarded = self._terms.get(group)
         if guarded is None or guarded.term != raft.term:
-            guarded = self._terms[group] = _GuardedTerm(raft.term)
+            guarded = self._terms[group] = _GroupLagState(raft.term)
         if replica.works_until_ms is not None:
             first_ms = replica.works_until_ms - self._lag_max_ms if guarded.copies else _NEVER  # a new copy neither helps nor harms
         else:
             # If the limit has only just begun to apply to a working group, its copies get that long for their first response.
             first_ms = now_ms if replica.leading and self._is_configured else _NEVER
-        guarded.copies = {node: guarded.copies.get(node) or _StandbyCopy(first_ms) for node in nodes}
+        guarded.copies = {node: guarded.copies.get(node) or _StandbyReplicaProgress(first_ms) for node in nodes}
         if raft.leadership.has_committed_own and now_ms - guarded.probed_ms >= PROBE_MS:
             self._probe(replica, guarded, now_ms)
         for node, copy in guarded.copies.items():
@@ -120,7 +120,7 @@ class StandbyLagGuard:
         replica.works_until_ms = confirmed[len(confirmed) // 2] + self._lag_max_ms
         self._report(replica, guarded, is_stopped=now_ms >= replica.works_until_ms)
 
-    def _probe(self, replica: Replica, guarded: _GuardedTerm, now_ms: int) -> None:
+    def _probe(self, replica: Replica, guarded: _GroupLagState, now_ms: int) -> None:
         raft, commits = replica.raft, guarded.commits
         assert raft.leadership is not None
         guarded.probed_ms = now_ms
@@ -135,7 +135,7 @@ class StandbyLagGuard:
                 raft.send_now(Heartbeat(replica.group, raft.node_id, node, raft.term, told, number))
 
     @staticmethod
-    def _report(replica: Replica, guarded: _GuardedTerm, *, is_stopped: bool) -> None:
+    def _report(replica: Replica, guarded: _GroupLagState, *, is_stopped: bool) -> None:
         is_starting = len(guarded.commits) * PROBE_MS < 2_000  # a new leader's first confirmation takes a round trip
         if is_stopped and not guarded.is_stopped and not is_starting:
             guarded.is_stopped = True

@@ -27,7 +27,7 @@ assert 4 * COMMAND_BYTES_MAX < ANSWER_BYTES_MAX < BODY_BYTES_MAX, "one record fi
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class PageBudget:
+class PageByteBudget:
     """Counts the bytes that are still free in a response while its records are collected."""
 
     __slots__ = ("_left",)

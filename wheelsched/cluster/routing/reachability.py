@@ -65,7 +65,7 @@ class LeaderConnectivityStatus(Enum):
     ISOLATED = "isolated"
 
 
-class Reachability:
+class LeaderReachability:
     """Works out from the peers' periodic gossip which nodes and leaders this node can reach, and so whether it should serve requests.
 
     The result is `connectivity`. Times are monotonic seconds.

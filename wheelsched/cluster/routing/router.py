@@ -20,7 +20,7 @@ import msgspec
 
 from wheelsched.cluster.replication import MultiRaft, ReplyBatch, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
-from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, Reachability
+from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, LeaderReachability
 from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
@@ -101,7 +101,7 @@ class LeaderRouter:
         self.peers = peers
         self.own_id = replicas.node_id
         self.is_removed = False  # set when this node was removed from the cluster, so that no peer will respond
-        self.reach = Reachability(replicas, group_count, led, peers, is_standby)
+        self.reach = LeaderReachability(replicas, group_count, led, peers, is_standby)
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
         self._local_handlers: dict[str, Callable[..., Awaitable[Any]]] = {}

@@ -9,7 +9,7 @@ Guarantees:
 - No traffic is accepted before the handshake has shown that both nodes have the same cluster, the same group and partition counts and a
   common protocol version, and, if configured, a valid certificate or the shared secret.
 - A frame is delivered only if its checksum matches and every field has the right type. The first invalid frame closes the connection.
-- A request ends with a response, with `NotConnected` or `Busy` (it was not executed), or with `OutcomeUnknown`. It overruns its deadline by
+- A request ends with a response, with `PeerNotConnected` or `PeerBusy` (it was not executed), or with `OutcomeUnknown`. It overruns its deadline by
   at most one sweep interval.
 - Each snapshot chunk is delivered once, in order, and is acknowledged only after the handler has processed it.
 - Every queue is bounded. When one is full, Raft messages are dropped and counted, requests are rejected, and snapshots wait.
@@ -31,22 +31,22 @@ Read `transport.py` first. The other modules are:
 """
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
-from wheelsched.cluster.transport.errors import Busy, NotConnected
+from wheelsched.cluster.transport.errors import PeerBusy, PeerNotConnected
 from wheelsched.cluster.transport.handshake import HandshakeIdentity
-from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
+from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.setup import follow_tls, make_transport
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics
 from wheelsched.cluster.transport.transport import Transport
 
 __all__ = [
-    "Busy",
+    "PeerBusy",
     "ClockOffsets",
     "HandshakeIdentity",
-    "NotConnected",
+    "PeerNotConnected",
     "PeerAddress",
     "PeerStatistics",
-    "Tls",
+    "PeerTlsContexts",
     "Transport",
     "TransportCallbacks",
     "TransportOptions",

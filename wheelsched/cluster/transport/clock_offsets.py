@@ -24,14 +24,14 @@ OFF_MS: Final = 250
 
 
 @dataclass(frozen=True, slots=True)
-class _Sample:
+class _ClockOffsetSample:
     """One measurement of a peer's clock offset, from one ping and its reply."""
 
     ahead_ms: int  # the peer's wall clock minus our monotonic one
     round_trip_ms: int
     at_mono_ms: int
 
-    def agrees(self, other: _Sample) -> bool:
+    def agrees(self, other: _ClockOffsetSample) -> bool:
         """Return whether two measurements could be of the same clock offset, given their error bounds and 1 ms of rounding each."""
         return abs(self.ahead_ms - other.ahead_ms) <= (self.round_trip_ms + other.round_trip_ms) // 2 + 2
 
@@ -49,7 +49,7 @@ class ClockOffsets:
         assert node_count >= 1
         self.node_count = node_count
         self.left_out: frozenset[int] = frozenset()
-        self._samples: dict[int, deque[_Sample]] = {}
+        self._samples: dict[int, deque[_ClockOffsetSample]] = {}
 
     @property
     def clock_count(self) -> int:
@@ -67,7 +67,7 @@ class ClockOffsets:
         if not 0 <= round_trip_ms <= ROUND_TRIP_MS_MAX or answered_at_ms < received_at_ms:
             return
         ahead_ms = (received_at_ms + answered_at_ms - sent_mono_ms - back_mono_ms) // 2
-        sample = _Sample(ahead_ms, round_trip_ms, back_mono_ms)
+        sample = _ClockOffsetSample(ahead_ms, round_trip_ms, back_mono_ms)
         samples = self._samples.setdefault(peer, deque(maxlen=SAMPLES_MAX))
         if any(not sample.agrees(other) for other in samples):
             # The samples contradict each other, so the peer's clock has stepped and the older ones are obsolete.

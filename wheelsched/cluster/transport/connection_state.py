@@ -5,20 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from wheelsched.cluster.transport.connection import PeerConnection
-from wheelsched.cluster.transport.frames import Hello
+from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.peer import Peer
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 
 
 @dataclass(slots=True)
-class Link:
+class PeerConnectionState:
     """A connection together with the transport's state for it: its direction, its peer and the work in progress on it."""
 
     connection: PeerConnection
     is_caller: bool
     peer: Peer | None = None
-    hello: Hello | None = None  # received from the other side
+    hello: HandshakeHello | None = None  # received from the other side
     bulk: OutgoingSnapshot | None = None
     inbound_rpcs: InboundRpcs | None = None  # the peer's requests that this node is handling
     pings: dict[int, int] = field(default_factory=dict)  # ping number -> monotonic send time

@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
-from wheelsched.cluster.transport.connection_state import Link
+from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.frames import FrameError
-from wheelsched.cluster.transport.options import Tls, TransportOptions
+from wheelsched.cluster.transport.options import PeerTlsContexts, TransportOptions
 from wheelsched.cluster.transport.peer import Peer
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 from wheelsched.core.clock import Clock, Rng
@@ -24,14 +24,14 @@ class Dialer:
 
     def __init__(
         self,
-        links: dict[PeerConnection, Link],
+        links: dict[PeerConnection, PeerConnectionState],
         options: TransportOptions,
         clock: Clock,
         rng: Rng,
         *,
-        tls: Callable[[], Tls | None],
+        tls: Callable[[], PeerTlsContexts | None],
         new_connection: Callable[[], PeerConnection],
-        establish: Callable[[Link], Awaitable[None]],
+        establish: Callable[[PeerConnectionState], Awaitable[None]],
         on_not_connected: Callable[[int, str], None],
     ) -> None:
         """Create a dialer that registers its connections in `links`.
@@ -75,7 +75,7 @@ class Dialer:
         """
         host, port = peer.next_address()
         connection = self._new_connection()
-        link = self._links[connection] = Link(connection, is_caller=True, peer=peer, bulk=bulk)
+        link = self._links[connection] = PeerConnectionState(connection, is_caller=True, peer=peer, bulk=bulk)
         try:
             await self._connect(connection, host, port)
             await self._establish(link)

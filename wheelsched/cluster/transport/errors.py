@@ -5,9 +5,9 @@ from __future__ import annotations
 from wheelsched.core.errors import Unavailable
 
 
-class NotConnected(Unavailable):
+class PeerNotConnected(Unavailable):
     """The request was not sent, so it is safe to retry it on any node."""
 
 
-class Busy(Unavailable):
+class PeerBusy(Unavailable):
     """The peer is connected but overloaded. The request was not executed."""

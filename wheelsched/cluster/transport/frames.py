@@ -67,7 +67,7 @@ class FrameBody(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all frame bodies except the Raft batch, which is a plain list of (group, message) pairs."""
 
 
-class Hello(FrameBody, frozen=True, array_like=True, gc=False):
+class HandshakeHello(FrameBody, frozen=True, array_like=True, gc=False):
     """The first frame in each direction (`HELLO`, then `WELCOME`): the sender's identity and the values that must match.
 
     `cluster_id`: empty until the node has joined a cluster.
@@ -105,7 +105,7 @@ class HandshakeConfirm(FrameBody, frozen=True, array_like=True, gc=False):
     proof: bytes = b""
 
 
-class Refusal(FrameBody, frozen=True, array_like=True, gc=False):
+class HandshakeRefusal(FrameBody, frozen=True, array_like=True, gc=False):
     """Tells the peer why its handshake was rejected, just before the connection closes.
 
     `raft_id`: with the code "other-raft-id", the id that the cluster has recorded for the rejected peer's name.
@@ -131,8 +131,8 @@ class ResponseStatus(IntEnum):
     """The outcome of an RPC."""
 
     OK = 0
-    ERROR = 1  # the handler raised an error; `body` is an encoded `ErrorBody`
-    REFUSED = 2  # the request was not executed; `body` is an encoded `ErrorBody`
+    ERROR = 1  # the handler raised an error; `body` is an encoded `RpcErrorBody`
+    REFUSED = 2  # the request was not executed; `body` is an encoded `RpcErrorBody`
 
 
 class ResponseFrame(FrameBody, frozen=True, array_like=True, gc=False):
@@ -143,7 +143,7 @@ class ResponseFrame(FrameBody, frozen=True, array_like=True, gc=False):
     body: bytes
 
 
-class ErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
+class RpcErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
     """The wire form of a `WheelschedError`."""
 
     code: str
@@ -175,7 +175,7 @@ class Pong(FrameBody, frozen=True, array_like=True, gc=False):
     answered_at_ms: int
 
 
-class Chunk(FrameBody, frozen=True, array_like=True, gc=False):
+class SnapshotChunkFrame(FrameBody, frozen=True, array_like=True, gc=False):
     """One chunk of a snapshot. The transport does not interpret `data`.
 
     `stream`: a random id of this transfer, needed because a restarted sender may reuse snapshot ids.
@@ -194,7 +194,7 @@ class Chunk(FrameBody, frozen=True, array_like=True, gc=False):
     data: bytes
 
 
-class ChunkVerdict(IntEnum):
+class SnapshotChunkResult(IntEnum):
     """The receiver's result for a snapshot chunk."""
 
     WRITTEN = 0  # this chunk and all earlier ones are written
@@ -208,7 +208,7 @@ class ChunkAck(FrameBody, frozen=True, array_like=True, gc=False):
     group: int
     stream: int
     sequence: int
-    verdict: ChunkVerdict
+    verdict: SnapshotChunkResult
     reason: str = ""
 
 
@@ -220,22 +220,22 @@ class AbandonSnapshot(FrameBody, frozen=True, array_like=True, gc=False):
 
 
 _BODIES: Final[dict[FrameKind, type[FrameBody]]] = {
-    FrameKind.HELLO: Hello,
-    FrameKind.WELCOME: Hello,
+    FrameKind.HELLO: HandshakeHello,
+    FrameKind.WELCOME: HandshakeHello,
     FrameKind.CONFIRM: HandshakeConfirm,
-    FrameKind.REFUSAL: Refusal,
+    FrameKind.REFUSAL: HandshakeRefusal,
     FrameKind.REQUEST: RequestFrame,
     FrameKind.RESPONSE: ResponseFrame,
     FrameKind.CANCEL: CancelFrame,
     FrameKind.PING: Ping,
     FrameKind.PONG: Pong,
-    FrameKind.CHUNK: Chunk,
+    FrameKind.CHUNK: SnapshotChunkFrame,
     FrameKind.CHUNK_ACK: ChunkAck,
     FrameKind.ABANDON: AbandonSnapshot,
 }
 _DECODERS: Final = {kind: msgspec.msgpack.Decoder(body) for kind, body in _BODIES.items()}
 _RAFT: Final = msgspec.msgpack.Decoder(list[tuple[int, AnyMessage]])
-_PROBLEM: Final = msgspec.msgpack.Decoder(ErrorBody)
+_PROBLEM: Final = msgspec.msgpack.Decoder(RpcErrorBody)
 _ENCODER: Final = msgspec.msgpack.Encoder()
 # Deeply nested arrays in an ignored field take only a few bytes per level and raise `RecursionError`.
 _UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
@@ -286,7 +286,7 @@ def decode_body(kind: FrameKind, body: bytes | memoryview, expected: type[B]) ->
     return decoded
 
 
-def decode_problem(body: bytes) -> ErrorBody:
+def decode_problem(body: bytes) -> RpcErrorBody:
     """Decode the body of an error response. Raise `FrameError` if it is malformed."""
     try:
         return _PROBLEM.decode(body)

@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.cluster.transport.frames import MAGIC, Hello, Refusal
+from wheelsched.cluster.transport.frames import MAGIC, HandshakeHello, HandshakeRefusal
 from wheelsched.core.node_process_layout import split_process_name
 from wheelsched.core.settings import NodeAddress, raft_id_of, split_address
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
@@ -80,7 +80,7 @@ class PromotionFence:
     excluded: Collection[int] = ()
     is_final: bool = False
 
-    def refusal(self, era: int, theirs: Hello, *, is_peer: bool) -> Refusal | None:
+    def refusal(self, era: int, theirs: HandshakeHello, *, is_peer: bool) -> HandshakeRefusal | None:
         """Return a refusal if a forced promotion has excluded the node that sent the hello `theirs`, or else None.
 
         The nodes in `excluded` are refused. So is any node whose latest promotion number is lower than this node's (`era`): such a node
@@ -90,8 +90,8 @@ class PromotionFence:
         if not theirs.cluster_id or is_peer or (theirs.raft_id not in self.excluded and theirs.era >= era):
             return None
         if not self.is_final:
-            return Refusal("sealed", f"a forced promotion without {theirs.name} is under way")
-        return Refusal(
+            return HandshakeRefusal("sealed", f"a forced promotion without {theirs.name} is under way")
+        return HandshakeRefusal(
             "removed",
             f"the standby nodes were promoted without {theirs.name} (era {era}), so it is no longer a member; to use its machine again, "
             f"add it with `wheelsched cluster add {theirs.name}` and start it with an empty data directory",
@@ -99,10 +99,10 @@ class PromotionFence:
         )
 
 
-def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk: bool) -> Hello:
+def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk: bool) -> HandshakeHello:
     settings = tuple(identity.settings.items())
     text = "\0".join(f"{key}\0{value}" for key, value in settings)
-    return Hello(
+    return HandshakeHello(
         magic=MAGIC,
         protocol_min=identity.versions[0],
         protocol_max=identity.versions[1],
@@ -123,56 +123,56 @@ def make_hello(identity: HandshakeIdentity, *, expects: int, nonce: bytes, bulk:
     )
 
 
-def find_refusal(mine: Hello, theirs: Hello) -> Refusal | None:
+def find_refusal(mine: HandshakeHello, theirs: HandshakeHello) -> HandshakeRefusal | None:
     """Return why the two nodes are incompatible, in a message that names both, or None if they are compatible."""
     if theirs.magic != MAGIC:
-        return Refusal("magic", f"the peer is not a wheelsched node; it sent {theirs.magic[:32]!r}")
+        return HandshakeRefusal("magic", f"the peer is not a wheelsched node; it sent {theirs.magic[:32]!r}")
     if agreed_version(mine, theirs) is None:
-        return Refusal(
+        return HandshakeRefusal(
             "version",
             f"{theirs.name} speaks protocol {theirs.protocol_min} to {theirs.protocol_max} (release {theirs.release or 'unknown'}), "
             f"{mine.name} {mine.protocol_min} to {mine.protocol_max} (release {mine.release or 'unknown'}); "
             "upgrade the older node, or raise its cluster.format_max",
         )
     if _is_format_0(theirs):
-        return Refusal(
+        return HandshakeRefusal(
             "version",
             f"{theirs.name} runs a release with format 0, which cannot run beside {mine.name}; stop all nodes, then upgrade all of them",
         )
     if theirs.cluster_name != mine.cluster_name:
-        return Refusal(
+        return HandshakeRefusal(
             "cluster-name",
             f"{theirs.name} belongs to cluster {theirs.cluster_name}, but {mine.name} belongs to cluster {mine.cluster_name}; correct "
             "cluster.name or the addresses in cluster.nodes",
         )
     if theirs.cluster_id and mine.cluster_id and theirs.cluster_id != mine.cluster_id:
-        return Refusal(
+        return HandshakeRefusal(
             "cluster-id",
             f"{theirs.name} belongs to cluster {theirs.cluster_id.hex()}, but {mine.name} belongs to {mine.cluster_id.hex()}: two "
             f"clusters named {mine.cluster_name} were created separately; remove the data of the node that should join the other",
         )
     if theirs.raft_id == mine.raft_id or theirs.name == mine.name:
-        return Refusal("same-node", f"{theirs.name} and {mine.name} have the same identity; give one of them a different node.id")
+        return HandshakeRefusal("same-node", f"{theirs.name} and {mine.name} have the same identity; give one of them a different node.id")
     if theirs.expects != mine.raft_id and not is_expected_by_name(theirs, mine):
-        return Refusal(
+        return HandshakeRefusal(
             "wrong-node",
             f"{theirs.name} expected the node with raft id {theirs.expects} but reached {mine.name}; correct its address in cluster.nodes",
         )
     if theirs.raft_id != mine.expects and not is_expected_by_name(mine, theirs):
-        return Refusal("wrong-node", f"{mine.name} expected the node with raft id {mine.expects} but reached {theirs.name}")
+        return HandshakeRefusal("wrong-node", f"{mine.name} expected the node with raft id {mine.expects} but reached {theirs.name}")
     for key, there, here in (
         ("cluster.group_count", theirs.group_count, mine.group_count),
         ("partition count", theirs.partition_count, mine.partition_count),
     ):
         if there != here:
-            return Refusal(
+            return HandshakeRefusal(
                 "counts",
                 f"{key} is {there} at {theirs.name} and {here} at {mine.name}; it must match, and is fixed when the cluster is created",
             )
     return None
 
 
-def is_expected_by_name(newcomer: Hello, member: Hello) -> bool:
+def is_expected_by_name(newcomer: HandshakeHello, member: HandshakeHello) -> bool:
     """Return whether `newcomer` has no cluster yet, and expects to be talking to the raft id that is derived from `member`'s name.
 
     If so, the newcomer has reached the node that it meant to, even if that node's actual raft id is different. A newcomer can only derive
@@ -182,7 +182,7 @@ def is_expected_by_name(newcomer: Hello, member: Hello) -> bool:
     return not newcomer.cluster_id and bool(member.cluster_id) and newcomer.expects == raft_id_of(member.name)
 
 
-def _is_format_0(hello: Hello) -> bool:
+def _is_format_0(hello: HandshakeHello) -> bool:
     """Return whether the sender of `hello` runs the early release that stores data in format 0.
 
     That release also announces protocol 1, so it is recognized as the only one that lacks the shared setting `feed.keep_s`.
@@ -190,13 +190,13 @@ def _is_format_0(hello: Hello) -> bool:
     return hello.release == "0.1.0" and bool(hello.settings) and "feed.keep_s" not in dict(hello.settings)
 
 
-def agreed_version(mine: Hello, theirs: Hello) -> int | None:
+def agreed_version(mine: HandshakeHello, theirs: HandshakeHello) -> int | None:
     """Return the highest protocol version that both nodes support, or None if there is none."""
     highest = min(mine.protocol_max, theirs.protocol_max)
     return highest if highest >= max(mine.protocol_min, theirs.protocol_min) else None
 
 
-def differing_settings(mine: Hello, theirs: Hello) -> tuple[str, ...]:
+def differing_settings(mine: HandshakeHello, theirs: HandshakeHello) -> tuple[str, ...]:
     """Describe each cluster-wide setting that differs between the nodes, with both values.
 
     A setting that only one node has is ignored, because it only means that the nodes run different releases.
@@ -209,7 +209,7 @@ def differing_settings(mine: Hello, theirs: Hello) -> tuple[str, ...]:
     )
 
 
-def advertised_address(theirs: Hello) -> tuple[str, int] | None:
+def advertised_address(theirs: HandshakeHello) -> tuple[str, int] | None:
     """Return the peer's (host, port) according to its own settings, or None if they do not list it."""
     try:
         nodes = msgspec.json.decode(dict(theirs.settings).get("cluster.nodes", "[]"), type=tuple[NodeAddress, ...])
@@ -218,7 +218,7 @@ def advertised_address(theirs: Hello) -> tuple[str, int] | None:
     return next((split_address(node.peer) for node in nodes if node.id == theirs.name), None)
 
 
-def proof_of(secret: bytes, *, caller: Hello, listener: Hello, by_caller: bool) -> bytes:
+def proof_of(secret: bytes, *, caller: HandshakeHello, listener: HandshakeHello, by_caller: bool) -> bytes:
     """Return the HMAC with which one side of a handshake proves that it knows the shared secret, or empty bytes if there is no secret.
 
     The HMAC covers both sides' nonces. It also covers whether the dialing side sends it (`by_caller`), so that one side's proof cannot be
@@ -235,11 +235,11 @@ def is_proof(given: bytes, expected: bytes) -> bool:
     return hmac.compare_digest(given, expected)
 
 
-def secret_refusal(theirs: Hello) -> Refusal:
-    return Refusal("secret", f"{theirs.name} failed to authenticate with the cluster secret; give all nodes the same cluster.secret_file")
+def secret_refusal(theirs: HandshakeHello) -> HandshakeRefusal:
+    return HandshakeRefusal("secret", f"{theirs.name} failed to authenticate with the cluster secret; give all nodes the same cluster.secret_file")
 
 
-def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) -> Refusal | None:
+def certificate_refusal(theirs: HandshakeHello, certificate: Mapping[str, Any] | None) -> HandshakeRefusal | None:
     """Return a refusal unless the peer's certificate has its node name as a DNS name or as the common name.
 
     TLS has already verified that the cluster's authority signed the certificate.
@@ -251,4 +251,4 @@ def certificate_refusal(theirs: Hello, certificate: Mapping[str, Any] | None) ->
     if theirs.name in names or wanted in names:
         return None
     subjects = ", ".join(sorted(names)) or "nobody"
-    return Refusal("certificate", f"{theirs.name} presented a certificate for {subjects}; issue one with DNS:{wanted}")
+    return HandshakeRefusal("certificate", f"{theirs.name} presented a certificate for {subjects}; issue one with DNS:{wanted}")

@@ -9,8 +9,8 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
-from wheelsched.cluster.transport.connection_state import Link
-from wheelsched.cluster.transport.frames import FrameError, FrameKind, HandshakeConfirm, Hello, Refusal, decode_body, encode_body
+from wheelsched.cluster.transport.connection_state import PeerConnectionState
+from wheelsched.cluster.transport.frames import FrameError, FrameKind, HandshakeConfirm, HandshakeHello, HandshakeRefusal, decode_body, encode_body
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     HandshakeIdentity,
@@ -25,7 +25,7 @@ from wheelsched.cluster.transport.handshake import (
     proof_of,
     secret_refusal,
 )
-from wheelsched.cluster.transport.options import Tls, TransportCallbacks
+from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks
 from wheelsched.cluster.transport.peer import Peer
 from wheelsched.core.clock import Rng
 
@@ -36,7 +36,7 @@ class HandshakeTransportState(Protocol):
     """The state of the `Transport` that a handshake reads and updates. It may change while a handshake is in progress."""
 
     identity: HandshakeIdentity
-    tls: Tls | None
+    tls: PeerTlsContexts | None
     tombstones: Mapping[int, str]
     fence: PromotionFence
     removed_because: str
@@ -56,14 +56,14 @@ class HandshakeExchange:
         self._on_superseded = handlers.on_superseded
         self._rng = rng
 
-    async def run_as_caller(self, link: Link) -> int:
+    async def run_as_caller(self, link: PeerConnectionState) -> int:
         """Run the handshake on a connection that this node dialed, and return the agreed protocol version."""
         connection, peer = link.connection, link.peer
         assert peer is not None
         mine = self._hello(expects=peer.node, bulk=link.bulk is not None)
         connection.version = mine.protocol_max
         connection.write(FrameKind.HELLO, encode_body(mine))
-        theirs = decode_body(FrameKind.WELCOME, await self._expect_frame(connection, FrameKind.WELCOME), Hello)
+        theirs = decode_body(FrameKind.WELCOME, await self._expect_frame(connection, FrameKind.WELCOME), HandshakeHello)
         refusal = find_refusal(mine, theirs)
         if refusal is None and not is_proof(theirs.proof, self._proof(mine, theirs, by_caller=False)):
             refusal = secret_refusal(theirs)
@@ -83,10 +83,10 @@ class HandshakeExchange:
             log.info("peer_connected", peer=theirs.name, release=theirs.release, protocol=version)
         return version
 
-    async def run_as_listener(self, link: Link) -> int:
+    async def run_as_listener(self, link: PeerConnectionState) -> int:
         """Run the handshake on a connection that this node accepted, set `link.peer`, and return the agreed protocol version."""
         connection = link.connection
-        theirs = link.hello = decode_body(FrameKind.HELLO, await self._expect_frame(connection, FrameKind.HELLO), Hello)
+        theirs = link.hello = decode_body(FrameKind.HELLO, await self._expect_frame(connection, FrameKind.HELLO), HandshakeHello)
         mine = self._hello(expects=theirs.raft_id, bulk=theirs.bulk)
         connection.version = mine.protocol_max
         self._reject(connection, find_refusal(mine, theirs))
@@ -111,16 +111,16 @@ class HandshakeExchange:
         assert version is not None
         return version
 
-    def _hello(self, *, expects: int, bulk: bool) -> Hello:
+    def _hello(self, *, expects: int, bulk: bool) -> HandshakeHello:
         nonce = self._rng.getrandbits(8 * NONCE_BYTES).to_bytes(NONCE_BYTES, "big")
         return make_hello(self._local.identity, expects=expects, nonce=nonce, bulk=bulk)
 
-    def _proof(self, caller: Hello, listener: Hello, *, by_caller: bool) -> bytes:
+    def _proof(self, caller: HandshakeHello, listener: HandshakeHello, *, by_caller: bool) -> bytes:
         theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
         return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
 
-    def _membership_refusal(self, theirs: Hello, known_as: int) -> Refusal | None:
-        """Return a refusal unless the name and raft id in the peer's `Hello` are those of a current member of the cluster."""
+    def _membership_refusal(self, theirs: HandshakeHello, known_as: int) -> HandshakeRefusal | None:
+        """Return a refusal unless the name and raft id in the peer's `HandshakeHello` are those of a current member of the cluster."""
         peer = self._peers.get(known_as)
         if refusal := self._local.fence.refusal(self._local.identity.era, theirs, is_peer=peer is not None):
             return refusal
@@ -129,30 +129,30 @@ class HandshakeExchange:
             # A node with an empty data directory derives its raft id from its settings, which may give the id of its removed predecessor.
             # It is offered the current id below instead.
             if theirs.raft_id in self._local.tombstones and (theirs.cluster_id or not namesakes):
-                return Refusal(
+                return HandshakeRefusal(
                     "removed",
                     f"{theirs.name} was removed from the cluster; stop it and delete its data directory, or add it again with "
                     f"`wheelsched cluster add {theirs.name}` and an empty data directory",
                 )
             if namesakes and not self._local.identity.cluster_id:
                 # This node's ids come from its settings and may be outdated, so it must not tell the peer to change its id.
-                return Refusal(
+                return HandshakeRefusal(
                     "not-admitted", f"{self._local.identity.name} has not joined the cluster yet, so it cannot identify {theirs.name}"
                 )
             for node in namesakes:
-                return Refusal(
+                return HandshakeRefusal(
                     "other-raft-id",
                     f"{theirs.name} has raft id {node} in this cluster, not {theirs.raft_id}, because it was replaced",
                     node,
                 )
-            return Refusal(
+            return HandshakeRefusal(
                 "not-a-member",
                 f"{theirs.name} (raft id {theirs.raft_id}) is not known to {self._local.identity.name}; "
                 "add it to cluster.nodes on every node, or with `wheelsched cluster add`",
             )
         return None
 
-    async def _admit(self, link: Link, theirs: Hello, refusal: Refusal | None, *, node: int) -> None:
+    async def _admit(self, link: PeerConnectionState, theirs: HandshakeHello, refusal: HandshakeRefusal | None, *, node: int) -> None:
         """Check the peer's certificate and membership, and call the `admit` handler, which may wait for the disk.
 
         If a check fails or `refusal` is already set, send the refusal and raise `ConnectionEnded`. `node` is the raft id under which this
@@ -164,12 +164,12 @@ class HandshakeExchange:
             refusal = certificate_refusal(theirs, link.connection.extra("peercert"))
         refusal = refusal or self._membership_refusal(theirs, node)
         if refusal is None and (reason := await self._admit_peer(theirs)) is not None:
-            refusal = Refusal("not-admitted", reason)
+            refusal = HandshakeRefusal("not-admitted", reason)
         # Check again, because the list of peers may have changed during the await.
         refusal = refusal or self._membership_refusal(theirs, node)
         self._reject(link.connection, refusal)
 
-    def _reject(self, connection: PeerConnection, refusal: Refusal | None) -> None:
+    def _reject(self, connection: PeerConnection, refusal: HandshakeRefusal | None) -> None:
         if refusal is not None:
             connection.write(FrameKind.REFUSAL, encode_body(refusal))
             connection.close(refusal.reason)
@@ -182,7 +182,7 @@ class HandshakeExchange:
         """
         found, body = await connection.next_frame()
         if found == FrameKind.REFUSAL:
-            refusal = decode_body(FrameKind.REFUSAL, body, Refusal)
+            refusal = decode_body(FrameKind.REFUSAL, body, HandshakeRefusal)
             if is_proven:
                 await self._apply_refusal(refusal)
             raise ConnectionEnded(f"the peer rejected the connection: {refusal.reason}")
@@ -190,7 +190,7 @@ class HandshakeExchange:
             raise FrameError(f"expected a {kind.name.lower()} frame, but received one of kind {found}")
         return body
 
-    async def _apply_refusal(self, refusal: Refusal) -> None:
+    async def _apply_refusal(self, refusal: HandshakeRefusal) -> None:
         """Record a refusal that this node must act on: it was removed from the cluster, or it must use a different raft id."""
         if refusal.code == "removed" and self._local.identity.cluster_id:
             if refusal.era:
@@ -199,7 +199,7 @@ class HandshakeExchange:
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
             self._local.offered_raft_id = refusal.raft_id
 
-    def _note_settings(self, peer: Peer, mine: Hello, theirs: Hello) -> None:
+    def _note_settings(self, peer: Peer, mine: HandshakeHello, theirs: HandshakeHello) -> None:
         differing = differing_settings(mine, theirs)
         if differing and differing != peer.settings_differ:
             log.warning("peer_settings_differ", peer=theirs.name, differing=differing)

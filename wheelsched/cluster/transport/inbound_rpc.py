@@ -9,10 +9,10 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.cluster.transport.connection import PeerConnection
-from wheelsched.cluster.transport.errors import Busy
+from wheelsched.cluster.transport.errors import PeerBusy
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
-    ErrorBody,
+    RpcErrorBody,
     FrameError,
     FrameKind,
     RequestFrame,
@@ -60,7 +60,7 @@ class InboundRpcs:
         if request.number in self._tasks:
             raise FrameError(f"request {request.number} was received twice")
         if len(self._tasks) >= self._count_max:
-            problem = ErrorBody(
+            problem = RpcErrorBody(
                 "unavailable", f"{self._count_max:,} requests from one node are already in progress; retry in a second", 1.0
             )
             self._respond(request.number, ResponseStatus.REFUSED, encode_body(problem))
@@ -102,14 +102,14 @@ class InboundRpcs:
         except WheelschedError as error:
             errors = tuple(dict(fault) for fault in error.errors)
             quota = error.quota if isinstance(error, QuotaExceeded) else ""
-            return ResponseStatus.ERROR, encode_body(ErrorBody(error.code, error.detail, error.retry_after_s, errors, quota))
+            return ResponseStatus.ERROR, encode_body(RpcErrorBody(error.code, error.detail, error.retry_after_s, errors, quota))
         except InvariantBroken:
             raise
         except Exception:
             # As in the HTTP API, an unexpected exception fails only this request, and the details go to the log.
             log.exception("peer_request_failed", method=request.method)
             return ResponseStatus.ERROR, encode_body(
-                ErrorBody(WheelschedError.code, f"{request.method} failed; see that node's log for the reason")
+                RpcErrorBody(WheelschedError.code, f"{request.method} failed; see that node's log for the reason")
             )
         return ResponseStatus.OK, body
 
@@ -133,6 +133,6 @@ def error_of(response: ResponseFrame, name: str) -> WheelschedError:
     """Return the exception that an error response encodes. Raise `FrameError` if it cannot be decoded."""
     problem = decode_problem(response.body)
     if response.status is ResponseStatus.REFUSED:
-        return Busy(f"{name}: {problem.detail}", retry_after_s=problem.retry_after_s)
+        return PeerBusy(f"{name}: {problem.detail}", retry_after_s=problem.retry_after_s)
     fields = {"code": problem.code, "quota": problem.quota, "detail": problem.detail, "errors": problem.errors}
     return from_problem(fields, retry_after_s=problem.retry_after_s)

@@ -9,9 +9,9 @@ from typing import Final, cast
 import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
-from wheelsched.cluster.transport.connection_state import Link
+from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.frames import FrameError
-from wheelsched.cluster.transport.options import Tls, TransportOptions
+from wheelsched.cluster.transport.options import PeerTlsContexts, TransportOptions
 from wheelsched.runtime.tls import TlsAcceptor
 
 log = structlog.get_logger(__name__)
@@ -25,12 +25,12 @@ class Listener:
     def __init__(
         self,
         address: tuple[str, int],
-        links: dict[PeerConnection, Link],
+        links: dict[PeerConnection, PeerConnectionState],
         options: TransportOptions,
         *,
-        tls: Callable[[], Tls | None],
+        tls: Callable[[], PeerTlsContexts | None],
         new_connection: Callable[[], PeerConnection],
-        establish: Callable[[Link], Awaitable[None]],
+        establish: Callable[[PeerConnectionState], Awaitable[None]],
     ) -> None:
         """Create a listener that registers its connections in `links`.
 
@@ -68,7 +68,7 @@ class Listener:
         options = self._options
         return TlsAcceptor(
             self._new_connection,
-            lambda: cast(Tls, self._tls()).listener,
+            lambda: cast(PeerTlsContexts, self._tls()).listener,
             capacity=lambda: options.handshakes_max,
             handshake_timeout_s=options.handshake_ms / 1_000,
         )
@@ -89,7 +89,7 @@ class Listener:
             self._server.close()
             self._server = None
 
-    def register(self, connection: PeerConnection) -> Link:
+    def register(self, connection: PeerConnection) -> PeerConnectionState:
         """Record an accepted connection. If too many handshakes are in progress, abort the oldest."""
         unfinished = [
             link.connection
@@ -99,10 +99,10 @@ class Listener:
         if len(unfinished) >= self._options.handshakes_max:
             # A real peer finishes its handshake in milliseconds, so evict the oldest. Idle connections must not lock peers out.
             unfinished[0].abort("too many connections have not completed the handshake")
-        link = self._links[connection] = Link(connection, is_caller=False, address=str((connection.extra("peername") or ("unknown",))[0]))
+        link = self._links[connection] = PeerConnectionState(connection, is_caller=False, address=str((connection.extra("peername") or ("unknown",))[0]))
         return link
 
-    async def run_handshake(self, link: Link) -> None:
+    async def run_handshake(self, link: PeerConnectionState) -> None:
         """Run the handshake on an accepted connection. If it fails, abort the connection and log the reason."""
         connection = link.connection
         try:

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from wheelsched.cluster.transport.frames import Hello
+from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.raft import AnyMessage
 
 OnRaft = Callable[[int, Sequence[tuple[int, AnyMessage]]], None]
@@ -14,7 +14,7 @@ OnRequest = Callable[[int, str, bytes], Awaitable[bytes]]
 OnChunk = Callable[[int, int, int, int, bytes, bool], Awaitable[bool]]
 
 
-async def _admit_all(_hello: Hello) -> str | None:
+async def _admit_all(_hello: HandshakeHello) -> str | None:
     return None
 
 
@@ -35,7 +35,7 @@ class TransportCallbacks:
     `on_raft(sender, batch)`: receives the (group, message) pairs of one frame, in the order sent. Every entry's checksum has been verified.
     `on_request(sender, method, body)`: returns the response body. A `WheelschedError` is passed to the caller unchanged. The handler is
         cancelled if the caller disconnects or the request times out.
-    `on_snapshot_chunk(sender, group, snapshot_id, sequence, data, last)`: stores a chunk; see `IncomingSnapshots`.
+    `on_snapshot_chunk(sender, group, snapshot_id, sequence, data, last)`: stores a chunk; see `SnapshotStreamReceiver`.
     `on_snapshot_lost(sender, group, snapshot_id)`: reports that the rest of a snapshot will not arrive.
     `on_unreachable(node)`: reports that messages to the node were lost.
     `on_not_connected(node, reason)`: reports each failed connection attempt, so that bootstrap can tell who rejects this node and why.
@@ -51,7 +51,7 @@ class TransportCallbacks:
     on_snapshot_lost: Callable[[int, int, int], None] = _ignore
     on_unreachable: Callable[[int], None] = _ignore
     on_not_connected: Callable[[int, str], None] = _ignore
-    admit: Callable[[Hello], Awaitable[str | None]] = _admit_all
+    admit: Callable[[HandshakeHello], Awaitable[str | None]] = _admit_all
     on_superseded: Callable[[str], Awaitable[None]] = _ignore_notice
 
 
@@ -78,7 +78,7 @@ class TransportOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Tls:
+class PeerTlsContexts:
     """The TLS contexts for dialing and for listening. Both hold this node's certificate and the cluster's certificate authority."""
 
     caller: ssl.SSLContext

@@ -6,7 +6,7 @@ import asyncio
 import heapq
 from collections.abc import Iterator, Mapping
 
-from wheelsched.cluster.transport.errors import Busy, NotConnected
+from wheelsched.cluster.transport.errors import PeerBusy, PeerNotConnected
 from wheelsched.cluster.transport.frames import CancelFrame, FrameKind, RequestFrame, ResponseFrame, ResponseStatus, encode_body
 from wheelsched.cluster.transport.inbound_rpc import check_request, error_of
 from wheelsched.cluster.transport.peer import Peer, PendingRequest
@@ -27,16 +27,16 @@ class OutboundRpcs:
         """Send a request and return the body of its response. `Transport.request` lists the errors."""
         peer = self._peers.get(node)
         if peer is None:
-            raise NotConnected(f"there is no node with raft id {node} in this cluster", retry_after_s=1)
+            raise PeerNotConnected(f"there is no node with raft id {node} in this cluster", retry_after_s=1)
         if peer.connection is None:
             why = f" ({peer.last_refusal})" if peer.last_refusal else ""
-            raise NotConnected(f"{peer.address.name} is not connected{why}", retry_after_s=1)
+            raise PeerNotConnected(f"{peer.address.name} is not connected{why}", retry_after_s=1)
         check_request(method, body, peer.address.name)
         number, deadline = next(self._numbers), self._clock.mono_ms() + timeout_ms
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         request = PendingRequest(number, method, deadline, future, encode_body(RequestFrame(number, method, timeout_ms, body)))
         if not peer.add_request(request):
-            raise Busy(f"too much data is queued for {peer.address.name}; retry in a second", retry_after_s=1)
+            raise PeerBusy(f"too much data is queued for {peer.address.name}; retry in a second", retry_after_s=1)
         heapq.heappush(self._deadlines, (deadline, node, number))
         peer.connection.wake()
         try:
@@ -58,12 +58,12 @@ class OutboundRpcs:
             request.future.set_exception(error_of(response, peer.address.name))
 
     def fail_all(self, peer: Peer, because: str) -> None:
-        """Fail all pending requests to a peer: unsent ones with `NotConnected`, and sent ones with `OutcomeUnknown`."""
+        """Fail all pending requests to a peer: unsent ones with `PeerNotConnected`, and sent ones with `OutcomeUnknown`."""
         for request in list(peer.pending_requests.values()):
             if request.future.done():
                 continue
             if request.frame:
-                request.future.set_exception(NotConnected(f"{peer.address.name} is not connected: {because}", retry_after_s=1))
+                request.future.set_exception(PeerNotConnected(f"{peer.address.name} is not connected: {because}", retry_after_s=1))
             else:
                 request.future.set_exception(
                     OutcomeUnknown(
@@ -82,7 +82,7 @@ class OutboundRpcs:
                 continue
             if request.frame:
                 request.future.set_exception(
-                    NotConnected(f"{request.method} could not be sent to {peer.address.name} in time", retry_after_s=1)
+                    PeerNotConnected(f"{request.method} could not be sent to {peer.address.name} in time", retry_after_s=1)
                 )
             else:
                 self._cancel(peer, request)

@@ -11,12 +11,12 @@ from typing import Final
 
 from wheelsched import __version__
 from wheelsched.cluster.transport.handshake import HandshakeIdentity
-from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
+from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.core.settings import Settings, TlsSettings, peer_listener, raft_ids, shared_settings, split_address
+from wheelsched.core.settings import Settings, PeerTlsSettings, peer_listener, raft_ids, shared_settings, split_address
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, read_bytes
 from wheelsched.core.tokens import secret_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
@@ -68,7 +68,7 @@ def make_transport(
     return Transport(identity, split_address(peer_listener(settings)), peers, handlers, clock=clock, rng=rng, tls=tls, options=options)
 
 
-def read_tls(settings: TlsSettings) -> Tls:
+def read_tls(settings: PeerTlsSettings) -> PeerTlsContexts:
     """Load the contexts for mutual TLS 1.3.
 
     Host names are not checked. Instead, `handshake.certificate_refusal` checks that a certificate names the node's id.
@@ -82,10 +82,10 @@ def read_tls(settings: TlsSettings) -> Tls:
         load_authority(context, "cluster.tls.ca_file", settings.ca_file)
         load_certificate(context, "cluster.tls", settings.cert_file, settings.key_file)
         contexts.append(context)
-    return Tls(caller=contexts[0], listener=contexts[1])
+    return PeerTlsContexts(caller=contexts[0], listener=contexts[1])
 
 
-def follow_tls(transport: Transport, files: FileWatcher, settings: TlsSettings) -> None:
+def follow_tls(transport: Transport, files: FileWatcher, settings: PeerTlsSettings) -> None:
     """Watch the certificate, key and authority files, and use their new contents for new connections."""
 
     def reload() -> None:

@@ -18,9 +18,9 @@ from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import (
     CHUNK_BYTES_MAX,
     AbandonSnapshot,
-    Chunk,
+    SnapshotChunkFrame,
     ChunkAck,
-    ChunkVerdict,
+    SnapshotChunkResult,
     FrameError,
     FrameKind,
     chunk_crc,
@@ -44,7 +44,7 @@ OnChunk = Callable[[int, int, int, int, bytes, bool], Awaitable[bool]]
 Dial = Callable[[int], Awaitable[PeerConnection | None]]
 
 
-class Throttle:
+class SnapshotRateLimiter:
     """A first-come, first-served byte rate limit shared by all outgoing snapshots. It allows a burst of one chunk."""
 
     def __init__(self, bytes_per_s: int, clock: Clock) -> None:
@@ -77,7 +77,7 @@ class OutgoingSnapshot:
         *,
         stream: int,
         dial: Dial,
-        throttle: Throttle,
+        throttle: SnapshotRateLimiter,
         slots: asyncio.Semaphore,
         mono_ms: Callable[[], int],
         result: asyncio.Future[bool],
@@ -90,7 +90,7 @@ class OutgoingSnapshot:
         self._throttle = throttle
         self._slots = slots
         self._mono_ms = mono_ms
-        self._unacked: deque[Chunk] = deque()
+        self._unacked: deque[SnapshotChunkFrame] = deque()
         self._sequence = 0
         self._attempt = 0  # connection attempts since the last acknowledgement
         self._is_read = False  # `chunks` is exhausted
@@ -130,13 +130,13 @@ class OutgoingSnapshot:
         self._progress_mono_ms = self._mono_ms()
         self._attempt = 0
         match ack.verdict:
-            case ChunkVerdict.WRITTEN:
+            case SnapshotChunkResult.WRITTEN:
                 while self._unacked and self._unacked[0].sequence <= ack.sequence:
                     self._unacked.popleft()
-            case ChunkVerdict.INSTALLED:
+            case SnapshotChunkResult.INSTALLED:
                 self._unacked.clear()
                 self._verdict = True
-            case ChunkVerdict.REFUSED:
+            case SnapshotChunkResult.REFUSED:
                 log.warning(
                     "snapshot_refused",
                     node=self.node,
@@ -183,14 +183,14 @@ class OutgoingSnapshot:
             sent = chunk.sequence
             connection.write(FrameKind.CHUNK, encode_body(chunk))
 
-    async def _read(self) -> Chunk:
+    async def _read(self) -> SnapshotChunkFrame:
         data = await anext(self._chunks, None)
         if data is not None and not 0 < len(data) <= CHUNK_BYTES_MAX:
             raise ValueError(f"a snapshot chunk has {len(data):,} bytes; allowed: 1 to {CHUNK_BYTES_MAX:,}")
         self._is_read = data is None
         data = data or b""
         crc = chunk_crc(self.group, self.snapshot_id, self._sequence, data)
-        chunk = Chunk(self.group, self.snapshot_id, self.stream, self._sequence, self._is_read, crc, data)
+        chunk = SnapshotChunkFrame(self.group, self.snapshot_id, self.stream, self._sequence, self._is_read, crc, data)
         self._sequence += 1
         self._unacked.append(chunk)
         return chunk
@@ -208,7 +208,7 @@ class OutgoingSnapshot:
             self.result.set_result(installed)
 
 
-class _Incoming:
+class _IncomingTransfer:
     """The state of a snapshot that one sender is transferring for one group."""
 
     __slots__ = (
@@ -225,18 +225,18 @@ class _Incoming:
         "verdict",
     )
 
-    def __init__(self, sender: int, first: Chunk, connection: PeerConnection) -> None:
+    def __init__(self, sender: int, first: SnapshotChunkFrame, connection: PeerConnection) -> None:
         self.sender, self.group, self.snapshot_id, self.stream = sender, first.group, first.snapshot_id, first.stream
         self.connection = connection
         self.expected = 0  # sequence number of the next chunk
         self.handled = -1  # highest sequence that is written
-        self.verdict = ChunkVerdict.WRITTEN
+        self.verdict = SnapshotChunkResult.WRITTEN
         self.heard_at_mono_ms = 0
-        self.chunks: asyncio.Queue[Chunk] = asyncio.Queue(WINDOW)
+        self.chunks: asyncio.Queue[SnapshotChunkFrame] = asyncio.Queue(WINDOW)
         self.task: asyncio.Task[None] | None = None
 
 
-class IncomingSnapshots:
+class SnapshotStreamReceiver:
     """The receiving side of all snapshot transfers. At most `slots` are written at once, and the rest wait.
 
     `on_chunk(sender, group, snapshot_id, sequence, data, last)`: writes a chunk and returns whether the transfer may continue. For the last
@@ -258,16 +258,16 @@ class IncomingSnapshots:
         self._slots = asyncio.Semaphore(slots)
         self._mono_ms = mono_ms
         self._start = start
-        self._incoming: dict[tuple[int, int], _Incoming] = {}
+        self._incoming: dict[tuple[int, int], _IncomingTransfer] = {}
 
     @property
     def active_count(self) -> int:
-        return sum(incoming.verdict is ChunkVerdict.WRITTEN for incoming in self._incoming.values())
+        return sum(incoming.verdict is SnapshotChunkResult.WRITTEN for incoming in self._incoming.values())
 
     def on_frame(self, connection: PeerConnection, sender: int, kind: int, body: memoryview) -> None:
         """Handle a `CHUNK` or `ABANDON` frame. Raise `FrameError` if it violates the protocol."""
         if kind == FrameKind.CHUNK:
-            self._take(connection, sender, decode_body(FrameKind.CHUNK, body, Chunk))
+            self._take(connection, sender, decode_body(FrameKind.CHUNK, body, SnapshotChunkFrame))
         else:
             abandon = decode_body(FrameKind.ABANDON, body, AbandonSnapshot)
             incoming = self._incoming.get((sender, abandon.group))
@@ -282,20 +282,20 @@ class IncomingSnapshots:
             elif now_mono_ms - incoming.heard_at_mono_ms > RECEIVER_TIMEOUT_MS:
                 self._forget(incoming, "the sender did not reconnect")
 
-    def _take(self, connection: PeerConnection, sender: int, chunk: Chunk) -> None:
+    def _take(self, connection: PeerConnection, sender: int, chunk: SnapshotChunkFrame) -> None:
         key = (sender, chunk.group)
         incoming = self._incoming.get(key)
         if incoming is None or incoming.stream != chunk.stream:
             if chunk.sequence:
                 # The earlier chunks were received before this process restarted, or belong to a transfer that was discarded.
-                self._respond(connection, chunk, ChunkVerdict.REFUSED, "the earlier chunks are missing; send the snapshot again")
+                self._respond(connection, chunk, SnapshotChunkResult.REFUSED, "the earlier chunks are missing; send the snapshot again")
                 return
             if incoming is not None:
                 self._forget(incoming, f"it was replaced by snapshot {chunk.snapshot_id}")
-            incoming = self._incoming[key] = _Incoming(sender, chunk, connection)
+            incoming = self._incoming[key] = _IncomingTransfer(sender, chunk, connection)
             incoming.task = self._start(self._install(incoming), f"snapshot {chunk.snapshot_id} of group {chunk.group}")
         incoming.connection, incoming.heard_at_mono_ms = connection, self._mono_ms()
-        if chunk.sequence < incoming.expected or incoming.verdict is not ChunkVerdict.WRITTEN:
+        if chunk.sequence < incoming.expected or incoming.verdict is not SnapshotChunkResult.WRITTEN:
             # The chunk was resent after a reconnect, so its acknowledgement may have been lost.
             if incoming.handled >= 0:
                 self._acknowledge(incoming)
@@ -304,7 +304,7 @@ class IncomingSnapshots:
             raise FrameError(f"expected snapshot chunk {incoming.expected}, but received {chunk.sequence}")
         if chunk.crc != chunk_crc(chunk.group, chunk.snapshot_id, chunk.sequence, chunk.data):
             self._respond(
-                connection, chunk, ChunkVerdict.REFUSED, f"chunk {chunk.sequence} does not match its checksum; send the snapshot again"
+                connection, chunk, SnapshotChunkResult.REFUSED, f"chunk {chunk.sequence} does not match its checksum; send the snapshot again"
             )
             self._forget(incoming, "a chunk does not match its checksum")
             return
@@ -314,30 +314,30 @@ class IncomingSnapshots:
             raise FrameError(f"the sender has more than {WINDOW} unacknowledged snapshot chunks") from None
         incoming.expected += 1
 
-    async def _install(self, incoming: _Incoming) -> None:
+    async def _install(self, incoming: _IncomingTransfer) -> None:
         async with self._slots:
-            while incoming.verdict is ChunkVerdict.WRITTEN:
+            while incoming.verdict is SnapshotChunkResult.WRITTEN:
                 chunk = await incoming.chunks.get()
                 good = await self._on_chunk(incoming.sender, incoming.group, incoming.snapshot_id, chunk.sequence, chunk.data, chunk.last)
                 incoming.handled = chunk.sequence
                 if not good:
-                    incoming.verdict = ChunkVerdict.REFUSED
+                    incoming.verdict = SnapshotChunkResult.REFUSED
                 elif chunk.last:
-                    incoming.verdict = ChunkVerdict.INSTALLED
+                    incoming.verdict = SnapshotChunkResult.INSTALLED
                 self._acknowledge(incoming)
         # Keep the entry with its verdict, in case the sender reconnects because it missed the acknowledgement.
         incoming.task = None
 
-    def _acknowledge(self, incoming: _Incoming) -> None:
-        reason = "the receiver rejected the snapshot; see its log for the reason" if incoming.verdict is ChunkVerdict.REFUSED else ""
+    def _acknowledge(self, incoming: _IncomingTransfer) -> None:
+        reason = "the receiver rejected the snapshot; see its log for the reason" if incoming.verdict is SnapshotChunkResult.REFUSED else ""
         ack = ChunkAck(incoming.group, incoming.stream, incoming.handled, incoming.verdict, reason)
         incoming.connection.write(FrameKind.CHUNK_ACK, encode_body(ack))
 
     @staticmethod
-    def _respond(connection: PeerConnection, chunk: Chunk, verdict: ChunkVerdict, reason: str) -> None:
+    def _respond(connection: PeerConnection, chunk: SnapshotChunkFrame, verdict: SnapshotChunkResult, reason: str) -> None:
         connection.write(FrameKind.CHUNK_ACK, encode_body(ChunkAck(chunk.group, chunk.stream, chunk.sequence, verdict, reason)))
 
-    def _forget(self, incoming: _Incoming, why: str) -> None:
+    def _forget(self, incoming: _IncomingTransfer, why: str) -> None:
         self._incoming.pop((incoming.sender, incoming.group), None)
         if incoming.task is not None and not incoming.task.done():
             incoming.task.cancel()

@@ -19,16 +19,16 @@ import structlog
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
 from wheelsched.cluster.transport.connection import PeerConnection
-from wheelsched.cluster.transport.connection_state import Link
+from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.dialer import Dialer
-from wheelsched.cluster.transport.errors import NotConnected
+from wheelsched.cluster.transport.errors import PeerNotConnected
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
     CancelFrame,
     ChunkAck,
     FrameError,
     FrameKind,
-    Hello,
+    HandshakeHello,
     Ping,
     Pong,
     RequestFrame,
@@ -41,10 +41,10 @@ from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionF
 from wheelsched.cluster.transport.handshake_exchange import HandshakeExchange
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.listener import Listener
-from wheelsched.cluster.transport.options import Tls, TransportCallbacks, TransportOptions
+from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
 from wheelsched.cluster.transport.peer import Peer, PeerAddress
-from wheelsched.cluster.transport.snapshot_stream import IncomingSnapshots, OutgoingSnapshot, Throttle
+from wheelsched.cluster.transport.snapshot_stream import SnapshotStreamReceiver, OutgoingSnapshot, SnapshotRateLimiter
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics, peer_statistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.raft import AnyMessage, Append, is_sound
@@ -72,7 +72,7 @@ class Transport:
         *,
         clock: Clock,
         rng: Rng,
-        tls: Tls | None = None,
+        tls: PeerTlsContexts | None = None,
         options: TransportOptions = _DEFAULT_OPTIONS,
     ) -> None:
         self.identity = identity
@@ -83,14 +83,14 @@ class Transport:
         self._options = options
         self._peers: dict[int, Peer] = {}
         self._dial_tasks: dict[int, asyncio.Task[None]] = {}
-        self._links: dict[PeerConnection, Link] = {}
+        self._links: dict[PeerConnection, PeerConnectionState] = {}
         self._numbers = itertools.count(1)  # identifies requests and pings
         self._tasks: asyncio.TaskGroup | None = None
         self._failure: asyncio.Future[None] | None = None
         self._outgoing: set[OutgoingSnapshot] = set()
         self._outgoing_slots = asyncio.Semaphore(options.snapshots_out_max)
-        self._throttle = Throttle(options.snapshot_bytes_per_s, clock)
-        self._incoming = IncomingSnapshots(
+        self._throttle = SnapshotRateLimiter(options.snapshot_bytes_per_s, clock)
+        self._incoming = SnapshotStreamReceiver(
             handlers.on_snapshot_chunk,
             handlers.on_snapshot_lost,
             slots=options.snapshots_in_max,
@@ -307,16 +307,16 @@ class Transport:
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
         """Send a request to a node and return the body of its response. Cancelling the call also cancels the remote handler.
 
-        Raise `NotConnected` or `Busy` if the request was not executed, and `OutcomeUnknown` if it was sent but no response arrived. An
+        Raise `PeerNotConnected` or `PeerBusy` if the request was not executed, and `OutcomeUnknown` if it was sent but no response arrived. An
         error from the remote handler is raised here.
         """
         return await self._outbound_rpcs.request(node, method, body, timeout_ms)
 
     async def wait_connected(self, node: int) -> None:
-        """Wait until the outbound connection to the node is established. Raise `NotConnected` if the node is not a peer."""
+        """Wait until the outbound connection to the node is established. Raise `PeerNotConnected` if the node is not a peer."""
         peer = self._peers.get(node)
         if peer is None:
-            raise NotConnected(f"there is no node with raft id {node} in this cluster")
+            raise PeerNotConnected(f"there is no node with raft id {node} in this cluster")
         await peer.connected.wait()
 
     def peer_ids(self) -> list[int]:
@@ -360,7 +360,7 @@ class Transport:
         peer = self._peers.get(snapshot.node)
         return None if peer is None else await self._dialer.dial(peer, snapshot)
 
-    async def _establish_outbound(self, link: Link) -> None:
+    async def _establish_outbound(self, link: PeerConnectionState) -> None:
         version = await self._handshake.run_as_caller(link)
         link.connection.finish_handshake(version, BODY_BYTES_MAX, self._on_outbound_frame, self._fill)
 
@@ -373,7 +373,7 @@ class Transport:
             return
         self._start_task(self._listener.run_handshake(self._listener.register(connection)), "peer greeting")
 
-    async def _establish_inbound(self, link: Link) -> None:
+    async def _establish_inbound(self, link: PeerConnectionState) -> None:
         version = await self._handshake.run_as_listener(link)
         assert link.peer is not None
         link.inbound_rpcs = InboundRpcs(
@@ -468,11 +468,11 @@ class Transport:
             case _:
                 self._counts["frames_unknown"] += 1
 
-    def _check_member(self, hello: Hello) -> None:
+    def _check_member(self, hello: HandshakeHello) -> None:
         if not (hello.cluster_id and self.identity.cluster_id):
             raise FrameError(f"{hello.name} sent Raft data before both nodes had joined the cluster")
 
-    def _on_raft(self, peer: Peer, hello: Hello, body: memoryview) -> None:
+    def _on_raft(self, peer: Peer, hello: HandshakeHello, body: memoryview) -> None:
         self._check_member(hello)
         batch = decode_raft_batch(body)
         unsound = 0
@@ -496,7 +496,7 @@ class Transport:
         if batch:
             self._handlers.on_raft(peer.node, batch)
 
-    def _on_pong(self, link: Link, pong: Pong) -> None:
+    def _on_pong(self, link: PeerConnectionState, pong: Pong) -> None:
         sent_mono_ms = link.pings.pop(pong.number, None)
         if sent_mono_ms is not None and link.bulk is None and link.peer is not None:
             self.offsets.add(
@@ -529,7 +529,7 @@ class Transport:
             for snapshot in list(self._outgoing):
                 snapshot.sweep(now_mono_ms)
 
-    def _sweep_link(self, link: Link, now_mono_ms: int) -> None:
+    def _sweep_link(self, link: PeerConnectionState, now_mono_ms: int) -> None:
         connection = link.connection
         if not connection.is_established:
             if now_mono_ms - connection.opened_at_mono_ms > self._options.handshake_ms:

@@ -1,4 +1,4 @@
-"""Convert the schedules of other schedulers into a `Plan` of wheelsched schedules.
+"""Convert the schedules of other schedulers into a `ImportPlan` of wheelsched schedules.
 
 There are five readers: crontab, Kubernetes, Celery beat, Airflow and EventBridge. Each turns an export into `PlannedSchedule`s, and reports
 whatever it cannot import as an `ImportProblem` with a location and a remedy. `compare` checks the runs that a plan would have fired against
@@ -9,7 +9,7 @@ Guarantees:
 - `same_instants`: a planned schedule without a warning about its times runs at the same minutes as in its source. Whatever our grammar
 cannot express exactly is reported as a problem and never approximated.
 - `same_names`: the same input gives the same names, so importing twice changes nothing.
-- `none_dropped`: every entry of the source appears in the plan's schedules, problems or notes. `PlanBuilder.entry` enforces this.
+- `none_dropped`: every entry of the source appears in the plan's schedules, problems or notes. `ImportPlanBuilder.entry` enforces this.
 
 A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
 although our defaults do. Each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
@@ -24,9 +24,9 @@ from wheelsched.cron.importers.celery_beat import read_celery_beat
 from wheelsched.cron.importers.crontab import first_of, read_crontab
 from wheelsched.cron.importers.eventbridge import read_eventbridge
 from wheelsched.cron.importers.kubernetes import read_kubernetes
-from wheelsched.cron.importers.plan import MARK, ImportProblem, ImportSettings, Plan, PlannedSchedule, read_plan
+from wheelsched.cron.importers.plan import MARK, ImportProblem, ImportSettings, ImportPlan, PlannedSchedule, read_plan
 from wheelsched.cron.importers.run_comparison import (
-    Comparison,
+    RunLogComparison,
     PlannedRuns,
     RecordedRunRange,
     ScheduleComparison,
@@ -38,12 +38,12 @@ from wheelsched.cron.importers.run_logs import LogFormat, LoggedRun, read_log
 
 __all__ = [
     "MARK",
-    "Comparison",
+    "RunLogComparison",
     "ImportProblem",
     "ImportSettings",
     "LogFormat",
     "LoggedRun",
-    "Plan",
+    "ImportPlan",
     "PlannedRuns",
     "PlannedSchedule",
     "RecordedRunRange",

@@ -18,8 +18,8 @@ from wheelsched.core.text_files import normalise
 from wheelsched.cron import dialect_translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
 from wheelsched.cron.importers.cron_fields import DAY, REWRITE, WEEKDAY
-from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, timing_of, whole
-from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, Unknown, ZoneName, first_unknown
+from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, timing_of, whole
+from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, UnknownPythonValue, ZoneName, first_unknown
 from wheelsched.cron.importers.times import parse_instant
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
 
@@ -54,12 +54,12 @@ class _Dag:
     warnings: tuple[str, ...] = ()
 
 
-def read_airflow(text: str, settings: ImportSettings) -> Plan:
+def read_airflow(text: str, settings: ImportSettings) -> ImportPlan:
     """Convert the Airflow DAGs in `text` into a plan of schedules to import.
 
     The text is a Python DAG file or a JSON export. Raise `InvalidRequest` if it is neither.
     """
-    collector = PlanBuilder("airflow", settings)
+    collector = ImportPlanBuilder("airflow", settings)
     export = _without_log_lines(normalise(text))
     if export is None:
         _read_file(collector, text)
@@ -90,7 +90,7 @@ def _without_log_lines(text: str) -> str | None:
     return export if export.strip() else text
 
 
-def _read_export(collector: PlanBuilder, text: str) -> None:
+def _read_export(collector: ImportPlanBuilder, text: str) -> None:
     listed = total = 0
     for line, document in json_documents(text):
         dags = document.get("dags", document) if isinstance(document, dict) else document
@@ -111,7 +111,7 @@ def _read_export(collector: PlanBuilder, text: str) -> None:
         collector.problem("total_entries", f"the export lists {listed} of {total} DAGs", "append the other pages, fetched with ?offset=")
 
 
-def _exported(collector: PlanBuilder, name: str, timetable: str, dag: TypedFieldReader) -> _Dag:
+def _exported(collector: ImportPlanBuilder, name: str, timetable: str, dag: TypedFieldReader) -> _Dag:
     next_run_ms = _instant(dag, "next_dagrun_run_after") or _instant(dag, "next_dagrun_create_after")
     # Airflow 2 writes `Timezone('Europe/Berlin')`.
     zone = collector.settings.zone or re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "")
@@ -135,7 +135,7 @@ def _exported(collector: PlanBuilder, name: str, timetable: str, dag: TypedField
 
 def _exported_timetable(dag: TypedFieldReader) -> str:
     if not dag.value.keys() & {"timetable_summary", "schedule_interval"}:
-        raise Rejected("it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`")
+        raise ImportEntryRejected("it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`")
     match dag.get("timetable_summary") or dag.get("schedule_interval") or "None":
         case str(text) | {"value": str(text)}:
             return text.strip()
@@ -144,10 +144,10 @@ def _exported_timetable(dag: TypedFieldReader) -> str:
             try:
                 return str(timedelta(*(given.count(unit) or 0 for unit in ("days", "seconds", "microseconds"))))
             except OverflowError:
-                raise Rejected("its interval is too long", REWRITE) from None
+                raise ImportEntryRejected("its interval is too long", REWRITE) from None
         case {"__type": "RelativeDelta"}:
             return "relativedelta(...)"
-    raise Rejected("its schedule is neither a cron expression nor a timedelta", REWRITE)
+    raise ImportEntryRejected("its schedule is neither a cron expression nor a timedelta", REWRITE)
 
 
 def _flag(dag: TypedFieldReader, name: str) -> bool:
@@ -159,13 +159,13 @@ def _instant(dag: TypedFieldReader, name: str) -> int | None:
     try:
         return None if text is None else max(parse_instant(text), 0)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "correct it at the source") from None
+        raise ImportEntryRejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "correct it at the source") from None
 
 
 # DAG files
 
 
-def _read_file(collector: PlanBuilder, text: str) -> None:
+def _read_file(collector: ImportPlanBuilder, text: str) -> None:
     file = read_dag_file(text)
     for dag in file.dags:
         place = f"line {dag.line}"
@@ -174,7 +174,7 @@ def _read_file(collector: PlanBuilder, text: str) -> None:
                 place += f" (DAG {dag.dag_id})"
                 collector.identify(collector.full_name(dag.dag_id), place=place)
             if dag.doubt:
-                raise Rejected(dag.doubt, EXPORT)
+                raise ImportEntryRejected(dag.doubt, EXPORT)
             if not dag.is_created:
                 collector.skip(place, "skipped: the file never calls this @dag function, so Airflow does not load it")
                 continue
@@ -186,12 +186,12 @@ def _read_file(collector: PlanBuilder, text: str) -> None:
 def _known(name: str, value: Any, kinds: Any, description: str) -> Any:
     """Return `value`, the DAG argument `name`, if it is None or an instance of `kinds`.
 
-    Raise `Rejected` if it has another type or is only known at run time. `description` names the expected type in the message.
+    Raise `ImportEntryRejected` if it has another type or is only known at run time. `description` names the expected type in the message.
     """
     if unknown := first_unknown(value):
-        raise Rejected(f"{name} is unknown (line {unknown.line}: {unknown.why})", EXPORT)
+        raise ImportEntryRejected(f"{name} is unknown (line {unknown.line}: {unknown.why})", EXPORT)
     if value is not None and not isinstance(value, kinds):
-        raise Rejected(f"{name} is {quoted(value)}, not {description}", EXPORT)
+        raise ImportEntryRejected(f"{name} is {quoted(value)}, not {description}", EXPORT)
     return value
 
 
@@ -202,10 +202,10 @@ def _written_timetable(dag: DagCall, version: int | None) -> tuple[str, str | No
     """
     names = [name for name in SCHEDULE_ARGUMENTS if name in dag.arguments]
     if len(names) > 1:
-        raise Rejected(f"it has both {names[0]} and {names[1]}", "keep one")
+        raise ImportEntryRejected(f"it has both {names[0]} and {names[1]}", "keep one")
     if not names:
         if version is None:
-            raise Rejected("it has no schedule argument, which means daily in Airflow 2 and never in Airflow 3", f"add one, or {EXPORT}")
+            raise ImportEntryRejected("it has no schedule argument, which means daily in Airflow 2 and never in Airflow 3", f"add one, or {EXPORT}")
         return (str(timedelta(days=1)) if version == 2 else "None"), None
     value = dag.arguments[names[0]]
     if isinstance(value, list | tuple) or (isinstance(value, LibraryCall) and _ASSETS.fullmatch(value.name)):
@@ -220,31 +220,31 @@ def _summary(name: str, value: Any) -> tuple[str, str | None]:
         given = _known(name, value, LibraryCall, "").bound("cron", "timezone")
         zone = _known("timezone", given.get("timezone"), str | ZoneName, "a time zone")
         if not isinstance(given.get("cron"), str) or zone is None:
-            raise Rejected(f"{value!r} needs a cron expression and a timezone", "correct it at the source")
+            raise ImportEntryRejected(f"{value!r} needs a cron expression and a timezone", "correct it at the source")
         return given["cron"].strip(), zone.name if isinstance(zone, ZoneName) else zone
     if value.name in ("DeltaTriggerTimetable", "DeltaDataIntervalTimetable"):
         return _summary(name, value.bound("delta").get("delta", value.keywords))
     if value.name == "MultipleCronTriggerTimetable" and all(isinstance(one, str) for one in value.args):
         raise _several(", ".join(value.args))
     if value.name.endswith("TimeSchedule"):
-        raise Rejected(f"{value!r} depends on assets as well as on times", "create a schedule for the times, and jobs for the assets")
+        raise ImportEntryRejected(f"{value!r} depends on assets as well as on times", "create a schedule for the times, and jobs for the assets")
     if value.name == "relativedelta":
         return repr(value), None
-    raise Rejected(f"its timetable {value!r} is not a plain cron or delta timetable", _MANUALLY)
+    raise ImportEntryRejected(f"its timetable {value!r} is not a plain cron or delta timetable", _MANUALLY)
 
 
-def _written(collector: PlanBuilder, place: str, dag: DagCall, timetable: str, zone: str | None, version: int | None) -> _Dag:
+def _written(collector: ImportPlanBuilder, place: str, dag: DagCall, timetable: str, zone: str | None, version: int | None) -> _Dag:
     name = _known("dag_id", dag.dag_id, str, "a string")
     if not name:
-        raise Rejected("it has no dag_id", "add one")
+        raise ImportEntryRejected("it has no dag_id", "add one")
     given, warnings = dag.arguments, []
     start, end = (_known(key, given.get(key) or dag.default_dates[key], StaticDatetime, "a datetime") for key in ("start_date", "end_date"))
     if end is not None and end.local is None:
-        raise Rejected("end_date depends on when the file is read", EXPORT)
+        raise ImportEntryRejected("end_date depends on when the file is read", EXPORT)
     if zone is None and start is not None:
         zone, other = start.zone, dag.default_dates["start_date"]
         if zone is None and isinstance(other, StaticDatetime) and other.zone not in (None, "UTC"):
-            raise Rejected("only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone")
+            raise ImportEntryRejected("only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone")
     default_zone = collector.settings.zone or "UTC"
     if zone is None and _every_s(timetable) is None:
         zone = collector.zone_or_default(
@@ -266,7 +266,7 @@ def _written(collector: PlanBuilder, place: str, dag: DagCall, timetable: str, z
         warnings.append("dagrun_timeout is not imported; set timeout_s on the tasks of the flow")
     paused = given.get("is_paused_upon_creation")
     collector.note("the file", "a DAG file does not say which DAGs are paused now; only is_paused_upon_creation=True pauses a schedule")
-    if isinstance(paused, Unknown):
+    if isinstance(paused, UnknownPythonValue):
         warnings.append(f"is_paused_upon_creation is not imported: {paused.why}")
     return _Dag(
         name=name,
@@ -282,26 +282,26 @@ def _written(collector: PlanBuilder, place: str, dag: DagCall, timetable: str, z
     )
 
 
-def _moment_ms(collector: PlanBuilder, moment: StaticDatetime | None, default_zone: str) -> int | None:
+def _moment_ms(collector: ImportPlanBuilder, moment: StaticDatetime | None, default_zone: str) -> int | None:
     if moment is None or moment.local is None:
         return None
     zone = collector.settings.zones.zone(moment.zone or default_zone)
     try:
         return 0 if moment.local.year < 1970 else max(parse_instant(moment.local.isoformat(), zone), 0)
     except (ValueError, OverflowError):
-        raise Rejected(f"the date {moment.local} is out of range", "correct it at the source") from None
+        raise ImportEntryRejected(f"the date {moment.local} is out of range", "correct it at the source") from None
 
 
 # Converting a DAG to a schedule
 
 
-def _skipped(collector: PlanBuilder, place: str, timetable: str) -> bool:
+def _skipped(collector: ImportPlanBuilder, place: str, timetable: str) -> bool:
     if timetable in _NO_TIME:
         collector.skip(place, f"skipped: its schedule is {timetable}, which is not recurring", "create a job when it should run")
     return timetable in _NO_TIME
 
 
-def _add(collector: PlanBuilder, dag: _Dag) -> None:
+def _add(collector: ImportPlanBuilder, dag: _Dag) -> None:
     every_s, warnings = _every_s(dag.timetable), list(dag.warnings)
     cron = None
     if every_s is None:
@@ -331,10 +331,10 @@ def _add(collector: PlanBuilder, dag: _Dag) -> None:
     collector.note("all DAGs", "their tasks are code and are not imported", "add them with `wheelsched schedules set NAME --tasks @FILE`")
 
 
-def _agreeing(collector: PlanBuilder, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
+def _agreeing(collector: ImportPlanBuilder, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
     """Make a schedule agree with `run_ms`, the time of the next run according to Airflow's export, and return the schedule.
 
-    An interval schedule gets its anchor moved to `run_ms` if necessary. A cron schedule cannot be adjusted, so raise `Rejected` unless it
+    An interval schedule gets its anchor moved to `run_ms` if necessary. A cron schedule cannot be adjusted, so raise `ImportEntryRejected` unless it
     already runs at `run_ms`.
     """
     timing = timing_of(replace(schedule, start_at_ms=None, end_at_ms=None), collector.settings.zones, anchor_ms=run_ms)
@@ -342,27 +342,27 @@ def _agreeing(collector: PlanBuilder, schedule: PlannedSchedule, run_ms: int) ->
         return schedule if schedule.anchor_at_ms and timing.next_after(run_ms - 1) == run_ms else replace(schedule, anchor_at_ms=run_ms)
     if timing.next_after(run_ms - 1) != run_ms:
         what = f"Airflow's next run is at {format_instant(run_ms)}, when {schedule.cron} in {schedule.time_zone} does not run"
-        raise Rejected(what, "the export lacks the DAG's own time zone, so give it with --zone, or import the DAG file")
+        raise ImportEntryRejected(what, "the export lacks the DAG's own time zone, so give it with --zone, or import the DAG file")
     return schedule
 
 
 def _check_is_cron(timetable: str) -> None:
     if found := _ASSET_AND_TIME.fullmatch(timetable):
         what = f"it runs on asset updates {found[1]} at {found[2]}, and a schedule has only times"
-        raise Rejected(what, "create a schedule for the times, and jobs for the assets")
+        raise ImportEntryRejected(what, "create a schedule for the times, and jobs for the assets")
     if timetable.startswith("relativedelta("):
-        raise Rejected(f"{timetable} is a calendar interval, which depends on the last run", "write a cron expression, such as @monthly")
+        raise ImportEntryRejected(f"{timetable} is a calendar interval, which depends on the last run", "write a cron expression, such as @monthly")
     parts = timetable.split(", ")
     if len(parts) > 1 and all(part.startswith("@") or len(part.split()) in (5, 6) for part in parts):
         raise _several(timetable)
     if timetable.startswith(("@every", "TZ=", "CRON_TZ=")):
-        raise Rejected(f"Airflow does not accept {quoted(timetable)}", "use a timedelta for an interval, and start_date for the zone")
+        raise ImportEntryRejected(f"Airflow does not accept {quoted(timetable)}", "use a timedelta for an interval, and start_date for the zone")
     if not timetable.startswith("@") and not dialect_translation.looks_like_field(timetable.partition(" ")[0]):
-        raise Rejected(f"its timetable {quoted(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
+        raise ImportEntryRejected(f"its timetable {quoted(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
 
 
-def _several(expressions: str) -> Rejected:
-    return Rejected(f"it has several cron expressions ({expressions}), and a schedule has one", "create one schedule for each")
+def _several(expressions: str) -> ImportEntryRejected:
+    return ImportEntryRejected(f"it has several cron expressions ({expressions}), and a schedule has one", "create one schedule for each")
 
 
 def _every_s(source: str) -> float | None:

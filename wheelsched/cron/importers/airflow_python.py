@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers.python_reader import ModuleReader, parse_module
-from wheelsched.cron.importers.python_reader_state import Function, source_of
-from wheelsched.cron.importers.python_values import DictValue, LibraryCall, Unknown
+from wheelsched.cron.importers.python_reader import StaticModuleReader, parse_module
+from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, source_of
+from wheelsched.cron.importers.python_values import StaticDict, LibraryCall, UnknownPythonValue
 
 EXPORT: Final = "import the output of `airflow dags details DAG -o json`, or of the REST API's /dags/DAG/details, which has the value"
 SCHEDULE_ARGUMENTS: Final = ("schedule", "schedule_interval", "timetable")
@@ -75,7 +75,7 @@ def _is_airflows(name: str) -> bool:
     return "." not in name or name.startswith("airflow.")
 
 
-class _DagReader(ModuleReader):
+class _DagReader(StaticModuleReader):
     """Reads a Python module without running it, and collects the Airflow DAGs that the module creates.
 
     `dags` pairs each DAG with the placeholder that represents the DAG object in the module's variables. `called` has the `@dag` functions
@@ -84,11 +84,11 @@ class _DagReader(ModuleReader):
 
     def __init__(self) -> None:
         super().__init__()
-        self.dags: list[tuple[DagCall, Unknown]] = []
-        self.decorators: dict[Unknown, DagCall] = {}
-        self.called: set[Function] = set()
+        self.dags: list[tuple[DagCall, UnknownPythonValue]] = []
+        self.decorators: dict[UnknownPythonValue, DagCall] = {}
+        self.called: set[ParsedPythonFunction] = set()
 
-    def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
+    def on_call(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         last, line = name.rpartition(".")[2], node.lineno
         if _LIBRARY_VALUES.fullmatch(last):
             return LibraryCall(last, args, keywords, line)
@@ -96,7 +96,7 @@ class _DagReader(ModuleReader):
             dag = _dag_call(line, args, keywords)
             if last == "DAG":
                 return self._create(dag)
-            decorator = Unknown(line, f"{source_of(node)} is a decorator")
+            decorator = UnknownPythonValue(line, f"{source_of(node)} is a decorator")
             self.decorators[decorator] = dag
             return decorator
         if keywords.keys() & SCHEDULE_ARGUMENTS or _FACTORIES.fullmatch(last):
@@ -104,7 +104,7 @@ class _DagReader(ModuleReader):
             self._create(DagCall(line, None, {}, {}, doubt))
         return NotImplemented
 
-    def on_function_call(self, function: Function, line: int) -> Any:
+    def on_function_call(self, function: ParsedPythonFunction, line: int) -> Any:
         dag = self.dag_of(function)
         # A second call, as in `if __name__ == "__main__": nightly().test()`, creates the same DAG.
         if dag is None or (self.condition and function in self.called):
@@ -112,29 +112,29 @@ class _DagReader(ModuleReader):
         self.called.add(function)
         return self._create(dag)
 
-    def dag_of(self, function: Function) -> DagCall | None:
+    def dag_of(self, function: ParsedPythonFunction) -> DagCall | None:
         """Return the DAG that a function with `@dag` creates."""
         for decorator in function.decorators:
-            if isinstance(decorator, Unknown) and decorator in self.decorators:
+            if isinstance(decorator, UnknownPythonValue) and decorator in self.decorators:
                 dag = self.decorators[decorator]
                 return replace(dag, dag_id=dag.dag_id or function.node.name)
-            if isinstance(decorator, Unknown) and decorator.name.rpartition(".")[2] == "dag":
+            if isinstance(decorator, UnknownPythonValue) and decorator.name.rpartition(".")[2] == "dag":
                 return DagCall(function.node.lineno, function.node.name, {}, {})
         return None
 
-    def _create(self, dag: DagCall) -> Unknown:
-        instance = Unknown(dag.line, "a DAG's attributes are only known at run time")
+    def _create(self, dag: DagCall) -> UnknownPythonValue:
+        instance = UnknownPythonValue(dag.line, "a DAG's attributes are only known at run time")
         doubt = dag.doubt or (self.condition and f"it is created {self.condition}")
         self.dags.append((replace(dag, doubt=doubt), instance))
         return instance
 
 
-def _dag_call(line: int, args: list[Any], keywords: DictValue) -> DagCall:
+def _dag_call(line: int, args: list[Any], keywords: StaticDict) -> DagCall:
     # Python rejects an argument that is given twice, so `**unknown` cannot replace one that is written out.
     given = dict(zip(_POSITIONAL, args, strict=False)) | keywords
     doubt = keywords.gaps[0].why if keywords.gaps else None
-    if len(args) > len(_POSITIONAL) or any(isinstance(one, Unknown) and one.why.startswith("*") for one in args):
+    if len(args) > len(_POSITIONAL) or any(isinstance(one, UnknownPythonValue) and one.why.startswith("*") for one in args):
         doubt = "its positional arguments cannot be followed"
     defaults = given.get("default_args")
-    dates = {name: defaults.read(name) if isinstance(defaults, DictValue) else defaults for name in _DATES}
+    dates = {name: defaults.read(name) if isinstance(defaults, StaticDict) else defaults for name in _DATES}
     return DagCall(line, given.get("dag_id"), {name: given[name] for name in _ARGUMENTS if name in given}, dates, doubt)

@@ -1,6 +1,6 @@
 """Placeholders for the values that an AWS template leaves open until deployment.
 
-Resolving a template never fails on such a value. It becomes an `Unresolved`, which is a problem only if a schedule depends on it.
+Resolving a template never fails on such a value. It becomes an `UnresolvedTemplateValue`, which is a problem only if a schedule depends on it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.plan import ImportEntryRejected
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 GAP: Final = "\0"
@@ -27,7 +27,7 @@ _FREE_FORM_KEYS: Final = ("Environment", "environment", "Tags", "tags", "Metadat
 
 
 @dataclass(frozen=True, slots=True)
-class Unresolved:
+class UnresolvedTemplateValue:
     """A placeholder for a value in an AWS template that cannot be determined from the file, such as a deployment parameter.
 
     `cause` says why. In an error message it follows the property's name, as in "depends on the parameter Stage, ...".
@@ -43,11 +43,11 @@ class Unresolved:
     resource: str | None = None
 
     @classmethod
-    def deployed(cls, what: str, *, resource: str | None = None) -> Unresolved:
+    def deployed(cls, what: str, *, resource: str | None = None) -> UnresolvedTemplateValue:
         return cls(f"depends on {what}, which is only known at deploy time", resource=resource)
 
-    def rejection(self, path: str, export: str) -> Rejected:
-        return Rejected(f"{path}{f' (line {self.line})' if self.line else ''} {self.cause}", self.remedy or export)
+    def rejection(self, path: str, export: str) -> ImportEntryRejected:
+        return ImportEntryRejected(f"{path}{f' (line {self.line})' if self.line else ''} {self.cause}", self.remedy or export)
 
 
 class AmbiguousNumber(str):
@@ -74,7 +74,7 @@ class ExpansionBudget:
     def spend(self, value: Any) -> None:
         self._left -= 1 + (len(value) // 16 if isinstance(value, str) else 0)
         if self._left < 0:
-            raise Rejected(f"the file's references expand to more than {STEPS_MAX:,} values", "use fewer of them")
+            raise ImportEntryRejected(f"the file's references expand to more than {STEPS_MAX:,} values", "use fewer of them")
 
 
 def walk(value: Any) -> Iterator[Any]:
@@ -87,7 +87,7 @@ def walk(value: Any) -> Iterator[Any]:
 
 
 def mark_repeated_keys(document: Any) -> None:
-    """Find the keys in `document` that appear twice with different values, and replace each one's value with an `Unresolved` placeholder.
+    """Find the keys in `document` that appear twice with different values, and replace each one's value with an `UnresolvedTemplateValue` placeholder.
 
     The repetition is then reported only if the importer uses that value.
     """
@@ -95,7 +95,7 @@ def mark_repeated_keys(document: Any) -> None:
         for repeated in one.repeated if isinstance(one, ParsedObject) else ():
             if repeated.differs:
                 first = f", first on line {repeated.first_line}" if repeated.first_line else ""
-                one[repeated.key] = Unresolved(f"appears twice{first}", "remove or rename one", repeated.line)
+                one[repeated.key] = UnresolvedTemplateValue(f"appears twice{first}", "remove or rename one", repeated.line)
 
 
 def line_of(parent: Any, key: str, default: int) -> int:
@@ -107,23 +107,23 @@ def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedO
     found = ParsedObject(getattr(value, "line", None))
     for key, member in value.items():
         resolved, line = resolve(member), line_of(value, key, 0) or None
-        if isinstance(resolved, Unresolved) and not (resolved.remedy and resolved.line):
+        if isinstance(resolved, UnresolvedTemplateValue) and not (resolved.remedy and resolved.line):
             resolved = replace(resolved, line=line or resolved.line)
         found.put(key, resolved, line)
     return found
 
 
-def joined(parts: Sequence[Any]) -> str | Unresolved:
-    """Concatenate strings and numbers. If a part is unresolved, return an `Unresolved` whose `pattern` has the known parts."""
+def joined(parts: Sequence[Any]) -> str | UnresolvedTemplateValue:
+    """Concatenate strings and numbers. If a part is unresolved, return an `UnresolvedTemplateValue` whose `pattern` has the known parts."""
     texts, first = [], None
     for part in parts:
-        if isinstance(part, Unresolved):
+        if isinstance(part, UnresolvedTemplateValue):
             if part.remedy:
                 return part
             first = first or part
             texts.append(part.pattern)
         elif part is None or isinstance(part, dict | list):
-            return Unresolved(f"puts {quoted(part)} into a string", "use a string or a number there")
+            return UnresolvedTemplateValue(f"puts {quoted(part)} into a string", "use a string or a number there")
         elif isinstance(part, AmbiguousNumber):
             return _ambiguous(part)
         else:
@@ -132,16 +132,16 @@ def joined(parts: Sequence[Any]) -> str | Unresolved:
     return text if first is None else replace(first, pattern=text, resource=first.resource if text == GAP else None)
 
 
-def _ambiguous(text: str) -> Unresolved:
-    return Unresolved(f"has the unquoted value {text[:60]}, which YAML parsers read in different ways", "quote it, or write a plain number")
+def _ambiguous(text: str) -> UnresolvedTemplateValue:
+    return UnresolvedTemplateValue(f"has the unquoted value {text[:60]}, which YAML parsers read in different ways", "quote it, or write a plain number")
 
 
 def require_value(value: Any, path: str, export: str) -> Any:
-    """Return the value, or raise `Rejected` if it is an `Unresolved`. Values nested in it are not checked.
+    """Return the value, or raise `ImportEntryRejected` if it is an `UnresolvedTemplateValue`. Values nested in it are not checked.
 
     `path` names the value in the message, and `export` is the advice on how to get its deployed value.
     """
-    if isinstance(value, Unresolved):
+    if isinstance(value, UnresolvedTemplateValue):
         raise value.rejection(path, export)
     return value
 
@@ -149,7 +149,7 @@ def require_value(value: Any, path: str, export: str) -> Any:
 def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True) -> Any:
     """Return a template value after checking that it and everything nested in it is known.
 
-    Raise `Rejected` if any part is `Unresolved`, or is an unquoted number that YAML parsers read in different ways. Unquoted dates are
+    Raise `ImportEntryRejected` if any part is `UnresolvedTemplateValue`, or is an unquoted number that YAML parsers read in different ways. Unquoted dates are
     rejected too if `allow_dates` is false. `path` names the value in the message, and `export` is advice on how to get its deployed value.
     """
     for one in walk(value):
@@ -161,20 +161,20 @@ def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True)
 def require_object(value: Any, path: str, export: str) -> TypedFieldReader:
     """Wrap a mapping from a template in a `TypedFieldReader`. None counts as an empty mapping.
 
-    Raise `Rejected` if the value cannot be determined from the file, or is not a mapping.
+    Raise `ImportEntryRejected` if the value cannot be determined from the file, or is not a mapping.
     """
     if not isinstance(require_value(value, path, export), dict | None):
-        raise Rejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
+        raise ImportEntryRejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
     return TypedFieldReader({} if value is None else value)
 
 
 def check_members(item: TypedFieldReader, *known: str) -> None:
-    """Raise `Rejected` if the object has a property that is not in `known`. It may be a typo, and ignoring it would change the schedule."""
+    """Raise `ImportEntryRejected` if the object has a property that is not in `known`. It may be a typo, and ignoring it would change the schedule."""
     for name in item.others(*known):
         spellings = {one.lower(): one for one in known}
         close = difflib.get_close_matches(name[:60].lower(), spellings, 1, 0.8)
         line = line_of(item.value, name, 0)
-        raise Rejected(
+        raise ImportEntryRejected(
             f"{item.where(name[:60])}{f' (line {line})' if line else ''} is not a known property here",
             f"did you mean {spellings[close[0]]}?" if close else "check its spelling and indentation",
         )

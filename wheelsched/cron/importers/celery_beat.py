@@ -21,17 +21,17 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.text_files import InputError
-from wheelsched.cron import ZoneData
+from wheelsched.cron import TimeZoneDatabase
 from wheelsched.cron.importers.celery_python import read_module
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
-from wheelsched.cron.importers.cron_fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, FieldKind, spread, written
+from wheelsched.cron.importers.cron_fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, CronFieldKind, spread, written
 from wheelsched.cron.importers.plan import (
     NAME,
     ImportSettings,
-    Plan,
-    PlanBuilder,
+    ImportPlan,
+    ImportPlanBuilder,
     PlannedSchedule,
-    Rejected,
+    ImportEntryRejected,
     capped_timeout,
     valid_name,
     whole,
@@ -72,7 +72,7 @@ class IntervalCall:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Entry:
+class _BeatEntry:
     """One periodic task, from any of the input formats."""
 
     place: str
@@ -88,12 +88,12 @@ class _Entry:
     end_at_ms: int | None = None
 
 
-def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
+def read_celery_beat(text: str, settings: ImportSettings) -> ImportPlan:
     """Convert the Celery beat configuration in `text` into a plan of schedules to import.
 
     The text is read as JSON if it begins with `{` or `[`, and otherwise as Python. Raise `InvalidRequest` if it cannot be parsed.
     """
-    collector = PlanBuilder("celery-beat", settings)
+    collector = ImportPlanBuilder("celery-beat", settings)
     if text.lstrip("\ufeff \t\r\n")[:1] in ("{", "["):
         _read_json(collector, text)
     else:
@@ -101,7 +101,7 @@ def read_celery_beat(text: str, settings: ImportSettings) -> Plan:
     return collector.plan()
 
 
-def _read_python(collector: PlanBuilder, text: str) -> None:
+def _read_python(collector: ImportPlanBuilder, text: str) -> None:
     module = read_module(text)
     module.settings.add_notes(collector)
     for name, value in module.entries.items():
@@ -111,9 +111,9 @@ def _read_python(collector: PlanBuilder, text: str) -> None:
             collector.identify(collector.full_name(name))
             if unknown := first_unknown(value):
                 where = "" if unknown.line == line else f"line {unknown.line}: "
-                raise Rejected(f"entry {name!r}: {where}{unknown.why}", _LITERAL, place=f"line {line}")
+                raise ImportEntryRejected(f"entry {name!r}: {where}{unknown.why}", _LITERAL, place=f"line {line}")
             if not isinstance(value, dict):
-                raise Rejected("the entry is not a dict", _LITERAL)
+                raise ImportEntryRejected("the entry is not a dict", _LITERAL)
             members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
             _add(collector, _entry(place, name, TypedFieldReader(members, "")), module.settings)
     for problem in sorted(module.problems, key=lambda problem: problem.line):
@@ -122,7 +122,7 @@ def _read_python(collector: PlanBuilder, text: str) -> None:
         collector.note(f"line {note.line}", note.why)
 
 
-def _read_json(collector: PlanBuilder, text: str) -> None:
+def _read_json(collector: ImportPlanBuilder, text: str) -> None:
     rows: list[tuple[str, TypedFieldReader]] = []
     for line, document in json_documents(text):
         if isinstance(document, list):
@@ -153,14 +153,14 @@ def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[s
     return (settings, entries) if isinstance(entries, dict) else (CelerySettings(), document)
 
 
-def _entry(place: str, name: str, members: TypedFieldReader) -> _Entry:
+def _entry(place: str, name: str, members: TypedFieldReader) -> _BeatEntry:
     unknown = sorted(members.value.keys() - _ENTRY_MEMBERS)
     if unknown:
-        raise Rejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
+        raise ImportEntryRejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
     timing = _timing(members.get("schedule"))
     if members.flag("relative") and isinstance(timing, IntervalCall):
         timing = IntervalCall(timing.every_s, relative=True)
-    return _Entry(
+    return _BeatEntry(
         place=place,
         name=name,
         task=members.needed_text("task"),
@@ -178,7 +178,7 @@ def _is_disabled(members: TypedFieldReader) -> bool:
 
 
 def _timing(value: Any) -> CrontabCall | IntervalCall:
-    """Convert the `schedule` of a beat entry to a crontab or an interval. Raise `Rejected` if it is neither.
+    """Convert the `schedule` of a beat entry to a crontab or an interval. Raise `ImportEntryRejected` if it is neither.
 
     `value` comes from JSON (seconds, `{"crontab": {...}}` or `{"every_s": 30}`) or from a parsed Python module.
     """
@@ -189,7 +189,7 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
         case LibraryCall(name="schedule"):
             given = TypedFieldReader(value.bound("run_every", "relative"), "schedule")
             if given.others("run_every", "relative") or not isinstance(given.get("run_every"), int | float | timedelta):
-                raise Rejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
+                raise ImportEntryRejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
             inner = _timing(given.get("run_every"))
             assert isinstance(inner, IntervalCall)
             return IntervalCall(inner.every_s, relative=given.flag("relative"))
@@ -213,21 +213,21 @@ def _timing(value: Any) -> CrontabCall | IntervalCall:
         case {"clocked": _}:
             raise _not_recurring("clocked")
     description = "missing" if value is None else f"{quoted(value)}, which is not a schedule"
-    raise Rejected(f"schedule is {description}", 'write seconds, {"crontab": {"hour": 4, "minute": 30}} or {"every_s": 30}')
+    raise ImportEntryRejected(f"schedule is {description}", 'write seconds, {"crontab": {"hour": 4, "minute": 30}} or {"every_s": 30}')
 
 
-def _not_recurring(kind: str) -> Rejected:
+def _not_recurring(kind: str) -> ImportEntryRejected:
     if kind == "solar":
-        return Rejected(
+        return ImportEntryRejected(
             "solar(...) follows the sun, which cron cannot express", "check in the handler of a frequent schedule, or create jobs ahead"
         )
-    return Rejected("a clocked schedule runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
+    return ImportEntryRejected("a clocked schedule runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
 
 
 # dumpdata
 
 
-def _read_rows(collector: PlanBuilder, rows: Iterable[tuple[str, TypedFieldReader]]) -> None:
+def _read_rows(collector: ImportPlanBuilder, rows: Iterable[tuple[str, TypedFieldReader]]) -> None:
     tables: dict[str, dict[Any, TypedFieldReader]] = {model: {} for model in _MODELS}
     tasks: list[tuple[str, TypedFieldReader]] = []
     for place, row in rows:
@@ -251,21 +251,21 @@ def _key(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _add_row(collector: PlanBuilder, place: str, task: TypedFieldReader, tables: Mapping[str, Mapping[Any, TypedFieldReader]]) -> None:
+def _add_row(collector: ImportPlanBuilder, place: str, task: TypedFieldReader, tables: Mapping[str, Mapping[Any, TypedFieldReader]]) -> None:
     name = task.needed_text("name")
     collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
     if len(kinds) != 1:
         description = f"{', '.join(kinds)} are all set" if kinds else "none of crontab, interval, solar, clocked is set"
-        raise Rejected(description, "set one of them at the source")
+        raise ImportEntryRejected(description, "set one of them at the source")
     kind = kinds[0]
     if kind in ("solar", "clocked"):
         raise _not_recurring(kind)
     if task.flag("one_off"):
-        raise Rejected("one_off: it runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
+        raise ImportEntryRejected("one_off: it runs once", "create a job: wheelsched jobs create QUEUE --at TIME")
     row = tables[f"{kind}schedule"].get(_key(task.get(kind)))
     if row is None:
-        raise Rejected(f"{kind} {quoted(task.get(kind))} is not in the dump", "dump all of django_celery_beat, not one table")
+        raise ImportEntryRejected(f"{kind} {quoted(task.get(kind))} is not in the dump", "dump all of django_celery_beat, not one table")
     options = {name: task.get(name) for name in ("queue", "exchange", "routing_key", "priority") if task.get(name) not in (None, "")}
     headers = _embedded(task, "headers", "{}")
     if headers:
@@ -279,7 +279,7 @@ def _add_row(collector: PlanBuilder, place: str, task: TypedFieldReader, tables:
     zones = collector.settings.zones
     _add(
         collector,
-        _Entry(
+        _BeatEntry(
             place=place,
             name=name,
             task=task.needed_text("task"),
@@ -301,7 +301,7 @@ def _row_timing(kind: str, row: TypedFieldReader) -> CrontabCall | IntervalCall:
         return CrontabCall({name: row.get(name) for name in _FIELDS if row.get(name) is not None})
     period = row.needed_text("period")
     if period not in _PERIODS_S:
-        raise Rejected(f"period {period!r} is unknown", f"use one of {', '.join(_PERIODS_S)}")
+        raise ImportEntryRejected(f"period {period!r} is unknown", f"use one of {', '.join(_PERIODS_S)}")
     return IntervalCall((row.number("every") or 0) * _PERIODS_S[period])
 
 
@@ -315,13 +315,13 @@ def _embedded(task: TypedFieldReader, name: str, empty: str) -> Any:
         value = load_one_json(text)
     except InputError as error:
         what = error.what if error.what.startswith("not JSON") else f"in which {error.what}"
-        raise Rejected(f"{name} is {quoted(text)}, {what}", "correct it at the source") from None
+        raise ImportEntryRejected(f"{name} is {quoted(text)}, {what}", "correct it at the source") from None
     if not isinstance(value, list if empty == "[]" else dict):
-        raise Rejected(f"{name} is {quoted(text)}, not {'a list' if empty == '[]' else 'an object'}", "correct it at the source")
+        raise ImportEntryRejected(f"{name} is {quoted(text)}, not {'a list' if empty == '[]' else 'an object'}", "correct it at the source")
     return value
 
 
-def _instant(task: TypedFieldReader, name: str, zones: ZoneData) -> int | None:
+def _instant(task: TypedFieldReader, name: str, zones: TimeZoneDatabase) -> int | None:
     text = task.text(name)
     if text is None:
         return None
@@ -329,13 +329,13 @@ def _instant(task: TypedFieldReader, name: str, zones: ZoneData) -> int | None:
         # Without USE_TZ Django writes no offset; Celery takes such a time as UTC.
         return parse_instant(text, zones.zone("UTC"))
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {text!r}, not a timestamp", "correct it at the source") from None
+        raise ImportEntryRejected(f"{name} is {text!r}, not a timestamp", "correct it at the source") from None
 
 
 # Converting an entry to a schedule
 
 
-def _add(collector: PlanBuilder, entry: _Entry, settings: CelerySettings) -> None:
+def _add(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CelerySettings) -> None:
     if entry.task == _HOUSEKEEPING:
         collector.skip(entry.place, f"skipped {_HOUSEKEEPING}: it only cleans up Celery's own results")
         return
@@ -376,11 +376,11 @@ def _add(collector: PlanBuilder, entry: _Entry, settings: CelerySettings) -> Non
 
 def _seconds(every_s: float) -> float:
     if not 0 < every_s < float("inf"):
-        raise Rejected(f"the interval of {every_s:g} s must be above 0", "correct it at the source")
+        raise ImportEntryRejected(f"the interval of {every_s:g} s must be above 0", "correct it at the source")
     return whole(every_s)
 
 
-def _template(collector: PlanBuilder, entry: _Entry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
+def _template(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
     options = TypedFieldReader(entry.options, "options")
     queue = collector.settings.queue or _queue(options) or settings.queue(collector, entry.task)
     named = valid_name(queue)
@@ -388,7 +388,7 @@ def _template(collector: PlanBuilder, entry: _Entry, settings: CelerySettings, w
         warnings.append(f"{queue!r} is not a valid queue name, so it becomes {named}")
     for value in contents((entry.args, entry.kwargs)):
         if not (value is None or isinstance(value, str | int | float | Decimal | list | tuple | dict)):
-            raise Rejected(f"the arguments contain {quoted(value)}, which JSON cannot represent", "pass a string or a number instead")
+            raise ImportEntryRejected(f"the arguments contain {quoted(value)}, which JSON cannot represent", "pass a string or a number instead")
     payload = {"task": entry.task, "args": _plain(entry.args), "kwargs": _plain(entry.kwargs)}
     # Celery has no time limit of its own.
     limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
@@ -424,7 +424,7 @@ def _queue(options: TypedFieldReader) -> str | None:
     if isinstance(value, dict):
         value = value.get("name")
     if value is not None and not isinstance(value, str):
-        raise Rejected(f"options.queue is {quoted(value)}, not a valid name", "give one with --queue")
+        raise ImportEntryRejected(f"options.queue is {quoted(value)}, not a valid name", "give one with --queue")
     return value
 
 
@@ -432,10 +432,10 @@ def _queue(options: TypedFieldReader) -> str | None:
 
 
 def translate(fields: Mapping[str, Any]) -> str:
-    """Translate the fields of a `crontab` into our grammar. Raise `Rejected` if Celery would reject them or we cannot express the dates."""
+    """Translate the fields of a `crontab` into our grammar. Raise `ImportEntryRejected` if Celery would reject them or we cannot express the dates."""
     unknown = sorted(fields.keys() - _FIELDS.keys())
     if unknown:
-        raise Rejected(f"crontab(...) has {', '.join(unknown)}", f"only {', '.join(_FIELDS)} can be imported")
+        raise ImportEntryRejected(f"crontab(...) has {', '.join(unknown)}", f"only {', '.join(_FIELDS)} can be imported")
     values = {name: _values(kind, fields.get(name, "*")) for name, kind in _FIELDS.items()}
     plain = {
         name: _written_like(kind, fields.get(name, "*"), values[name])
@@ -446,7 +446,7 @@ def translate(fields: Mapping[str, Any]) -> str:
     return f"{plain['minute']} {plain['hour']} {day} {plain['month_of_year']} {weekday}"
 
 
-def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
+def _written_like(kind: CronFieldKind, source: Any, values: frozenset[int]) -> str:
     """Format a set of values as a cron field, keeping the form `*/step` if the user wrote it that way.
 
     `source` is the field as it was written for Celery. The form matters at DST changes: if the minute or hour begins with `*`, the schedule
@@ -461,7 +461,7 @@ def _written_like(kind: FieldKind, source: Any, values: frozenset[int]) -> str:
 def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
     """Return the day-of-month and day-of-week cron fields that select the dates in both `days` and `weekdays`.
 
-    Celery requires both to match, while cron normally accepts either. Raise `Rejected` if cron cannot express the same dates.
+    Celery requires both to match, while cron normally accepts either. Raise `ImportEntryRejected` if cron cannot express the same dates.
     """
     if weekdays == WEEKDAY.everything:
         return (written(DAY, days) if days != DAY.everything else "*"), "*"
@@ -475,13 +475,13 @@ def days_of(days: frozenset[int], weekdays: frozenset[int]) -> tuple[str, str]:
         return _starred(DAY, days), written(WEEKDAY, weekdays)
     if WEEKDAY.low in weekdays:
         return written(DAY, days), _starred(WEEKDAY, weekdays)
-    raise Rejected(
+    raise ImportEntryRejected(
         f"Celery runs on days {written(DAY, days)} that are also {written(WEEKDAY, weekdays)}; a cron expression runs on either",
         f"schedule {written(WEEKDAY, weekdays)} and have the handler skip the other days of the month",
     )
 
 
-def _starred(kind: FieldKind, values: frozenset[int]) -> str:
+def _starred(kind: CronFieldKind, values: frozenset[int]) -> str:
     """Format a set of values as a cron field that begins with `*`. The set must include the field's lowest value.
 
     Celery runs on dates that match both the day of month and the day of week. Cron does so only if one of those fields begins with `*`, and
@@ -494,7 +494,7 @@ def _starred(kind: FieldKind, values: frozenset[int]) -> str:
     return ",".join(filter(None, (f"*/{kind.high - kind.low + 1}", written(kind, values - {kind.low}))))
 
 
-def _values(kind: FieldKind, value: Any) -> frozenset[int]:
+def _values(kind: CronFieldKind, value: Any) -> frozenset[int]:
     """Parse one field, which is a number, a string in Celery's grammar, or a list of numbers."""
     if isinstance(value, str):
         text = value.replace(" ", "")
@@ -504,21 +504,21 @@ def _values(kind: FieldKind, value: Any) -> frozenset[int]:
     else:
         found = [_number(kind, value)]
     if not found:
-        raise Rejected(f"{kind.name} is empty, so it would never run", REWRITE)
+        raise ImportEntryRejected(f"{kind.name} is empty, so it would never run", REWRITE)
     return frozenset(found)
 
 
-def _part(kind: FieldKind, part: str, text: str) -> list[int]:
+def _part(kind: CronFieldKind, part: str, text: str) -> list[int]:
     star = _STAR.fullmatch(part)
     if star is not None:
         return list(range(kind.low, kind.high + 1))[:: _step(kind, star["step"], part)]
     match = _RANGE.fullmatch(part)
     if match is None:
-        raise Rejected(f"{kind.name} {text!r}: {part!r} is not Celery syntax, which allows *, a, a-b, */step and a-b/step", REWRITE)
+        raise ImportEntryRejected(f"{kind.name} {text!r}: {part!r} is not Celery syntax, which allows *, a, a-b, */step and a-b/step", REWRITE)
     first = _number(kind, match["first"])
     if match["last"] is None:
         if match["step"] is not None:
-            raise Rejected(
+            raise ImportEntryRejected(
                 f"{kind.name} {part!r}: Celery allows a step only after * or a range", f"write {first}-{kind.high}/{match['step']}"
             )
         return [first]
@@ -526,22 +526,22 @@ def _part(kind: FieldKind, part: str, text: str) -> list[int]:
     return spread(kind, first, _number(kind, match["last"]), _step(kind, match["step"], part))
 
 
-def _step(kind: FieldKind, text: str | None, part: str) -> int:
+def _step(kind: CronFieldKind, text: str | None, part: str) -> int:
     if text is None:
         return 1
     if not _DIGITS.fullmatch(text) or int(text) < 1:
-        raise Rejected(f"{kind.name} {part!r}: the step {text!r} is not a number of at least 1", REWRITE)
+        raise ImportEntryRejected(f"{kind.name} {part!r}: the step {text!r} is not a number of at least 1", REWRITE)
     return int(text)
 
 
-def _number(kind: FieldKind, value: Any) -> int:
+def _number(kind: CronFieldKind, value: Any) -> int:
     if isinstance(value, str):
         if _DIGITS.fullmatch(value):
             value = int(value)
         elif value[:3].upper() in kind.names:
             value = kind.names[value[:3].upper()]  # Celery reads only the first three letters, so `monday` is valid
     if isinstance(value, bool) or not isinstance(value, int):
-        raise Rejected(f"{kind.name} {quoted(value)} is not a valid value", REWRITE)
+        raise ImportEntryRejected(f"{kind.name} {quoted(value)} is not a valid value", REWRITE)
     if not kind.low <= value <= kind.high:
-        raise Rejected(f"{kind.name} {value} is out of Celery's range {kind.low}-{kind.high}", REWRITE)
+        raise ImportEntryRejected(f"{kind.name} {value} is out of Celery's range {kind.low}-{kind.high}", REWRITE)
     return value

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
-from wheelsched.cron.importers.python_reader import ModuleReader, parse_module
-from wheelsched.cron.importers.python_reader_state import Function, source_of
-from wheelsched.cron.importers.python_values import DictValue, LibraryCall, Unknown
+from wheelsched.cron.importers.python_reader import StaticModuleReader, parse_module
+from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, source_of
+from wheelsched.cron.importers.python_values import StaticDict, LibraryCall, UnknownPythonValue
 
 _SCHEDULE: Final = "beat_schedule"
 _TIMINGS: Final = {"crontab", "schedule", "solar", "clocked"}
@@ -30,10 +30,10 @@ class BeatModule:
     affect how the entries run.
     """
 
-    entries: DictValue
+    entries: StaticDict
     settings: CelerySettings
-    problems: list[Unknown] = field(default_factory=list)
-    notes: list[Unknown] = field(default_factory=list)
+    problems: list[UnknownPythonValue] = field(default_factory=list)
+    notes: list[UnknownPythonValue] = field(default_factory=list)
 
 
 def read_module(text: str) -> BeatModule:
@@ -45,7 +45,7 @@ def read_module(text: str) -> BeatModule:
     settings = CelerySettings.of([*layers, *holders[:1], reader.prefixed_names()])
     gaps = [gap for table in (*layers, *holders[:1]) for gap in table.gaps]
     settings.elsewhere = [*reader.loaded, *gaps, *(() if _schedule_keys(reader.conf) else reader.star_imports)]
-    found = BeatModule(DictValue(), settings, list(reader.problems.values()), list(reader.notes.values()))
+    found = BeatModule(StaticDict(), settings, list(reader.problems.values()), list(reader.notes.values()))
     if not holders:
         if not found.problems:
             raise InvalidRequest(_no_schedule(tree, settings))
@@ -56,19 +56,19 @@ def read_module(text: str) -> BeatModule:
     if len(zones) > 1 or any(other is not schedule for _, other in schedules):
         lines = ", ".join(map(str, sorted({line for line, _ in schedules})))
         why = f"the file has several configurations (schedules on line {lines}), and which one is used is only known at run time"
-        found.problems.append(Unknown(line, why))
+        found.problems.append(UnknownPythonValue(line, why))
     elif len(reader.app_lines) > 1:
-        found.problems.append(Unknown(max(reader.app_lines), "the file creates several Celery apps, whose settings cannot be told apart"))
-    elif isinstance(schedule, DictValue):
+        found.problems.append(UnknownPythonValue(max(reader.app_lines), "the file creates several Celery apps, whose settings cannot be told apart"))
+    elif isinstance(schedule, StaticDict):
         found.entries = schedule
         found.problems += schedule.gaps
         for key in _schedule_keys(reader.module):
             unused = reader.module[key]
-            if isinstance(unused, DictValue) and not unused.keys() <= schedule.keys():
+            if isinstance(unused, StaticDict) and not unused.keys() <= schedule.keys():
                 why = f"{key} has entries that are not in the schedule set on line {line}, so they are left out"
-                found.notes.append(Unknown(reader.module.lines[key], why))
+                found.notes.append(UnknownPythonValue(reader.module.lines[key], why))
     else:
-        found.problems.append(schedule if isinstance(schedule, Unknown) else Unknown(line, "the beat schedule is not a dict"))
+        found.problems.append(schedule if isinstance(schedule, UnknownPythonValue) else UnknownPythonValue(line, "the beat schedule is not a dict"))
     return found
 
 
@@ -84,7 +84,7 @@ def _no_schedule(tree: ast.Module, settings: CelerySettings) -> str:
     return f"no beat_schedule is assigned in the file{where}; {remedy}"
 
 
-def _schedule_keys(table: DictValue) -> list[str]:
+def _schedule_keys(table: StaticDict) -> list[str]:
     """Return the keys of a dict or namespace that name the beat schedule setting.
 
     If there is a prefixed key such as `CELERY_BEAT_SCHEDULE`, a plain `BEAT_SCHEDULE` is taken for an ordinary variable and left out.
@@ -93,7 +93,7 @@ def _schedule_keys(table: DictValue) -> list[str]:
     return [key for key in keys if key.lower().startswith("celery")] or keys
 
 
-class _CeleryReader(ModuleReader):
+class _CeleryReader(StaticModuleReader):
     """Reads a Python module without running it, and collects the Celery settings that the module makes.
 
     `conf`: the settings assigned through any `.conf` or `.config` attribute, as in `app.conf.timezone = "UTC"`.
@@ -103,18 +103,18 @@ class _CeleryReader(ModuleReader):
     def __init__(self) -> None:
         super().__init__()
         self.conf = self.table(is_namespace=True)
-        self.objects: list[DictValue] = []
-        self.loaded: list[Unknown] = []
+        self.objects: list[StaticDict] = []
+        self.loaded: list[UnknownPythonValue] = []
         self.app_lines: set[int] = set()
-        self.problems: dict[int, Unknown] = {}
-        self.notes: dict[int, Unknown] = {}
+        self.problems: dict[int, UnknownPythonValue] = {}
+        self.notes: dict[int, UnknownPythonValue] = {}
 
-    def layers(self) -> list[DictValue]:
+    def layers(self) -> list[StaticDict]:
         """Return the dicts and namespaces that are known to configure the Celery app, highest precedence first."""
         tables = [self.conf, *reversed(self.objects)]
         return [one for table in tables for one in (table, *self._nested(table))]
 
-    def holders(self) -> list[DictValue]:
+    def holders(self) -> list[StaticDict]:
         """Return the Celery configurations in the module that define a beat schedule, each as a dict of settings.
 
         There are several only if the module defines several configurations and does not show which one is loaded.
@@ -127,31 +127,31 @@ class _CeleryReader(ModuleReader):
         tables = [table for key in self.module for table in self._tables(self.module, key)]
         return [one for table in tables for one in (table, *self._nested(table)) if _schedule_keys(one)]
 
-    def prefixed_names(self) -> DictValue:
+    def prefixed_names(self) -> StaticDict:
         """Return the module's `CELERY*` and `TIME_ZONE` variables. They count as settings no matter where the schedule is defined."""
-        names = DictValue()
+        names = StaticDict()
         for key, value in self.module.items():
             if key.startswith("CELERY") or key == "TIME_ZONE":
                 names[key], names.lines[key] = value, self.module.lines[key]
         return names
 
-    def _nested(self, table: DictValue) -> list[DictValue]:
+    def _nested(self, table: StaticDict) -> list[StaticDict]:
         return [one for key in table if key.upper() in ("CELERY", "CELERY_CONFIG") for one in self._tables(table, key)]
 
-    def _tables(self, table: DictValue, key: str) -> list[DictValue]:
+    def _tables(self, table: StaticDict, key: str) -> list[StaticDict]:
         """Return the variable or item `table[key]` as a candidate for the Celery configuration, in a list of at most one item.
 
         A dict or namespace is returned as it is. A value that is only known at run time, but may contain a beat schedule, is represented by
-        a stand-in dict whose schedule is `Unknown`. Any other value gives an empty list.
+        a stand-in dict whose schedule is `UnknownPythonValue`. Any other value gives an empty list.
         """
         value = table[key]
-        if isinstance(value, Unknown) and any(isinstance(one, DictValue) and _schedule_keys(one) for one in value.aliases):
-            uncertain = DictValue()
+        if isinstance(value, UnknownPythonValue) and any(isinstance(one, StaticDict) and _schedule_keys(one) for one in value.aliases):
+            uncertain = StaticDict()
             uncertain[_SCHEDULE], uncertain.lines[_SCHEDULE] = value, value.line
             return [uncertain]
-        return [value] if isinstance(value, DictValue) else []
+        return [value] if isinstance(value, StaticDict) else []
 
-    def is_entry_point(self, function: Function) -> bool:
+    def is_entry_point(self, function: ParsedPythonFunction) -> bool:
         """Return whether a function is the application factory, and so can be assumed to run although the module does not call it.
 
         That is the case if the function calls `Celery(...)` or `Flask(...)` and the module has not created a Celery app yet. Without the
@@ -161,29 +161,29 @@ class _CeleryReader(ModuleReader):
         return not self.app_lines and any(source_of(call.func).rpartition(".")[2] in ("Celery", "Flask") for call in calls)
 
     def on_member(self, owner: Any, key: str) -> Any:
-        return self.conf if isinstance(owner, Unknown) and setting_name(key) == _SCHEDULE else owner
+        return self.conf if isinstance(owner, UnknownPythonValue) and setting_name(key) == _SCHEDULE else owner
 
     def on_load(self, owner: Any, key: str, value: Any, line: int) -> Any:
-        if isinstance(owner, Unknown) and key in ("conf", "config"):
+        if isinstance(owner, UnknownPythonValue) and key in ("conf", "config"):
             return self.conf
-        if not (isinstance(owner, DictValue) and owner.is_namespace and setting_name(key) == _SCHEDULE):
+        if not (isinstance(owner, StaticDict) and owner.is_namespace and setting_name(key) == _SCHEDULE):
             return value
-        if key in owner and not (isinstance(owner[key], Unknown) and owner[key].name):
+        if key in owner and not (isinstance(owner[key], UnknownPythonValue) and owner[key].name):
             return owner[key]
         if owner is self.conf:
             for table in self.layers():
                 for other in _schedule_keys(table):
                     return table[other]
         # The schedule starts elsewhere, so the file can only be adding to it.
-        schedule = DictValue()
+        schedule = StaticDict()
         if key in owner:
             schedule.add_gap(value)
         for source in (*self.loaded, *owner.gaps) if owner is self.conf else self.star_imports:
-            schedule.add_gap(Unknown(line, f"{key} may have more entries, because on line {source.line} {source.why}"))
+            schedule.add_gap(UnknownPythonValue(line, f"{key} may have more entries, because on line {source.line} {source.why}"))
         owner[key], owner.lines[key] = schedule, line
         return schedule
 
-    def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
+    def on_call(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         last, line = name.rpartition(".")[2], node.lineno
         if last in _TIMINGS:
             return LibraryCall(last, args, keywords, line)
@@ -199,20 +199,20 @@ class _CeleryReader(ModuleReader):
         elif last in _LOADERS or last in _FLASK_LOADERS:
             self._load_configuration(args[0] if args else keywords.get("obj"), node)
         elif last in ("add_periodic_task", "periodic_task") or (last in ("task", "shared_task") and "run_every" in keywords):
-            self.problems[line] = Unknown(line, f"{last}(...) adds an entry at run time")
+            self.problems[line] = UnknownPythonValue(line, f"{last}(...) adds an entry at run time")
         elif _schedule_keys(keywords) and last not in ("update", "dict", "OrderedDict"):
-            self.problems[line] = Unknown(line, f"a schedule is passed to {source_of(node.func)}(...), which cannot be followed")
+            self.problems[line] = UnknownPythonValue(line, f"a schedule is passed to {source_of(node.func)}(...), which cannot be followed")
         elif last in ("task", "shared_task") and (options := sorted(keywords.keys() & _TASK_OPTIONS)):
-            self.notes[line] = Unknown(line, f"the task's own {' and '.join(options)} is not applied; set it in the options of its entries")
+            self.notes[line] = UnknownPythonValue(line, f"the task's own {' and '.join(options)} is not applied; set it in the options of its entries")
         else:
             return NotImplemented
-        return Unknown(line, f"{source_of(node)} is only known at run time")
+        return UnknownPythonValue(line, f"{source_of(node)} is only known at run time")
 
     def _load_configuration(self, source: Any, node: ast.Call) -> None:
-        if isinstance(source, Unknown) and source.name == "__name__":
+        if isinstance(source, UnknownPythonValue) and source.name == "__name__":
             source = self.module
-        if not isinstance(source, DictValue):
-            self.loaded.append(Unknown(node.lineno, f"{source_of(node)} loads settings that are not read"))
+        if not isinstance(source, StaticDict):
+            self.loaded.append(UnknownPythonValue(node.lineno, f"{source_of(node)} loads settings that are not read"))
         elif self.condition and source is not self.conf:
             self.merge(self.conf, source, node)
         else:

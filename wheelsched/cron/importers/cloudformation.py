@@ -7,16 +7,16 @@ from dataclasses import replace
 from typing import Any, Final
 
 from wheelsched.cron.importers.aws_template_placeholders import (
-    Unresolved,
+    UnresolvedTemplateValue,
     check_members,
     line_of,
     mentions_schedule,
     require_object,
     require_value,
 )
-from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, RuleSource, add_rule
-from wheelsched.cron.importers.plan import PlanBuilder, Rejected
+from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
+from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, EventBridgeRuleOrigin, add_rule
+from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
@@ -40,13 +40,13 @@ def is_cloudformation(document: Mapping[str, Any]) -> bool:
     return bool(document.keys() & {"Resources", "AWSTemplateFormatVersion", "Transform"})
 
 
-def read_cloudformation(collector: PlanBuilder, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
+def read_cloudformation(collector: ImportPlanBuilder, template: Mapping[str, Any], line: int, *, export: str = "") -> None:
     """Find the scheduled resources of a CloudFormation template, and add them to the import plan in `collector`.
 
     Each resource is recorded as schedules, as a problem or as skipped. `line` is where the template starts. If a value is only known at
     deploy time, the error advises the user how to get it. `export`, if given, replaces that advice.
     """
-    evaluator = TemplateEvaluator(template)
+    evaluator = CloudFormationEvaluator(template)
     transforms = template.get("Transform") or []
     for transform in transforms if isinstance(transforms, list) else [transforms]:
         if transform not in _KNOWN_TRANSFORMS:
@@ -62,13 +62,13 @@ def read_cloudformation(collector: PlanBuilder, template: Mapping[str, Any], lin
     with collector.at(f"line {line}"):
         resources = require_object(template.get("Resources"), "Resources", export or DEPLOYED_EXPORT).value
         for logical_id, resource in resources.items():
-            _Resource(collector, evaluator, logical_id, line_of(resources, logical_id, line), export).read(resource)
+            _TemplateResourceReader(collector, evaluator, logical_id, line_of(resources, logical_id, line), export).read(resource)
 
 
-class _Resource:
+class _TemplateResourceReader:
     """A reader for one resource of a CloudFormation template, which adds the resource's schedules to the import plan."""
 
-    def __init__(self, collector: PlanBuilder, evaluator: TemplateEvaluator, logical_id: str, line: int, export: str) -> None:
+    def __init__(self, collector: ImportPlanBuilder, evaluator: CloudFormationEvaluator, logical_id: str, line: int, export: str) -> None:
         self._collector = collector
         self._evaluator = evaluator
         self._logical_id = logical_id
@@ -81,14 +81,14 @@ class _Resource:
         with self._collector.at(self._place):
             if self._logical_id.startswith("Fn::"):
                 if self._logical_id == "Fn::Transform" or mentions_schedule(value):
-                    raise Rejected("its resources are generated at deploy time", DEPLOYED_EXPORT)
+                    raise ImportEntryRejected("its resources are generated at deploy time", DEPLOYED_EXPORT)
                 return
             resource = require_object(value, "the resource", export)
             kind = require_value(resource.get("Type"), "Type", export)
             if kind in (_RULE, _SCHEDULE):
                 with self._collector.entry(self._place):
                     check_members(resource, *_ATTRIBUTES)
-                    origin = RuleSource(self._place, kind == _RULE, self._logical_id, self._export)
+                    origin = EventBridgeRuleOrigin(self._place, kind == _RULE, self._logical_id, self._export)
                     properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", origin.remedy)
                     self._add(resource, properties, origin)
             elif kind in _SAM_TARGETS:
@@ -96,15 +96,15 @@ class _Resource:
             elif kind in _NESTED:
                 self._collector.skip(self._place, "skipped: a nested stack may have schedules of its own", "import its template too")
             elif mentions_schedule(resource.value):
-                raise Rejected(
+                raise ImportEntryRejected(
                     f"it has a schedule, but its Type is {quoted(kind)}, not {_RULE} or {_SCHEDULE}",
                     "correct the type, or create the schedule manually",
                 )
 
-    def _add(self, resource: TypedFieldReader, properties: TypedFieldReader, origin: RuleSource) -> None:
+    def _add(self, resource: TypedFieldReader, properties: TypedFieldReader, origin: EventBridgeRuleOrigin) -> None:
         condition = resource.get("Condition")
         holds = True if condition is None else self._evaluator.condition(condition)
-        if isinstance(holds, Unresolved):
+        if isinstance(holds, UnresolvedTemplateValue):
             origin = replace(origin, obstacle=holds.rejection("whether it exists", origin.remedy))
         elif not holds:
             self._collector.skip(origin.place, f"skipped: the condition {condition} is always false")
@@ -124,11 +124,11 @@ class _Resource:
                 kind = require_value(event.get("Type"), "Type", export)
                 if kind in ("Schedule", "ScheduleV2"):
                     with self._collector.entry(place):
-                        self._add_event(resource, event, RuleSource(place, kind == "Schedule", self._logical_id + name, self._export))
+                        self._add_event(resource, event, EventBridgeRuleOrigin(place, kind == "Schedule", self._logical_id + name, self._export))
                 elif mentions_schedule(event.value):
-                    raise Rejected(f"it has a schedule, but its Type is {quoted(kind)}", "write Schedule or ScheduleV2")
+                    raise ImportEntryRejected(f"it has a schedule, but its Type is {quoted(kind)}", "write Schedule or ScheduleV2")
 
-    def _add_event(self, resource: TypedFieldReader, event: TypedFieldReader, origin: RuleSource) -> None:
+    def _add_event(self, resource: TypedFieldReader, event: TypedFieldReader, origin: EventBridgeRuleOrigin) -> None:
         check_members(event, "Type", "Properties")
         given = require_object(event.get("Properties"), "Properties", RULE_EXPORT if origin.is_rule else SCHEDULE_EXPORT)
         check_members(given, *_SAM_MEMBERS[event.needed_text("Type")], *_SAM_TARGET_MEMBERS)
@@ -145,17 +145,17 @@ def _state(event: TypedFieldReader) -> Any:
     if enabled is None:
         return event.get("State")
     if event.get("State") is not None:
-        return Unresolved("is given together with Enabled, which SAM rejects", "remove one")
+        return UnresolvedTemplateValue("is given together with Enabled, which SAM rejects", "remove one")
     return state_of(_WORDS.get(enabled.lower(), enabled) if isinstance(enabled, str) else enabled, "Enabled")
 
 
-def state_of(enabled: Any, member: str) -> str | Unresolved:
+def state_of(enabled: Any, member: str) -> str | UnresolvedTemplateValue:
     """Convert a SAM or Serverless event's boolean `enabled` to EventBridge's `State`: `ENABLED` or `DISABLED`.
 
-    If the value is not a boolean, return an `Unresolved` placeholder whose message names the property, `member`.
+    If the value is not a boolean, return an `UnresolvedTemplateValue` placeholder whose message names the property, `member`.
     """
     if isinstance(enabled, bool):
         return "ENABLED" if enabled else "DISABLED"
-    if isinstance(enabled, Unresolved):
+    if isinstance(enabled, UnresolvedTemplateValue):
         return replace(enabled, cause=f"comes from {member}, and that {enabled.cause}")
-    return Unresolved(f"comes from {member}, which is {quoted(enabled)}", "write true or false, without quotes")
+    return UnresolvedTemplateValue(f"comes from {member}, which is {quoted(enabled)}", "write true or false, without quotes")

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.cron.importers.aws_template_placeholders import AmbiguousNumber, ExpansionBudget, Unresolved, joined, map_members, walk
+from wheelsched.cron.importers.aws_template_placeholders import AmbiguousNumber, ExpansionBudget, UnresolvedTemplateValue, joined, map_members, walk
 from wheelsched.cron.importers.typed_fields import quoted
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")
@@ -22,21 +22,21 @@ def short_tag(tag: str, value: Any) -> dict[str, Any]:
 
 
 def _member(value: Any, name: Any) -> Any:
-    if isinstance(value, Unresolved):
+    if isinstance(value, UnresolvedTemplateValue):
         return value
     return value.get(name) if isinstance(value, dict) and isinstance(name, str) else None
 
 
-def _first_unresolved(value: Any) -> Unresolved | None:
-    found = next((one for one in walk(value) if isinstance(one, Unresolved)), None)
-    return None if found is None else Unresolved(found.cause, found.remedy, found.line)
+def _first_unresolved(value: Any) -> UnresolvedTemplateValue | None:
+    found = next((one for one in walk(value) if isinstance(one, UnresolvedTemplateValue)), None)
+    return None if found is None else UnresolvedTemplateValue(found.cause, found.remedy, found.line)
 
 
-def _invalid(what: str) -> Unresolved:
-    return Unresolved(what, "correct the template")
+def _invalid(what: str) -> UnresolvedTemplateValue:
+    return UnresolvedTemplateValue(what, "correct the template")
 
 
-class TemplateEvaluator:
+class CloudFormationEvaluator:
     """Evaluates the intrinsic functions and conditions of one CloudFormation template.
 
     A parameter counts as unknown even if it has a default, because any deployment may override it.
@@ -47,12 +47,12 @@ class TemplateEvaluator:
         self._budget = ExpansionBudget()
 
     def resolve(self, value: Any) -> Any:
-        """Return the value with each function replaced by its result or by an `Unresolved`. `AWS::NoValue` removes a member."""
+        """Return the value with each function replaced by its result or by an `UnresolvedTemplateValue`. `AWS::NoValue` removes a member."""
         self._budget.spend(value)
         if isinstance(value, list):
             return [resolved for one in value if (resolved := self.resolve(one)) is not None or one is None]
         if isinstance(value, str) and "{{resolve:" in value:
-            return Unresolved.deployed("a dynamic reference ({{resolve:...}})")
+            return UnresolvedTemplateValue.deployed("a dynamic reference ({{resolve:...}})")
         if not isinstance(value, dict):
             return value
         function = next((key for key in value if key == "Ref" or key.startswith("Fn::")), None)
@@ -62,21 +62,21 @@ class TemplateEvaluator:
                 del members[key]
             return members
         if len(value) > 1:
-            return Unresolved.deployed(function)
+            return UnresolvedTemplateValue.deployed(function)
         result = self._call(function, value[function])
         self._budget.spend(result)
         return self.resolve(result) if isinstance(result, str) else result
 
-    def condition(self, name: Any) -> bool | Unresolved:
-        if isinstance(name, Unresolved):
+    def condition(self, name: Any) -> bool | UnresolvedTemplateValue:
+        if isinstance(name, UnresolvedTemplateValue):
             return name
         definition = self._section("Conditions", name)
         if definition is None:
             return _invalid(f"names the condition {quoted(name)}, which the template does not define")
         result = self._test(definition)
-        return Unresolved.deployed(f"the condition {name}") if result is None else result
+        return UnresolvedTemplateValue.deployed(f"the condition {name}") if result is None else result
 
-    def arn_of(self, logical_id: str) -> Unresolved:
+    def arn_of(self, logical_id: str) -> UnresolvedTemplateValue:
         """Return a placeholder for a resource's ARN, which is only known at deploy time.
 
         The placeholder carries the resource's name if the template gives one, and otherwise its logical ID.
@@ -84,13 +84,13 @@ class TemplateEvaluator:
         properties = _member(self._section("Resources", logical_id), "Properties")
         names = (self.resolve(_member(properties, member)) for member in _NAME_PROPERTIES)
         name = next((name for name in names if isinstance(name, str) and name), logical_id)
-        return Unresolved.deployed(f"the resource {logical_id}", resource=name)
+        return UnresolvedTemplateValue.deployed(f"the resource {logical_id}", resource=name)
 
     def _section(self, section: str, name: Any) -> Any:
         return _member(self._template.get(section), name)
 
     def _call(self, function: str, argument: Any) -> Any:
-        if isinstance(argument, Unresolved):
+        if isinstance(argument, UnresolvedTemplateValue):
             return argument
         match function, argument:
             case "Ref", str(name):
@@ -112,7 +112,7 @@ class TemplateEvaluator:
                 return self._apply(function, self.resolve(argument))
             case "Ref" | "Fn::GetAtt" | "Fn::Sub" | "Fn::If", _:
                 return _first_unresolved(argument) or _invalid(f"has a {function} whose arguments cannot be read")
-        return Unresolved.deployed(function)
+        return UnresolvedTemplateValue.deployed(function)
 
     def _apply(self, function: str, arguments: Any) -> Any:
         match function, arguments:
@@ -142,20 +142,20 @@ class TemplateEvaluator:
             return None
         if (parameter := self._section("Parameters", name)) is not None:
             default = parameter.get("Default") if isinstance(parameter, dict) and not parameter.get("NoEcho") else None
-            return Unresolved.deployed(f"the parameter {name}" + (f" (default {quoted(default)})" if isinstance(default, str) else ""))
-        # SAM lets `Function.Alias` and `Function.Version` refer to resources that it generates.
+            return UnresolvedTemplateValue.deployed(f"the parameter {name}" + (f" (default {quoted(default)})" if isinstance(default, str) else ""))
+        # SAM lets `ParsedPythonFunction.Alias` and `ParsedPythonFunction.Version` refer to resources that it generates.
         logical_id = name.partition(".")[0]
         resource = self._section("Resources", logical_id)
         if resource is None:
-            return Unresolved.deployed(name)
+            return UnresolvedTemplateValue.deployed(name)
         own_name = self.resolve(_member(_member(resource, "Properties"), "Name")) if _member(resource, "Type") in _REF_IS_NAME else None
         return own_name or self.arn_of(logical_id)
 
-    def _attribute(self, name: str, attribute: str) -> Unresolved:
+    def _attribute(self, name: str, attribute: str) -> UnresolvedTemplateValue:
         is_arn = attribute in ("Arn", "TopicArn", "FunctionArn", "AliasArn")
-        return self.arn_of(name) if is_arn else Unresolved.deployed(f"{name}.{attribute}")
+        return self.arn_of(name) if is_arn else UnresolvedTemplateValue.deployed(f"{name}.{attribute}")
 
-    def _substitute(self, text: str, variables: Mapping[str, Any]) -> str | Unresolved:
+    def _substitute(self, text: str, variables: Mapping[str, Any]) -> str | UnresolvedTemplateValue:
         parts: list[Any] = _SUBSTITUTION.split(text)
         for at in range(1, len(parts), 2):
             name = parts[at].strip()

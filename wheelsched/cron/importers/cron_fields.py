@@ -9,7 +9,7 @@ from typing import Final
 
 from wheelsched.cron import fields as grammar
 from wheelsched.cron.dialect_translation import translate_field
-from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.plan import ImportEntryRejected
 
 _MONTHS: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
@@ -18,7 +18,7 @@ REWRITE: Final = "correct it at the source, or create the schedule manually"
 
 
 @dataclass(frozen=True, slots=True)
-class FieldKind:
+class CronFieldKind:
     """One of the five cron fields. Its values range from `low` to `high` in our numbering, in which Sunday is 0."""
 
     name: str
@@ -35,16 +35,16 @@ class FieldKind:
         return WEEKDAYS[value] if self is WEEKDAY else str(value)
 
 
-MINUTE: Final = FieldKind("minute", 0, 59, {})
-HOUR: Final = FieldKind("hour", 0, 23, {})
-DAY: Final = FieldKind("day of month", 1, 31, {})
-MONTH: Final = FieldKind("month", 1, 12, {name: number for number, name in enumerate(_MONTHS, 1)})
-WEEKDAY: Final = FieldKind("day of week", 0, 6, {name: number for number, name in enumerate(WEEKDAYS)})
+MINUTE: Final = CronFieldKind("minute", 0, 59, {})
+HOUR: Final = CronFieldKind("hour", 0, 23, {})
+DAY: Final = CronFieldKind("day of month", 1, 31, {})
+MONTH: Final = CronFieldKind("month", 1, 12, {name: number for number, name in enumerate(_MONTHS, 1)})
+WEEKDAY: Final = CronFieldKind("day of week", 0, 6, {name: number for number, name in enumerate(WEEKDAYS)})
 FIELDS: Final = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class CronFieldItem:
     """One comma-separated item of a field, as written. `first` is `*`, `?` or a value; `last` and `step` are None if absent."""
 
     text: str
@@ -53,22 +53,22 @@ class Item:
     step: str | None
 
 
-def items_of(kind: FieldKind, text: str, dialect: str) -> list[Item]:
-    """Split a field at its commas. Raise `Rejected` if an item is empty or incomplete."""
+def items_of(kind: CronFieldKind, text: str, dialect: str) -> list[CronFieldItem]:
+    """Split a field at its commas. Raise `ImportEntryRejected` if an item is empty or incomplete."""
     found = []
     for part in text.split(","):
         if not part:
-            raise Rejected(f"{kind.name} {text!r} has an empty item between commas", REWRITE)
+            raise ImportEntryRejected(f"{kind.name} {text!r} has an empty item between commas", REWRITE)
         match = _ITEM.fullmatch(part)
         assert match is not None
         first, hyphen, last = match["base"].partition("-")
         if not first or (hyphen and not last) or match["step"] == "":
-            raise Rejected(f"{kind.name} {part!r} is incomplete: {dialect} allows *, a and a-b, each with an optional /step", REWRITE)
-        found.append(Item(part, first, last if hyphen else None, match["step"]))
+            raise ImportEntryRejected(f"{kind.name} {part!r} is incomplete: {dialect} allows *, a and a-b, each with an optional /step", REWRITE)
+        found.append(CronFieldItem(part, first, last if hyphen else None, match["step"]))
     return found
 
 
-def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
+def translated(kind: CronFieldKind, text: str, warnings: list[str]) -> str:
     """Translate one field from another cron dialect into our syntax, and return it.
 
     This rewrites `?`, ranges that wrap around, and `L5` (the last Friday). Notes on the changes are appended to `warnings`. Weekday numbers
@@ -79,8 +79,8 @@ def translated(kind: FieldKind, text: str, warnings: list[str]) -> str:
     return text
 
 
-def check_plain(kind: FieldKind, item: Item) -> None:
-    """Raise `Rejected` if an item of a cron field uses an extension to standard cron: ours (H, L, W, #) or another dialect's."""
+def check_plain(kind: CronFieldKind, item: CronFieldItem) -> None:
+    """Raise `ImportEntryRejected` if an item of a cron field uses an extension to standard cron: ours (H, L, W, #) or another dialect's."""
     values = [item.first] if item.last is None else [item.first, item.last]
     for value in values:
         if value.isdecimal() or (value == "*" and item.last is None):
@@ -88,20 +88,20 @@ def check_plain(kind: FieldKind, item: Item) -> None:
         if "~" in item.text:
             low, _, high = item.text.partition("~")
             remedy = f"write H({low or kind.low}-{high or kind.high}) for a fixed, hashed time, and create the schedule manually"
-            raise Rejected(f"{kind.name} {item.text!r} is a random time", remedy)
+            raise ImportEntryRejected(f"{kind.name} {item.text!r} is a random time", remedy)
         if value.upper() not in kind.names:
             remedy = f"write {value[:3]}" if value.isalpha() and value[:3].upper() in kind.names else REWRITE
-            raise Rejected(f"{kind.name} {item.text!r} is not cron syntax: {value!r} is not a valid value", remedy)
+            raise ImportEntryRejected(f"{kind.name} {item.text!r} is not cron syntax: {value!r} is not a valid value", remedy)
 
 
-def spread(kind: FieldKind, first: int, last: int, step: int = 1) -> list[int]:
+def spread(kind: CronFieldKind, first: int, last: int, step: int = 1) -> list[int]:
     """Return the values from `first` to `last` by `step`, wrapping around the end of the field if `last` is below `first`."""
     if first <= last:
         return list(range(first, last + 1, step))
     return [*range(first, kind.high + 1), *range(kind.low, last + 1)][::step]
 
 
-def written(kind: FieldKind, values: Iterable[int]) -> str:
+def written(kind: CronFieldKind, values: Iterable[int]) -> str:
     """Format a set of values as a field without `*`, using ranges if possible, such as `0,15,30` or `MON-FRI`."""
     parts: list[str] = []
     run: list[int] = []

@@ -19,7 +19,7 @@ from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import FIELDS, REWRITE, check_plain, items_of, translated
-from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, name_with_digest
+from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, name_with_digest
 from wheelsched.cron.importers.typed_fields import quoted
 
 DEFAULT_QUEUE: Final = "cron"
@@ -66,13 +66,13 @@ class _ParserState:
     seen: dict[str, int] = field(default_factory=dict)
 
 
-def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = None, path: str | None = None) -> Plan:
+def read_crontab(text: str, settings: ImportSettings, *, system: bool | None = None, path: str | None = None) -> ImportPlan:
     """Convert the entries of a crontab into a plan of schedules to import.
 
     `system` says whether the entries have a user column, as in `/etc/crontab`. If it is None, this is guessed from the text and from the
     file's absolute `path`. The plan gets a note if the guess is uncertain.
     """
-    collector = PlanBuilder("crontab", settings)
+    collector = ImportPlanBuilder("crontab", settings)
     lines = [line.strip() for line in normalise(text).split("\n")]
     reading = _ParserState(_judge(collector, lines, path) if system is None else system)
     for number, line in enumerate(lines, 1):
@@ -105,7 +105,7 @@ def _variable(line: str) -> re.Match[str] | None:
     return None if zone is not None and _is_entry(rest) else _VARIABLE.fullmatch(line)
 
 
-def _judge(collector: PlanBuilder, lines: list[str], path: str | None) -> bool:
+def _judge(collector: ImportPlanBuilder, lines: list[str], path: str | None) -> bool:
     """Guess whether `lines` are a system crontab, which has a user name before each command. Add a note unless it is clearly not one.
 
     The result is True in any of these cases:
@@ -162,7 +162,7 @@ def _split(line: str, *, system: bool) -> tuple[list[str], str]:
     return words[:count], parts[count] if len(parts) > count else ""
 
 
-def _set_variable(collector: PlanBuilder, reading: _ParserState, place: str, match: re.Match[str]) -> None:
+def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: str, match: re.Match[str]) -> None:
     name = match[1] or match[2] or match[3] or ""
     value = match[4]
     if len(value) >= 2 and value[0] == value[-1] and value[0] in "'\"":
@@ -177,7 +177,7 @@ def _set_variable(collector: PlanBuilder, reading: _ParserState, place: str, mat
         collector.note(place, f"TZ={value} is used as the time zone of the entries below it, and kept in payload.env")
     elif name == "RANDOM_DELAY":
         if not re.fullmatch("[0-9]{1,9}", value):
-            raise Rejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay")
+            raise ImportEntryRejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay")
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
     elif name in _MAIL:
@@ -187,10 +187,10 @@ def _set_variable(collector: PlanBuilder, reading: _ParserState, place: str, mat
         collector.note(place, f"{name}={value} is kept in payload.env of the entries below it")
         check_encoding(match[0])
         if _is_entry(value.partition(" ")[2]):
-            raise Rejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
+            raise ImportEntryRejected(f"cron reads this whole line as the value of {name}", "move the entry to a line of its own")
 
 
-def _add_entry(collector: PlanBuilder, reading: _ParserState, place: str, line: str) -> None:
+def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, line: str) -> None:
     check_encoding(line)
     warnings: list[str] = []
     own_zone, line = split_zone(line)
@@ -206,7 +206,7 @@ def _add_entry(collector: PlanBuilder, reading: _ParserState, place: str, line: 
         warnings.append(f"dropped cron's flags {flags.group().strip()!r} before the command")
     command, stdin = split_percent(command)
     if not command:
-        raise Rejected(f"{line!r} has no command before the first %", "write the command, or \\% for a percent sign")
+        raise ImportEntryRejected(f"{line!r} has no command before the first %", "write the command, or \\% for a percent sign")
     name = name_with_digest(command_slug(command), "\0".join((user or "", command, stdin or "")), prefix=collector.settings.prefix)
     if time[0].startswith("@") and time[0].lower() not in (*MACROS, "@every"):
         # `@reboot` often repeats a scheduled command, and must not take a number. A mistyped macro could be any of the repeats.
@@ -254,18 +254,18 @@ def _add_entry(collector: PlanBuilder, reading: _ParserState, place: str, line: 
 
 def _check_shape(time: list[str], rest: str, line: str) -> None:
     if odd := re.search(r"[^ -~]", " ".join(time)):
-        raise Rejected(f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields")
+        raise ImportEntryRejected(f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields")
     if re.match(r"export\s+\w+=", line):
-        raise Rejected("a crontab is not a shell script, and has no export", "write NAME=value")
+        raise ImportEntryRejected("a crontab is not a shell script, and has no export", "write NAME=value")
     if placeholder := re.search(r"\$\{?\w+\}?|\{\{|\{%|<%", " ".join(time) or line.split()[0]):
-        raise Rejected(f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l")
+        raise ImportEntryRejected(f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l")
     if len(time) > 5 and re.search(", | ,", " ".join(time)):
-        raise Rejected("a list must not contain spaces", "remove them from around the commas")
+        raise ImportEntryRejected("a list must not contain spaces", "remove them from around the commas")
     if line.startswith("@") and re.match(r"\*(?:/\d+)?\s", rest):
-        raise Rejected(f"{time[0]} is followed by the time field {rest.split()[0]!r}", "write either a macro or five fields")
+        raise ImportEntryRejected(f"{time[0]} is followed by the time field {rest.split()[0]!r}", "write either a macro or five fields")
     if not line.startswith("@") and (len(time) < 5 or not any(map(looks_like_field, time))):
         count = len(list(takewhile(looks_like_field, time)))
-        raise Rejected(
+        raise ImportEntryRejected(
             f"{quoted(line)} has {count} of five time fields" + (" and no command" if count == len(line.split()) else ""), _FORMAT
         )
 
@@ -283,24 +283,24 @@ def _command_warnings(user: str | None, command: str, stdin: str | None) -> list
     return warnings
 
 
-def _unknown_macro(macro: str) -> Rejected:
+def _unknown_macro(macro: str) -> ImportEntryRejected:
     if macro.lower() == "@reboot":
-        return Rejected("@reboot is not a time and cannot be scheduled", "start the command from the machine's init system")
+        return ImportEntryRejected("@reboot is not a time and cannot be scheduled", "start the command from the machine's init system")
     if macro.lower() in ("@every_minute", "@every_second") or re.fullmatch(r"@\d+", macro):
-        return Rejected(
+        return ImportEntryRejected(
             f"{macro} counts from the end of the last run, which is not supported", "create one with every_s and overlap forbid"
         )
-    return Rejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(MACROS))}, or @every 1h30m")
+    return ImportEntryRejected(f"{macro} is not a cron macro", f"use one of {', '.join(sorted(MACROS))}, or @every 1h30m")
 
 
 def _user_and_command(reading: _ParserState, rest: str, line: str) -> tuple[str | None, str]:
     if not reading.system:
         if not rest:
-            raise Rejected(f"{line!r} has no command", _FORMAT)
+            raise ImportEntryRejected(f"{line!r} has no command", _FORMAT)
         return None, rest
     match = _USER.fullmatch(rest)
     if match is None or not match["command"]:
-        raise Rejected(
+        raise ImportEntryRejected(
             f"{line!r} has no user and command", "a system entry is: minute hour day month weekday user command; or give --user-format"
         )
     return match["user"], match["command"]
@@ -345,13 +345,13 @@ def command_slug(command: str) -> str:
     return ""
 
 
-def translate(time: list[str], warnings: list[str]) -> cron.Translation:
-    """Translate the words of an entry's time, as Vixie cron reads them. Raise `Rejected` if there is no exact equivalent."""
+def translate(time: list[str], warnings: list[str]) -> cron.CronTranslation:
+    """Translate the words of an entry's time, as Vixie cron reads them. Raise `ImportEntryRejected` if there is no exact equivalent."""
     if time[0].lower() == "@every":
         warnings.append("@every counts from the start of the old scheduler, but every_s counts from the import")
         return cron.translate(" ".join(time))
     if time[0].startswith("@"):
-        return cron.Translation(time[0].lower())
+        return cron.CronTranslation(time[0].lower())
     fields = []
     for kind, written in zip(FIELDS, time if len(time) == 5 else _five_fields(time, warnings), strict=True):
         text = translated(kind, written, warnings)
@@ -360,19 +360,19 @@ def translate(time: list[str], warnings: list[str]) -> cron.Translation:
             if item.step is not None and item.last is None and item.first != "*":
                 warnings.append(f"crons differ on {kind.name} {item.text}; here it runs from {item.first} to the end of the field")
         fields.append(text)
-    return cron.Translation(" ".join(fields))
+    return cron.CronTranslation(" ".join(fields))
 
 
 def _five_fields(time: list[str], warnings: list[str]) -> list[str]:
     """Reduce six or seven time fields, which supercronic and others allow, to five.
 
-    Raise `Rejected` if the dialects disagree on their meaning, or if dropping the extra fields would change the runs.
+    Raise `ImportEntryRejected` if the dialects disagree on their meaning, or if dropping the extra fields would change the runs.
     """
     source, readings = " ".join(time), extended_readings(time)
     what = f"{source!r} has {len(time)} time fields, and cron would run {' '.join(time[5:])!r} as a command"
     if time[-1].isalpha() and time[-1].islower():
-        raise Rejected(what, "write five fields, or the command's full path if it is one")
+        raise ImportEntryRejected(what, "write five fields, or the command's full path if it is one")
     if len(readings) != 1 or readings[0].lost:
-        raise Rejected(what, "; ".join(map(str, readings)) or REWRITE)
+        raise ImportEntryRejected(what, "; ".join(map(str, readings)) or REWRITE)
     warnings.append(f"{source} has {len(time)} fields; dropped {readings[0].dropped}")
     return readings[0].cron.split()

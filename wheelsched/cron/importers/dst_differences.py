@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 from croniter import CroniterBadDateError, CroniterError, croniter
 
 from wheelsched.core.instants import format_instant
-from wheelsched.cron import Timing, Zone, ZoneData, parse
+from wheelsched.cron import ScheduleTiming, Zone, TimeZoneDatabase, parse
 from wheelsched.cron.importers.times import instants_of_reading
 
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
@@ -39,7 +39,7 @@ class DstRules:
 
 
 @dataclass(frozen=True, slots=True)
-class DstBehaviour:
+class SchedulerDstProfile:
     """A model of another scheduler, such as Airflow, with which to predict its runs around DST changes.
 
     `rules` say how it treats the local times that DST skips or repeats. `by_croniter` is true if the croniter library is used to decide
@@ -53,19 +53,19 @@ class DstBehaviour:
 
 
 _REAL_TIME: Final = DstRules("never", "both")
-# Keyed by `Plan.source`. The rules come from `crontab.remaining_delta` in Celery 5.7, `CronMixin._get_next` in Airflow 3.4, robfig/cron 3
+# Keyed by `ImportPlan.source`. The rules come from `crontab.remaining_delta` in Celery 5.7, `CronMixin._get_next` in Airflow 3.4, robfig/cron 3
 # for Kubernetes, and EventBridge's manual. Vixie cron's rules equal ours, so for a crontab croniter gives a second opinion.
 DIALECTS: Final = {
-    "crontab": DstBehaviour("croniter", DstRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
-    "airflow": DstBehaviour("Airflow", DstRules("later", "second"), _REAL_TIME, by_croniter=True),
-    "celery-beat": DstBehaviour("Celery beat", DstRules("later", "first")),
-    "k8s-cronjob": DstBehaviour("Kubernetes", _REAL_TIME),
-    "eventbridge": DstBehaviour("EventBridge", DstRules("never", "first")),
+    "crontab": SchedulerDstProfile("croniter", DstRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
+    "airflow": SchedulerDstProfile("Airflow", DstRules("later", "second"), _REAL_TIME, by_croniter=True),
+    "celery-beat": SchedulerDstProfile("Celery beat", DstRules("later", "first")),
+    "k8s-cronjob": SchedulerDstProfile("Kubernetes", _REAL_TIME),
+    "eventbridge": SchedulerDstProfile("EventBridge", DstRules("never", "first")),
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Divergence:
+class FireTimeDifferences:
     """The instants, in ascending order, at which only the old scheduler ("there") or only wheelsched ("here") would run."""
 
     scheduler: str
@@ -89,7 +89,7 @@ class Divergence:
 
 
 @lru_cache(maxsize=256)
-def divergence(dialect: DstBehaviour, source: str, ours: Timing, zones: ZoneData, now_ms: int) -> Divergence | None:
+def divergence(dialect: SchedulerDstProfile, source: str, ours: ScheduleTiming, zones: TimeZoneDatabase, now_ms: int) -> FireTimeDifferences | None:
     """Find the instants in the coming year at which only one of the old scheduler and wheelsched would run a schedule.
 
     `dialect` describes the old scheduler, `source` is its cron expression, and `ours` is the translated schedule. Return None if there are
@@ -115,7 +115,7 @@ def divergence(dialect: DstBehaviour, source: str, ours: Timing, zones: ZoneData
         within = range(max(start_ms, from_ms), min(end_ms, to_ms))
         there.update(at_ms for at_ms in _instants(_between(readings, zone, within), rules, zone) if at_ms in within)
         here.update(_runs(ours, within))
-    return None if there == here else Divergence(dialect.name, tuple(sorted(there - here)), tuple(sorted(here - there)))
+    return None if there == here else FireTimeDifferences(dialect.name, tuple(sorted(there - here)), tuple(sorted(here - there)))
 
 
 # Matching local times, as three tuples: the days' midnights (as if local time were UTC), the hours, and the minutes.
@@ -126,7 +126,7 @@ def _bits(mask: int) -> tuple[int, ...]:
     return tuple(bit for bit in range(mask.bit_length()) if mask >> bit & 1)
 
 
-def _runs(timing: Timing, within: range) -> Iterator[int]:
+def _runs(timing: ScheduleTiming, within: range) -> Iterator[int]:
     at_ms = within.start - 1
     while (at_ms := timing.next_after(at_ms)) in within:
         yield at_ms
@@ -138,8 +138,8 @@ def _year(now_ms: int) -> range:
 
 
 @lru_cache(maxsize=256)
-def _our_days(fields: str, zones: ZoneData, now_ms: int) -> tuple[int, ...]:
-    return tuple(_runs(Timing.of_cron(parse(f"0 0 {fields}"), zones.zone("UTC")), _year(now_ms)))
+def _our_days(fields: str, zones: TimeZoneDatabase, now_ms: int) -> tuple[int, ...]:
+    return tuple(_runs(ScheduleTiming.of_cron(parse(f"0 0 {fields}"), zones.zone("UTC")), _year(now_ms)))
 
 
 @lru_cache(maxsize=256)

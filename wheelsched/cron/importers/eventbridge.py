@@ -14,8 +14,8 @@ from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron.importers.aws_template_placeholders import line_of, mark_repeated_keys, require_value, template_scalar
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
 from wheelsched.cron.importers.cloudformation_functions import short_tag
-from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
-from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, Rejected
+from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
+from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, ImportEntryRejected
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, whole_file
 
@@ -30,13 +30,13 @@ _PROGRAMS: Final = (
 )
 
 
-def read_eventbridge(text: str, settings: ImportSettings) -> Plan:
+def read_eventbridge(text: str, settings: ImportSettings) -> ImportPlan:
     """Convert the EventBridge rules and schedules in `text` into a plan of schedules to import.
 
     The text is AWS CLI output, a CloudFormation or SAM template, or a Serverless Framework file. Raise `InvalidRequest` if it is neither
     JSON nor YAML.
     """
-    collector = PlanBuilder("eventbridge", settings)
+    collector = ImportPlanBuilder("eventbridge", settings)
     with whole_file():
         documents = _documents(normalise(text))
     for line, document in documents:
@@ -93,7 +93,7 @@ def _with_lines(text: str, documents: list[tuple[int, Any]]) -> list[tuple[int, 
     return located if located == documents else documents
 
 
-def _read(collector: PlanBuilder, document: Any, line: int, path: str) -> None:
+def _read(collector: ImportPlanBuilder, document: Any, line: int, path: str) -> None:
     line = getattr(document, "line", None) or line
     place = f"line {line}{path}"
     if isinstance(document, list):
@@ -120,19 +120,19 @@ def _read(collector: PlanBuilder, document: Any, line: int, path: str) -> None:
         _read_export(collector, document, place)
 
 
-def _read_export(collector: PlanBuilder, value: Any, place: str) -> None:
+def _read_export(collector: ImportPlanBuilder, value: Any, place: str) -> None:
     if isinstance(value, dict) and isinstance(value.get("Name"), str) and value["Name"]:
         place = f"{place} ({value['Name']})"
     with collector.entry(place):
         item = TypedFieldReader.of(value, "")
         if "TemplateBody" in item.value:
-            raise Rejected("this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`")
+            raise ImportEntryRejected("this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`")
         if item.value.keys() == {"Targets"}:
-            raise Rejected("this is the output of list-targets-by-rule, which does not name its rule", "add it to the rule as Targets")
+            raise ImportEntryRejected("this is the output of list-targets-by-rule, which does not name its rule", "add it to the rule as Targets")
         if not item.value.keys() & {"Name", "ScheduleExpression"}:
-            raise Rejected(
+            raise ImportEntryRejected(
                 "Name is missing, and this is not a CloudFormation, SAM or Serverless Framework file either",
                 "if it is part of one, import the whole file, or the output of `serverless print`",
             )
         is_rule = not item.value.keys() & {"Target", "FlexibleTimeWindow", "GroupName"}
-        add_rule(collector, item, RuleSource(place, is_rule))
+        add_rule(collector, item, EventBridgeRuleOrigin(place, is_rule))

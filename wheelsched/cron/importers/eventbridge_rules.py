@@ -16,10 +16,10 @@ from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.text_files import InputError
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.aws_template_placeholders import GAP, Unresolved, check_members, require_all, require_value
+from wheelsched.cron.importers.aws_template_placeholders import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
-from wheelsched.cron.importers.plan import PlanBuilder, PlannedSchedule, Rejected, capped_attempts, valid_name
+from wheelsched.cron.importers.plan import ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, capped_attempts, valid_name
 from wheelsched.cron.importers.times import parse_instant
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
@@ -47,7 +47,7 @@ _EPOCH_S_MAX: Final = 253_402_300_800  # the year 10000
 
 
 @dataclass(frozen=True, slots=True)
-class RuleSource:
+class EventBridgeRuleOrigin:
     """Where an EventBridge rule or schedule is defined, and what the surrounding file says about it.
 
     `default_name` is used if a template leaves the name for AWS to assign on deployment. It is None for output of the AWS CLI.
@@ -59,7 +59,7 @@ class RuleSource:
     is_rule: bool
     default_name: str | None = None
     export: str = ""
-    obstacle: Rejected | None = None
+    obstacle: ImportEntryRejected | None = None
 
     @property
     def is_template(self) -> bool:
@@ -70,7 +70,7 @@ class RuleSource:
         return self.export or (RULE_EXPORT if self.is_rule else SCHEDULE_EXPORT)
 
 
-def add_rule(collector: PlanBuilder, item: TypedFieldReader, origin: RuleSource) -> None:
+def add_rule(collector: ImportPlanBuilder, item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> None:
     """Add one schedule to the plan for each target of an EventBridge rule or schedule. Call this inside `collector.entry`.
 
     Skip a rule that another AWS service manages, or that has only an event pattern.
@@ -100,11 +100,11 @@ def add_rule(collector: PlanBuilder, item: TypedFieldReader, origin: RuleSource)
             collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, template, own))
 
 
-def _check_members(item: TypedFieldReader, origin: RuleSource) -> list[str]:
+def _check_members(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> list[str]:
     """Check an EventBridge rule or schedule for unknown properties, and return the warnings about them.
 
-    In a template, an unknown property raises `Rejected`, because AWS would reject it too. In output of the AWS CLI, it is only a warning,
-    because a newer CLI version may have added it. But a property that looks like a misspelling raises `Rejected` there too.
+    In a template, an unknown property raises `ImportEntryRejected`, because AWS would reject it too. In output of the AWS CLI, it is only a warning,
+    because a newer CLI version may have added it. But a property that looks like a misspelling raises `ImportEntryRejected` there too.
     """
     if origin.is_template:
         check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
@@ -115,11 +115,11 @@ def _check_members(item: TypedFieldReader, origin: RuleSource) -> list[str]:
     return [f"not imported: {', '.join(others)}"] if others else []
 
 
-def _group_and_name(item: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> tuple[str | None, str]:
+def _group_and_name(item: TypedFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str | None, str]:
     group_member = "EventBusName" if origin.is_rule else "GroupName"
     for member in ("Name", group_member):
         value = item.get(member)
-        if isinstance(value, Unresolved) and not value.remedy and origin.default_name is not None:
+        if isinstance(value, UnresolvedTemplateValue) and not value.remedy and origin.default_name is not None:
             warnings.append(f"{member} is only known at deploy time, so the schedule is named after its entry in the template")
             return None, origin.default_name
         require_value(value, member, origin.remedy)
@@ -127,10 +127,10 @@ def _group_and_name(item: TypedFieldReader, origin: RuleSource, warnings: list[s
     return None if group == "default" else group, item.text("Name") or origin.default_name or item.needed_text("Name")
 
 
-def _targets(item: TypedFieldReader, origin: RuleSource) -> list[TypedFieldReader]:
+def _targets(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> list[TypedFieldReader]:
     if item.get("Target") is not None:
         if item.get("Targets") is not None:
-            raise Rejected("it has both Target and Targets", "remove one")
+            raise ImportEntryRejected("it has both Target and Targets", "remove one")
         found = {"Target": item.get("Target")}
     else:
         require_value(item.get("Targets"), "Targets", origin.remedy)
@@ -140,29 +140,29 @@ def _targets(item: TypedFieldReader, origin: RuleSource) -> list[TypedFieldReade
 
 def _target_id(target: TypedFieldReader) -> str | None:
     value = target.get("Id")
-    if isinstance(value, Unresolved) and not value.remedy:
+    if isinstance(value, UnresolvedTemplateValue) and not value.remedy:
         return None
     require_value(value, target.where("Id"), "")
     return str(value) if type(value) is int else target.text("Id")
 
 
-def _check_expression_is_given(item: TypedFieldReader, origin: RuleSource, group: str | None, name: str) -> None:
+def _check_expression_is_given(item: TypedFieldReader, origin: EventBridgeRuleOrigin, group: str | None, name: str) -> None:
     if item.text("ScheduleExpression"):
         if item.get("EventPattern") is not None:
-            raise Rejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
+            raise ImportEntryRejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
     elif origin.is_template:
-        raise Rejected("the schedule's expression is missing", "add cron(...) or rate(...)")
+        raise ImportEntryRejected("the schedule's expression is missing", "add cron(...) or rate(...)")
     else:
-        raise Rejected(
+        raise ImportEntryRejected(
             "ScheduleExpression is missing, because list-schedules omits it",
             f"import the output of: aws scheduler get-schedule --name {name} --group-name {group or 'default'}",
         )
 
 
 def _planned(
-    collector: PlanBuilder,
+    collector: ImportPlanBuilder,
     item: TypedFieldReader,
-    origin: RuleSource,
+    origin: EventBridgeRuleOrigin,
     name: str,
     source_name: str,
     template: dict[str, Any],
@@ -184,7 +184,7 @@ def _planned(
         warnings.append("ActionAfterCompletion DELETE is not imported: a schedule that has ended is kept, and does nothing")
     state = item.text("State") or "ENABLED"
     if state not in _STATES:
-        raise Rejected(f"State is {quoted(state)}", "it must be ENABLED or DISABLED")
+        raise ImportEntryRejected(f"State is {quoted(state)}", "it must be ENABLED or DISABLED")
     return PlannedSchedule(
         name=name,
         place=origin.place,
@@ -202,14 +202,14 @@ def _planned(
     )
 
 
-def _zone(collector: PlanBuilder, item: TypedFieldReader) -> Zone:
+def _zone(collector: ImportPlanBuilder, item: TypedFieldReader) -> Zone:
     """Return a rule's time zone. A rule that names no zone runs in UTC, even if the user gave `--zone`."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
         return collector.settings.zones.zone(named)
     except InvalidSchedule as error:
         what, _, remedy = error.detail.partition("; ")
-        raise Rejected(f"ScheduleExpressionTimezone: {what}", remedy or REWRITE) from error
+        raise ImportEntryRejected(f"ScheduleExpressionTimezone: {what}", remedy or REWRITE) from error
 
 
 def _instant(item: TypedFieldReader, name: str) -> int | None:
@@ -221,7 +221,7 @@ def _instant(item: TypedFieldReader, name: str) -> int | None:
     if value is not None and not isinstance(value, str):
         seconds = item.number(name) or 0
         if not 0 <= seconds < _EPOCH_S_MAX:
-            raise Rejected(f"{name} is {quoted(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z")
+            raise ImportEntryRejected(f"{name} is {quoted(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z")
         return round(seconds * 1000)
     text = item.text(name)
     if text is None:
@@ -229,11 +229,11 @@ def _instant(item: TypedFieldReader, name: str) -> int | None:
     try:
         return parse_instant(text)
     except (ValueError, OverflowError):
-        raise Rejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z") from None
+        raise ImportEntryRejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z") from None
 
 
 def _job_template(
-    collector: PlanBuilder, item: TypedFieldReader, origin: RuleSource, name: str, target: TypedFieldReader | None, warnings: list[str]
+    collector: ImportPlanBuilder, item: TypedFieldReader, origin: EventBridgeRuleOrigin, name: str, target: TypedFieldReader | None, warnings: list[str]
 ) -> dict[str, Any]:
     payload: dict[str, Any] = {"schedule": name}
     queue = DEFAULT_QUEUE
@@ -256,21 +256,21 @@ def _job_template(
     if window.text("Mode") == "FLEXIBLE":
         minutes = window.count("MaximumWindowInMinutes")
         if not minutes or minutes * 60 > WINDOW_S_MAX:
-            raise Rejected(f"FlexibleTimeWindow.MaximumWindowInMinutes is {minutes}", f"it must be 1 to {WINDOW_S_MAX // 60}")
+            raise ImportEntryRejected(f"FlexibleTimeWindow.MaximumWindowInMinutes is {minutes}", f"it must be 1 to {WINDOW_S_MAX // 60}")
         template["timing"] = {"class": "flexible", "window_s": minutes * 60}
     elif window.value and window.text("Mode") != "OFF":
-        raise Rejected(f"FlexibleTimeWindow.Mode is {quoted(window.get('Mode'))}", "it must be OFF or FLEXIBLE")
+        raise ImportEntryRejected(f"FlexibleTimeWindow.Mode is {quoted(window.get('Mode'))}", "it must be OFF or FLEXIBLE")
     return template
 
 
-def _check_target(target: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> None:
+def _check_target(target: TypedFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> None:
     extras = [name for name in sorted(target.value) if name.endswith("Parameters")]
     check_members(target, *_TARGET_MEMBERS, *extras)
     for member in ("Input", "InputPath", "RetryPolicy"):
         require_all(target.get(member), target.where(member), origin.remedy)
     for member in ("InputPath", "InputTransformer"):
         if target.get(member) not in (None, "", "$", {}):
-            raise Rejected(
+            raise ImportEntryRejected(
                 f"{member} builds the input from each event, and a schedule's payload is constant",
                 "replace it with Input; a handler finds the time in the job's scheduled_for",
             )
@@ -280,14 +280,14 @@ def _check_target(target: TypedFieldReader, origin: RuleSource, warnings: list[s
         warnings.append(f"left out of the payload: {', '.join(used)}")
 
 
-def _address_and_queue(target: TypedFieldReader, origin: RuleSource, warnings: list[str]) -> tuple[str, str]:
+def _address_and_queue(target: TypedFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str, str]:
     """Return the ARN of an EventBridge target, and the name of the queue for its jobs.
 
     In a template, the ARN is usually only known at deploy time. In that case, return the target's name instead of the ARN, and append a
     warning.
     """
     arn = target.get("Arn")
-    if isinstance(arn, Unresolved):
+    if isinstance(arn, UnresolvedTemplateValue):
         has_resource = arn.pattern.startswith("arn:") and arn.pattern.count(":") >= 5
         name = arn.resource or (target_name(arn.pattern) if has_resource else GAP)
         if name and GAP not in name:

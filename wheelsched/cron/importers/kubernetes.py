@@ -16,9 +16,9 @@ from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
-from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, FieldKind, Item, check_plain, items_of, translated
+from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldKind, CronFieldItem, check_plain, items_of, translated
 from wheelsched.cron.importers.kubernetes_manifests import ManifestObject, check_keys, manifests, placeholder_in
-from wheelsched.cron.importers.plan import ImportSettings, Plan, PlanBuilder, PlannedSchedule, Rejected, capped_attempts, capped_timeout
+from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, capped_attempts, capped_timeout
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "kubernetes"
@@ -44,19 +44,19 @@ _POD_EXTRAS: Final = (
 _CONTAINER_EXTRAS: Final = ("envFrom", "volumeMounts", "resources", "securityContext", "workingDir", "lifecycle")
 
 
-def read_kubernetes(text: str, settings: ImportSettings) -> Plan:
+def read_kubernetes(text: str, settings: ImportSettings) -> ImportPlan:
     """Convert the Kubernetes CronJobs in `text` into a plan of schedules to import.
 
     Raise `InvalidRequest`, with the line number, if the text is neither YAML nor JSON.
     """
-    collector = PlanBuilder("k8s-cronjob", settings)
+    collector = ImportPlanBuilder("k8s-cronjob", settings)
     for manifest in manifests(text):
         with collector.entry(manifest.place):
             _add(collector, manifest)
     return collector.plan()
 
 
-def _add(collector: PlanBuilder, manifest: ManifestObject) -> None:
+def _add(collector: ImportPlanBuilder, manifest: ManifestObject) -> None:
     top = TypedFieldReader.of(manifest.value, "")
     check_keys(top.value, deep=False)
     if manifest.kind != "CronJob":
@@ -74,44 +74,44 @@ def _add(collector: PlanBuilder, manifest: ManifestObject) -> None:
     for member in ("schedule", "timeZone", "concurrencyPolicy"):
         _check_rendered(manifest, spec.where(member), spec.get(member))
     if found := manifest.unrendered(spec.value):
-        raise Rejected(f"spec has the placeholder {found}", manifest.render_remedy(found))
+        raise ImportEntryRejected(f"spec has the placeholder {found}", manifest.render_remedy(found))
     collector.add(_planned(collector, place, spec, metadata, name, namespace))
 
 
 def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
     if found := placeholder_in(value):
-        raise Rejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
+        raise ImportEntryRejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
 
 
-def _skip(collector: PlanBuilder, manifest: ManifestObject, top: TypedFieldReader) -> None:
-    """Skip a Kubernetes object that is not a CronJob, with a note. Raise `Rejected` instead if it seems to contain a schedule."""
+def _skip(collector: ImportPlanBuilder, manifest: ManifestObject, top: TypedFieldReader) -> None:
+    """Skip a Kubernetes object that is not a CronJob, with a note. Raise `ImportEntryRejected` instead if it seems to contain a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact_json.write(top.value)):
-        raise Rejected(
+        raise ImportEntryRejected(
             "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
         )
     spec = top.get("spec")
     if isinstance(spec, dict) and spec.keys() & {"schedule", "schedules", "jobTemplate"}:
-        raise Rejected(f"kind {quoted(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually")
+        raise ImportEntryRejected(f"kind {quoted(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually")
     collector.skip(manifest.place, f"skipped kind {quoted(manifest.kind)}", "only CronJobs have a schedule")
 
 
 def _check_members(members: TypedFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
     """Check one object of a CronJob manifest for fields that are not in `known`.
 
-    Raise `Rejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that are not
+    Raise `ImportEntryRejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that are not
     imported in a warning.
     """
     others = members.others(*known, *_HOUSEKEEPING)
     spellings = {name.lower(): name for name in known}
     for name in others:
         if meant := spellings.get(re.sub("[-_]", "", name).lower()):
-            raise Rejected(f"{members.where(name)} is not a field that Kubernetes knows", f"write {meant}, or remove it")
+            raise ImportEntryRejected(f"{members.where(name)} is not a field that Kubernetes knows", f"write {meant}, or remove it")
     if others:
         warnings.append(f"not imported: {', '.join(map(members.where, others))}")
 
 
 def _planned(
-    collector: PlanBuilder, place: str, spec: TypedFieldReader, metadata: TypedFieldReader, name: str, namespace: str | None
+    collector: ImportPlanBuilder, place: str, spec: TypedFieldReader, metadata: TypedFieldReader, name: str, namespace: str | None
 ) -> PlannedSchedule:
     warnings: list[str] = []
     source = spec.needed_text("schedule")
@@ -152,31 +152,31 @@ def _labels(labels: TypedFieldReader) -> dict[str, str]:
     found = {}
     for key, value in labels.value.items():
         if isinstance(value, dict | list):
-            raise Rejected(f"{labels.where(key)} is {quoted(value)}, not a string", "quote it at the source")
+            raise ImportEntryRejected(f"{labels.where(key)} is {quoted(value)}, not a string", "quote it at the source")
         found[key] = value if isinstance(value, str) else "" if value is None else written.get(key) or exact_json.write(value)
     return found
 
 
-def _zone_of(collector: PlanBuilder, spec: TypedFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
+def _zone_of(collector: ImportPlanBuilder, spec: TypedFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
     """Return a CronJob's time zone, and its cron expression `source` without any `TZ=` or `CRON_TZ=` prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
     if zone is not None:
         prefix = source.split()[0]
         if named is not None and named != zone:
-            raise Rejected(f"spec.schedule begins with {prefix} and spec.timeZone is {named}", "remove one of them")
+            raise ImportEntryRejected(f"spec.schedule begins with {prefix} and spec.timeZone is {named}", "remove one of them")
         warnings.append(f"the schedule contains the time zone ({prefix}), which Kubernetes does not officially support")
         return zone, rest
     assumed = "CronJobs without timeZone follow the clock of kube-controller-manager; UTC is assumed"
     return collector.zone_or_default(named, "all documents", assumed), rest
 
 
-def _time(text: str, warnings: list[str]) -> cron.Translation:
+def _time(text: str, warnings: list[str]) -> cron.CronTranslation:
     if not text.startswith("@"):
-        return cron.Translation(translate(text, warnings))
+        return cron.CronTranslation(translate(text, warnings))
     if text in MACROS or text.startswith("@every "):
         return cron.translate(text)
-    raise Rejected(f"spec.schedule {text!r} is not a known macro", f"use one of {', '.join(sorted(MACROS))} or @every 1h30m")
+    raise ImportEntryRejected(f"spec.schedule {text!r} is not a known macro", f"use one of {', '.join(sorted(MACROS))} or @every 1h30m")
 
 
 def translate(text: str, warnings: list[str]) -> str:
@@ -194,13 +194,13 @@ def translate(text: str, warnings: list[str]) -> str:
         readings = extended_readings(parts)
         if len(readings) != 1 or readings[0].lost:
             remedy = "; ".join(map(str, readings)) or "write minute, hour, day, month and weekday"
-            raise Rejected(f"spec.schedule {text!r} has {len(parts)} {'fields, not five' if len(parts) > 5 else 'of five fields'}", remedy)
+            raise ImportEntryRejected(f"spec.schedule {text!r} has {len(parts)} {'fields, not five' if len(parts) > 5 else 'of five fields'}", remedy)
         warnings.append(f"Kubernetes rejects {len(parts)} fields; dropped {readings[0].dropped} of {text}")
         parts = readings[0].cron.split()
     return " ".join(_field(kind, translated(kind, part, warnings)) for kind, part in zip(FIELDS, parts, strict=True))
 
 
-def _field(kind: FieldKind, text: str) -> str:
+def _field(kind: CronFieldKind, text: str) -> str:
     items = [_plain(item) for item in items_of(kind, text, "Kubernetes")]
     for item in items:
         check_plain(kind, item)
@@ -211,11 +211,11 @@ def _field(kind: FieldKind, text: str) -> str:
     return ",".join(f"{kind.low}-{kind.high}/{item.step}" if item.first == "*" else item.text for item in items)
 
 
-def _plain(item: Item) -> Item:
+def _plain(item: CronFieldItem) -> CronFieldItem:
     """Return the item with `?` replaced by `*`."""
     if item.first != "?":
         return item
-    return Item(item.text.replace("?", "*", 1), "*", item.last, item.step)
+    return CronFieldItem(item.text.replace("?", "*", 1), "*", item.last, item.step)
 
 
 def _overlap(spec: TypedFieldReader) -> str | None:
@@ -223,7 +223,7 @@ def _overlap(spec: TypedFieldReader) -> str | None:
     if policy is None or policy == "Allow":
         return None
     if policy not in _OVERLAPS:
-        raise Rejected(f"spec.concurrencyPolicy {policy!r} is unknown", f"use one of {', '.join(_OVERLAPS)}")
+        raise ImportEntryRejected(f"spec.concurrencyPolicy {policy!r} is unknown", f"use one of {', '.join(_OVERLAPS)}")
     return _OVERLAPS[policy]
 
 
@@ -233,7 +233,7 @@ def _limits(job: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
     warnings += description
     deadline_s = job.number("activeDeadlineSeconds")
     if deadline_s is not None and deadline_s <= 0:
-        raise Rejected(f"jobTemplate.spec.activeDeadlineSeconds is {deadline_s:g}", "write a number above 0")
+        raise ImportEntryRejected(f"jobTemplate.spec.activeDeadlineSeconds is {deadline_s:g}", "write a number above 0")
     timeout_s, description = capped_timeout(TIMEOUT_S_MAX if deadline_s is None else deadline_s)
     warnings += description
     if deadline_s is not None and attempts > 1:
@@ -250,7 +250,7 @@ def _payload(job: TypedFieldReader, name: str, namespace: str | None, warnings: 
         TypedFieldReader.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))
     ]
     if not containers:
-        raise Rejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
+        raise ImportEntryRejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
     payload: dict[str, Any] = {"cronjob": name}
     if namespace:
         payload["namespace"] = namespace

@@ -11,7 +11,7 @@ from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, load_json, repeated_keys
 from wheelsched.core.text_files import InputError, normalise
 from wheelsched.core.yaml_documents import kubernetes_scalar, load_yaml
-from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.plan import ImportEntryRejected
 from wheelsched.cron.importers.typed_fields import whole_file
 
 _PLACEHOLDER: Final = re.compile(r"\{\{.{0,60}?\}\}|\$\{\{?\w+\}?\}|\$\w+")
@@ -94,7 +94,7 @@ def _objects(value: Any, place: str, line: int, default_kind: str | None, parame
 
 
 def check_keys(value: Any, *, deep: bool) -> None:
-    """Raise `Rejected` if a mapping repeats a key so that a value is lost. With `deep`, check nested mappings too.
+    """Raise `ImportEntryRejected` if a mapping repeats a key so that a value is lost. With `deep`, check nested mappings too.
 
     Helm charts often repeat a label with the same value, which is harmless.
     """
@@ -104,4 +104,4 @@ def check_keys(value: Any, *, deep: bool) -> None:
         if repeated.differs or (is_list and not deep):
             is_top = repeated in own and repeated.key in _IDENTITY
             error = repeated.error("separate manifests with a line of ---" if is_top else "remove one")
-            raise Rejected(error.what + (f" and again on line {error.line}" if error.line else ""), error.remedy)
+            raise ImportEntryRejected(error.what + (f" and again on line {error.line}" if error.line else ""), error.remedy)

@@ -28,8 +28,8 @@ from wheelsched.core.limits import (
     WINDOW_S_MAX,
 )
 from wheelsched.core.text_files import STRAY_BYTE, InputError
-from wheelsched.cron import Timing, ZoneData, parse, warnings
-from wheelsched.cron.importers.dst_differences import DIALECTS, Divergence, divergence
+from wheelsched.cron import ScheduleTiming, TimeZoneDatabase, parse, warnings
+from wheelsched.cron.importers.dst_differences import DIALECTS, FireTimeDifferences, divergence
 from wheelsched.cron.importers.times import parse_instant
 
 NEXT_RUNS: Final = 5
@@ -58,8 +58,8 @@ class ImportProblem:
         return f"{self.place}: {self.what}" + (f"; {self.remedy}" if self.remedy else "")
 
 
-class Rejected(Exception):
-    """An entry cannot be imported. `PlanBuilder` turns this into an `ImportProblem` at the entry's location, or at `place` if given."""
+class ImportEntryRejected(Exception):
+    """An entry cannot be imported. `ImportPlanBuilder` turns this into an `ImportProblem` at the entry's location, or at `place` if given."""
 
     def __init__(self, what: str, remedy: str, *, place: str | None = None) -> None:
         super().__init__(what)
@@ -80,7 +80,7 @@ class ImportSettings:
     from the file.
     """
 
-    zones: ZoneData
+    zones: TimeZoneDatabase
     now_ms: int
     queue: str | None = None
     prefix: str = ""
@@ -112,7 +112,7 @@ class PlannedSchedule:
     jitter_s: float | None = None
     next_runs_ms: tuple[int, ...] = ()
     warnings: tuple[str, ...] = ()
-    divergence: Divergence | None = None
+    divergence: FireTimeDifferences | None = None
 
     @property
     def when(self) -> str:
@@ -151,7 +151,7 @@ class PlannedSchedule:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ImportPlan:
     """The result of reading another scheduler's configuration: the schedules to create, and the problems found.
 
     `notes` are not failures: they say what was assumed or deliberately left out.
@@ -188,8 +188,8 @@ class Plan:
 
 
 @dataclass
-class PlanBuilder:
-    """Builds a `Plan` from what an importer finds, and validates each schedule as the server would.
+class ImportPlanBuilder:
+    """Builds a `ImportPlan` from what an importer finds, and validates each schedule as the server would.
 
     An importer handles each entry of its input, such as a crontab line, inside `with builder.entry(place)`. It calls `identify` as soon as
     it knows the schedule's name. The block must then call `add` or `skip`, or report a problem. If it does none of these, the builder
@@ -209,18 +209,18 @@ class PlanBuilder:
     def entry(self, place: str) -> Iterator[None]:
         """Wrap the handling of one entry of the source, such as a crontab line, located at `place`.
 
-        Record a problem if the block raises `Rejected`, or ends without adding a schedule, a problem or a skip. Entries may be nested, as
+        Record a problem if the block raises `ImportEntryRejected`, or ends without adding a schedule, a problem or a skip. Entries may be nested, as
         the targets of one EventBridge rule are.
         """
         before = self._outcomes
         with self.at(place):
             yield
             if self._outcomes == before:
-                raise Rejected("this entry was not understood", "create its schedule manually")
+                raise ImportEntryRejected("this entry was not understood", "create its schedule manually")
 
     @contextmanager
     def at(self, place: str) -> Iterator[None]:
-        """Catch `Rejected` and other input errors in the `with` block, record them as a problem at `place`, and continue.
+        """Catch `ImportEntryRejected` and other input errors in the `with` block, record them as a problem at `place`, and continue.
 
         Unlike `entry`, the block need not produce anything, so use this for other input, such as a setting.
         """
@@ -228,7 +228,7 @@ class PlanBuilder:
         self._place = place
         try:
             yield
-        except Rejected as rejected:
+        except ImportEntryRejected as rejected:
             self.problem(rejected.place or self._place, rejected.what, rejected.remedy)
         except InputError as error:
             self.problem(self._place, error.what, error.remedy)
@@ -290,28 +290,28 @@ class PlanBuilder:
         return name in self._schedules
 
     def add(self, schedule: PlannedSchedule) -> None:
-        """Validate a schedule, compute its next runs and warnings, and add it to the plan. Raise `Rejected` if it is invalid."""
+        """Validate a schedule, compute its next runs and warnings, and add it to the plan. Raise `ImportEntryRejected` if it is invalid."""
         try:
             self._add(schedule)
-        except Rejected:
+        except ImportEntryRejected:
             self._names = tuple(dict.fromkeys((*self._names, schedule.name)))
             raise
 
     def _add(self, schedule: PlannedSchedule) -> None:
         if not NAME.fullmatch(schedule.name):
-            raise Rejected(
+            raise ImportEntryRejected(
                 f"{schedule.name!r} is not a valid name", f"names have 1 to {NAME_LENGTH_MAX} of A-Z a-z 0-9 . _ -; give another --prefix"
             )
         taken = self._schedules.get(schedule.name)
         if taken is not None:
-            raise Rejected(f"the name {schedule.name} is taken by {taken.place}", "rename one, or import them separately with --prefix")
+            raise ImportEntryRejected(f"the name {schedule.name} is taken by {taken.place}", "rename one, or import them separately with --prefix")
         schedule = self._marked(schedule)
         _check_template(schedule.job_template)
         _check_bounds(schedule)
         self._schedules[schedule.name] = self._with_runs(schedule)
 
-    def plan(self) -> Plan:
-        return Plan(self.source, tuple(self._schedules.values()), tuple(self._problems), tuple(self._notes), self._mark, self._skipped)
+    def plan(self) -> ImportPlan:
+        return ImportPlan(self.source, tuple(self._schedules.values()), tuple(self._problems), tuple(self._notes), self._mark, self._skipped)
 
     @property
     def _mark(self) -> str | None:
@@ -337,7 +337,7 @@ class PlanBuilder:
         timing = timing_of(schedule, self.settings.zones, anchor_ms=anchor_ms)
         runs = tuple(timing.upcoming(now_ms, NEXT_RUNS))
         if not runs:
-            raise Rejected(
+            raise ImportEntryRejected(
                 f"{schedule.source} has no run after {format_instant(self.settings.now_ms)}: it ended at "
                 f"{format_instant(schedule.end_at_ms or self.settings.now_ms)}",
                 "there is nothing to import; remove it from the source",
@@ -349,8 +349,8 @@ class PlanBuilder:
         return replace(schedule, next_runs_ms=runs, warnings=description, divergence=found)
 
 
-def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | None = None) -> Timing:
-    """Return a schedule's `Timing`, using `anchor_ms` for an interval without an anchor. Raise `Rejected` if the server would reject it."""
+def timing_of(schedule: PlannedSchedule, zones: TimeZoneDatabase, *, anchor_ms: int | None = None) -> ScheduleTiming:
+    """Return a schedule's `ScheduleTiming`, using `anchor_ms` for an interval without an anchor. Raise `ImportEntryRejected` if the server would reject it."""
     start_ms = -1 if schedule.start_at_ms is None else schedule.start_at_ms
     # Five-digit years cannot be formatted.
     end_ms = _END_OF_TIME_MS if schedule.end_at_ms is None else schedule.end_at_ms
@@ -358,9 +358,9 @@ def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | No
         assert schedule.every_s is not None
         anchor_ms = schedule.anchor_at_ms if schedule.anchor_at_ms is not None else anchor_ms
         assert anchor_ms is not None
-        return Timing.of_interval(interval_ms(schedule.every_s), anchor_ms, start_ms, end_ms)
+        return ScheduleTiming.of_interval(interval_ms(schedule.every_s), anchor_ms, start_ms, end_ms)
     try:
-        return Timing.of_cron(parse(schedule.cron, name=schedule.name), zones.zone(schedule.time_zone), start_ms, end_ms)
+        return ScheduleTiming.of_cron(parse(schedule.cron, name=schedule.name), zones.zone(schedule.time_zone), start_ms, end_ms)
     except InvalidSchedule as error:
         raise _refused(schedule, error) from error
 
@@ -368,14 +368,14 @@ def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | No
 def interval_ms(every_s: float) -> int:
     every_ms = round(every_s * 1000)
     if every_ms < 1:
-        raise Rejected(f"an interval of {every_s:g} s is below a millisecond", "write one of at least 0.001 s")
+        raise ImportEntryRejected(f"an interval of {every_s:g} s is below a millisecond", "write one of at least 0.001 s")
     return every_ms
 
 
-def _refused(schedule: PlannedSchedule, error: InvalidSchedule) -> Rejected:
+def _refused(schedule: PlannedSchedule, error: InvalidSchedule) -> ImportEntryRejected:
     what, remedy = _what_and_remedy(error)
     quoted = schedule.source if schedule.source == schedule.cron or schedule.cron is None else f"{schedule.source} ({schedule.cron})"
-    return Rejected(f"{quoted}: {what}", remedy)
+    return ImportEntryRejected(f"{quoted}: {what}", remedy)
 
 
 def _what_and_remedy(error: InvalidSchedule) -> tuple[str, str]:
@@ -423,18 +423,18 @@ def whole(number: float) -> int | float:
 def _check_template(template: Mapping[str, Any]) -> None:
     queue = template["queue"]
     if not NAME.fullmatch(queue):
-        raise Rejected(f"{queue!r} is not a valid queue name", "give one with --queue")
+        raise ImportEntryRejected(f"{queue!r} is not a valid queue name", "give one with --queue")
     try:
         text = exact_json.write(template.get("payload"), allow_nan=False)
     except ValueError:
-        raise Rejected("the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source") from None
+        raise ImportEntryRejected("the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source") from None
     except TypeError as error:
-        raise Rejected(f"the payload has a value that JSON cannot represent ({error})", "pass a string or a number instead") from None
+        raise ImportEntryRejected(f"the payload has a value that JSON cannot represent ({error})", "pass a string or a number instead") from None
     if STRAY_BYTE.search(text):
-        raise Rejected("the payload has a byte that is not UTF-8", "save the file as UTF-8")
+        raise ImportEntryRejected("the payload has a byte that is not UTF-8", "save the file as UTF-8")
     size = len(text.encode("utf-8", "surrogatepass"))
     if size > PAYLOAD_BYTES_DEFAULT:
-        raise Rejected(
+        raise ImportEntryRejected(
             f"the payload has {size} bytes, the limit is {PAYLOAD_BYTES_DEFAULT}", "store large arguments elsewhere and pass a reference"
         )
 
@@ -450,7 +450,7 @@ def _check_bounds(schedule: PlannedSchedule) -> None:
         ("start_deadline_s", template.get("start_deadline_s"), 0, DELAY_S_MAX),
     ):
         if value is not None and not low <= value <= high:
-            raise Rejected(f"{name} would be {value}, outside {low} to {high}", "change it at the source, or create the schedule manually")
+            raise ImportEntryRejected(f"{name} would be {value}, outside {low} to {high}", "change it at the source, or create the schedule manually")
 
 
 def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, ...]]:
@@ -469,7 +469,7 @@ def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, .
 
 
 def read_plan(text: str, place: str) -> list[PlannedSchedule]:
-    """Parse the schedules from the JSON of `Plan.document`. Raise `InvalidRequest` if the text is not a plan."""
+    """Parse the schedules from the JSON of `ImportPlan.document`. Raise `InvalidRequest` if the text is not a plan."""
     try:
         document = load_one_json(text)
     except InputError as error:

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from wheelsched.cron.importers import python_values as values
-from wheelsched.cron.importers.python_reader_state import Function, NameScope, ReaderState, own_nodes, source_of
-from wheelsched.cron.importers.python_values import SIZE_MAX, DictValue, LibraryCall, Unknown
+from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, NameScope, StaticReaderState, own_nodes, source_of
+from wheelsched.cron.importers.python_values import SIZE_MAX, StaticDict, LibraryCall, UnknownPythonValue
 
 # Stands for a byte of the source that is not UTF-8.
 STRAY: Final = "\U0010fffd"
@@ -25,10 +25,10 @@ _READ_ONLY: Final = re.compile(
 )
 
 
-class StaticExpressionEvaluator(ReaderState, ABC):
-    """The part of `ModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an `Unknown`."""
+class StaticExpressionEvaluator(StaticReaderState, ABC):
+    """The part of `StaticModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an `UnknownPythonValue`."""
 
-    def on_call(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
+    def on_call(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         """Evaluate a call of a function or class that the module does not define. Subclasses override this to recognise their library.
 
         `name` is the dotted name of what is called, such as `celery.schedules.crontab`. Return the call's result, or `NotImplemented` for
@@ -36,7 +36,7 @@ class StaticExpressionEvaluator(ReaderState, ABC):
         """
         return NotImplemented
 
-    def on_function_call(self, function: Function, line: int) -> Any:
+    def on_function_call(self, function: ParsedPythonFunction, line: int) -> Any:
         """Hook for a call of a decorated function that the module defines. Return its result, or `NotImplemented` if that is unknown."""
         return NotImplemented
 
@@ -52,7 +52,7 @@ class StaticExpressionEvaluator(ReaderState, ABC):
         return value
 
     @abstractmethod
-    def _run(self, function: Function, given: dict[str, Any]) -> Any:
+    def _run(self, function: ParsedPythonFunction, given: dict[str, Any]) -> Any:
         """Follow the body of a function without running it, and return the value that it would return. `given` has the arguments by name.
         """
 
@@ -73,18 +73,18 @@ class StaticExpressionEvaluator(ReaderState, ABC):
                     self._assign(one, item, delete=delete)
             case ast.Attribute() | ast.Subscript():
                 owner, key = self._member(target)
-                if isinstance(owner, DictValue) and not delete:
+                if isinstance(owner, StaticDict) and not delete:
                     self.put(owner, key, value, line)
-                elif isinstance(owner, DictValue) and isinstance(key, str):
+                elif isinstance(owner, StaticDict) and isinstance(key, str):
                     self._remove(owner, key, line)
                 else:
-                    if isinstance(owner, Unknown) and isinstance(key, str):
+                    if isinstance(owner, UnknownPythonValue) and isinstance(key, str):
                         owner.assigned[key] = line
                     self._invalidate(owner, line, f"the change to {source_of(target)} cannot be followed")
 
     def _extend(self, items: list[Any], more: Any, node: ast.expr) -> None:
         if self.condition:
-            items.append(Unknown(node.lineno, f"a list is changed {self.condition}", aliases=(more,)))
+            items.append(UnknownPythonValue(node.lineno, f"a list is changed {self.condition}", aliases=(more,)))
         else:
             more = more if isinstance(more, list | tuple) else [self._unknown(node, more)]
             self._spend(len(more))
@@ -95,7 +95,7 @@ class StaticExpressionEvaluator(ReaderState, ABC):
     def _value(self, node: ast.expr) -> Any:
         self._spend(1)
         if self._depth >= _EXPRESSION_DEPTH_MAX:
-            return Unknown(node.lineno, "an expression is nested too deeply")
+            return UnknownPythonValue(node.lineno, "an expression is nested too deeply")
         self._depth += 1
         value = self._evaluate(node)
         self._depth -= 1
@@ -104,14 +104,14 @@ class StaticExpressionEvaluator(ReaderState, ABC):
     def _evaluate(self, node: ast.expr) -> Any:
         match node:
             case ast.Constant(value=str(text)):
-                return Unknown(node.lineno, "a string has a byte that is not UTF-8") if STRAY in text else text
+                return UnknownPythonValue(node.lineno, "a string has a byte that is not UTF-8") if STRAY in text else text
             case ast.Constant(value=int(number)):
-                return number if number.bit_length() <= _INTEGER_BITS_MAX else Unknown(node.lineno, "a number has too many digits")
+                return number if number.bit_length() <= _INTEGER_BITS_MAX else UnknownPythonValue(node.lineno, "a number has too many digits")
             case ast.Constant(value=None | float()):
                 return node.value
             case ast.Name(id=name):
                 names = self._scope_of(name, self._scope).names
-                value = names[name] if name in names else Unknown(node.lineno, f"{name} is not defined in this file", name)
+                value = names[name] if name in names else UnknownPythonValue(node.lineno, f"{name} is not defined in this file", name)
                 return self.on_load(names, name, value, node.lineno)
             case ast.List(elts=elements):
                 return self._items(elements)
@@ -151,8 +151,8 @@ class StaticExpressionEvaluator(ReaderState, ABC):
                 return self._call(node)
         return self._opaque(node)
 
-    def _opaque(self, node: ast.expr) -> Unknown:
-        """Return an `Unknown` for an expression that the reader cannot evaluate, such as a comprehension.
+    def _opaque(self, node: ast.expr) -> UnknownPythonValue:
+        """Return an `UnknownPythonValue` for an expression that the reader cannot evaluate, such as a comprehension.
 
         Its subexpressions are still visited, because they may have side effects.
         """
@@ -168,7 +168,7 @@ class StaticExpressionEvaluator(ReaderState, ABC):
 
     def _binary(self, node: ast.BinOp) -> Any:
         left, right = self._value(node.left), self._value(node.right)
-        if isinstance(node.op, ast.BitOr) and (isinstance(left, DictValue) or isinstance(right, DictValue)):
+        if isinstance(node.op, ast.BitOr) and (isinstance(left, StaticDict) or isinstance(right, StaticDict)):
             table = self.table()
             self.merge(table, left, node.left)
             self.merge(table, right, node.right)
@@ -202,16 +202,16 @@ class StaticExpressionEvaluator(ReaderState, ABC):
 
     def _load(self, node: ast.Attribute | ast.Subscript, owner: Any, key: Any) -> Any:
         value: Any
-        if isinstance(owner, DictValue) and isinstance(key, str):
+        if isinstance(owner, StaticDict) and isinstance(key, str):
             value = owner.read(key, NotImplemented)
-            if isinstance(value, Unknown) and value is not owner.get(key):
-                value = Unknown(value.line, value.why, aliases=(owner.get(key),))
-        elif isinstance(owner, list | tuple) and isinstance(key, int) and not any(isinstance(item, Unknown) for item in owner):
+            if isinstance(value, UnknownPythonValue) and value is not owner.get(key):
+                value = UnknownPythonValue(value.line, value.why, aliases=(owner.get(key),))
+        elif isinstance(owner, list | tuple) and isinstance(key, int) and not any(isinstance(item, UnknownPythonValue) for item in owner):
             value = owner[key] if -len(owner) <= key < len(owner) else NotImplemented
-        elif isinstance(owner, Unknown) and owner.name and isinstance(node, ast.Attribute):
+        elif isinstance(owner, UnknownPythonValue) and owner.name and isinstance(node, ast.Attribute):
             value = values.attribute_of_library(f"{owner.name}.{key}")
             if value is NotImplemented:
-                value = Unknown(node.lineno, self._unknown(node).why, f"{owner.name}.{key}")
+                value = UnknownPythonValue(node.lineno, self._unknown(node).why, f"{owner.name}.{key}")
         else:
             value = self._unknown(node, owner)
         value = self._unknown(node) if value is NotImplemented else value
@@ -228,10 +228,10 @@ class StaticExpressionEvaluator(ReaderState, ABC):
                 self.merge(keywords, self._value(word.value), word.value)
             else:
                 self.put(keywords, word.arg, self._value(word.value), word.lineno)
-        name = callee.name if isinstance(callee, Unknown) and callee.name else f".{method}"
-        if isinstance(callee, Function):
+        name = callee.name if isinstance(callee, UnknownPythonValue) and callee.name else f".{method}"
+        if isinstance(callee, ParsedPythonFunction):
             result = self._call_function(callee, args, keywords, node)
-        elif isinstance(callee, DictValue):
+        elif isinstance(callee, StaticDict):
             if args or keywords or callee.gaps or callee.keys() & {"__init__", "__post_init__", "__new__"}:
                 result = self.on_call(f".{source_of(node.func)}", args, keywords, node)
             else:
@@ -250,9 +250,9 @@ class StaticExpressionEvaluator(ReaderState, ABC):
             self._invalidate(owner, node.lineno, f"{source_of(node)} cannot be followed")
         elif not _READ_ONLY.fullmatch(name.rpartition(".")[2]):
             self._invalidate((*args, *keywords.values()), node.lineno, f"{source_of(node)} may change its arguments")
-        return self._unknown(node, None if isinstance(owner, DictValue) and owner.is_namespace else owner, *args)
+        return self._unknown(node, None if isinstance(owner, StaticDict) and owner.is_namespace else owner, *args)
 
-    def _call_builtin(self, name: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
+    def _call_builtin(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         match name.rpartition(".")[2], args:
             case "dict" | "OrderedDict", [] | [_]:
                 return self._updated(self.table(), args, keywords, node)
@@ -260,10 +260,10 @@ class StaticExpressionEvaluator(ReaderState, ABC):
                 return self.module
             case "locals" | "vars", []:
                 return self._scope.names
-            case "setattr", [owner, str(key), value] if isinstance(owner := self.on_member(owner, key), DictValue):
+            case "setattr", [owner, str(key), value] if isinstance(owner := self.on_member(owner, key), StaticDict):
                 self.put(owner, key, value, node.lineno)
                 return None
-            case "copy", [DictValue() as table]:
+            case "copy", [StaticDict() as table]:
                 return self._updated(self.table(), [table], keywords, node)
             case "deepcopy", [value]:
                 return self._deep_copy(value, node)
@@ -275,26 +275,26 @@ class StaticExpressionEvaluator(ReaderState, ABC):
 
     def _deep_copy(self, value: Any, node: ast.Call) -> Any:
         self._spend(1)
-        if isinstance(value, DictValue):
+        if isinstance(value, StaticDict):
             copy = self._updated(self.table(), [value], self.table(), node)
             copy.update({key: self._deep_copy(item, node) for key, item in value.items()})
             return copy
         return type(value)(self._deep_copy(item, node) for item in value) if isinstance(value, list | tuple) else value
 
-    def _updated(self, table: DictValue, args: list[Any], keywords: DictValue, node: ast.Call) -> DictValue:
+    def _updated(self, table: StaticDict, args: list[Any], keywords: StaticDict, node: ast.Call) -> StaticDict:
         for other in args:
             self.merge(table, other, node.args[0] if node.args else node)
         self.merge(table, keywords, node)
         return table
 
-    def _call_method(self, owner: Any, method: str, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
+    def _call_method(self, owner: Any, method: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         line = node.lineno
         match owner, method, args:
-            case DictValue(), "update", _:
+            case StaticDict(), "update", _:
                 self._updated(owner, args, keywords, node)
-            case DictValue(), "copy", []:
+            case StaticDict(), "copy", []:
                 return self._updated(self.table(), [owner], keywords, node)
-            case DictValue(), "get" | "pop" | "setdefault", [str(key), *rest]:
+            case StaticDict(), "get" | "pop" | "setdefault", [str(key), *rest]:
                 holder = self.on_member(owner, key)
                 value = holder.read(key, rest[0] if rest else None)
                 if method == "pop":
@@ -303,11 +303,11 @@ class StaticExpressionEvaluator(ReaderState, ABC):
                     self.put(holder, key, value, line)
                 elif method == "get" and holder.is_namespace and key not in holder:
                     return NotImplemented
-                return Unknown(value.line, value.why, aliases=(value, holder.get(key))) if isinstance(value, Unknown) else value
-            case DictValue(), "clear", [] if not owner.gaps:
+                return UnknownPythonValue(value.line, value.why, aliases=(value, holder.get(key))) if isinstance(value, UnknownPythonValue) else value
+            case StaticDict(), "clear", [] if not owner.gaps:
                 for key in list(owner):
                     self._remove(owner, key, line)
-            case DictValue(), "items" | "keys" | "values", [] if not owner.gaps:
+            case StaticDict(), "items" | "keys" | "values", [] if not owner.gaps:
                 self._spend(len(owner))
                 return tuple(getattr(owner, method)())
             case list(), "append", [item]:
@@ -318,7 +318,7 @@ class StaticExpressionEvaluator(ReaderState, ABC):
                 return NotImplemented if keywords.gaps else values.call_method(owner, method, args, keywords)
         return None
 
-    def _call_function(self, function: Function, args: list[Any], keywords: DictValue, node: ast.Call) -> Any:
+    def _call_function(self, function: ParsedPythonFunction, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         if function.decorators:
             return self.on_function_call(function, node.lineno)
         parameters = function.node.args

@@ -1,10 +1,10 @@
 """Read a Python module in order without running it, for the importers of Celery and Airflow.
 
 The reader walks the syntax tree and tracks values: assignments, changes to dicts, loops over known lists, and calls of the module's own
-functions. Whatever it cannot follow becomes an `Unknown` with a line, so an importer finds either a certain value or the reason why
+functions. Whatever it cannot follow becomes an `UnknownPythonValue` with a line, so an importer finds either a certain value or the reason why
 there is none. Conditions are never evaluated. Every branch is read, and what it changed is unknown afterwards.
 
-An importer subclasses `ModuleReader` and overrides the `on_*` methods to recognise its own library. This file reads statements.
+An importer subclasses `StaticModuleReader` and overrides the `on_*` methods to recognise its own library. This file reads statements.
 Its base classes evaluate expressions (`python_expressions.py`) and hold the values (`python_reader_state.py`).
 """
 
@@ -19,8 +19,8 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.text_files import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
 from wheelsched.cron.importers.python_expressions import STRAY, StaticExpressionEvaluator
-from wheelsched.cron.importers.python_reader_state import Definition, Function, NameScope, own_nodes, source_of
-from wheelsched.cron.importers.python_values import DictValue, Unknown
+from wheelsched.cron.importers.python_reader_state import Definition, ParsedPythonFunction, NameScope, own_nodes, source_of
+from wheelsched.cron.importers.python_values import StaticDict, UnknownPythonValue
 
 
 def parse_module(text: str, remedy: str) -> ast.Module:
@@ -37,10 +37,10 @@ def parse_module(text: str, remedy: str) -> ast.Module:
         raise InvalidRequest(f"line 1: cannot parse the file as Python ({str(error) or 'it is nested too deeply'}); {remedy}") from error
 
 
-class ModuleReader(StaticExpressionEvaluator):
+class StaticModuleReader(StaticExpressionEvaluator):
     """Reads a Python module without running it: follows its statements in order and tracks the values of its variables."""
 
-    def is_entry_point(self, function: Function) -> bool:
+    def is_entry_point(self, function: ParsedPythonFunction) -> bool:
         """Return whether a function certainly runs, although the module does not call it."""
         return False
 
@@ -106,7 +106,7 @@ class ModuleReader(StaticExpressionEvaluator):
                 for item in items:
                     value = self._value(item.context_expr)
                     if item.optional_vars is not None:
-                        self._assign(item.optional_vars, value if isinstance(value, Unknown) else self._unknown(item.context_expr, value))
+                        self._assign(item.optional_vars, value if isinstance(value, UnknownPythonValue) else self._unknown(item.context_expr, value))
                 self._block(body)
             case ast.For():
                 self._loop(node)
@@ -126,10 +126,10 @@ class ModuleReader(StaticExpressionEvaluator):
 
     def _loop(self, node: ast.For) -> None:
         items = self._value(node.iter)
-        if isinstance(items, DictValue) and not items.gaps:
+        if isinstance(items, StaticDict) and not items.gaps:
             items = tuple(items)
         has_exit = any(isinstance(one, ast.Break | ast.Continue | ast.Return) for one in own_nodes(node.body))
-        if isinstance(items, list | tuple) and not has_exit and not any(isinstance(item, Unknown) for item in items):
+        if isinstance(items, list | tuple) and not has_exit and not any(isinstance(item, UnknownPythonValue) for item in items):
             for item in tuple(items):
                 self._assign(node.target, item)
                 self._block(node.body)
@@ -141,7 +141,7 @@ class ModuleReader(StaticExpressionEvaluator):
 
     def _augment(self, node: ast.AugAssign) -> None:
         old, operand = self._value(node.target), self._value(node.value)
-        if isinstance(old, DictValue) and isinstance(node.op, ast.BitOr):
+        if isinstance(old, StaticDict) and isinstance(node.op, ast.BitOr):
             self.merge(old, operand, node.value)
         elif isinstance(old, list) and isinstance(node.op, ast.Add):
             self._extend(old, operand, node.value)
@@ -149,7 +149,7 @@ class ModuleReader(StaticExpressionEvaluator):
             result = values.combine(old, node.op, operand)
             if result is NotImplemented:
                 self._invalidate(old, node.lineno, f"{source_of(node)} cannot be followed")
-                result = Unknown(node.lineno, f"{source_of(node)} cannot be followed", aliases=(old, operand))
+                result = UnknownPythonValue(node.lineno, f"{source_of(node)} cannot be followed", aliases=(old, operand))
             self._assign(node.target, result)
 
     def _import(self, node: ast.Import | ast.ImportFrom) -> None:
@@ -162,9 +162,9 @@ class ModuleReader(StaticExpressionEvaluator):
                 dotted = module if alias.asname else name
             self.imports.add(module)
             if name == "*":
-                self.star_imports.append(Unknown(node.lineno, f"names are imported from {module}, which is not read"))
+                self.star_imports.append(UnknownPythonValue(node.lineno, f"names are imported from {module}, which is not read"))
             else:
-                self._bind(name, Unknown(node.lineno, f"{name} is imported from {module}, which is not read", dotted), node.lineno)
+                self._bind(name, UnknownPythonValue(node.lineno, f"{name} is imported from {module}, which is not read", dotted), node.lineno)
 
     def _define_function(self, node: Definition) -> None:
         positional = [*node.args.posonlyargs, *node.args.args]
@@ -174,7 +174,7 @@ class ModuleReader(StaticExpressionEvaluator):
         ]
         defaults = {parameter.arg: self._value(default) for parameter, default in pairs if default is not None}
         scope = self._scope.parent if self._scope.is_class and self._scope.parent else self._scope
-        function = Function(node, scope, defaults, [self._value(decorator) for decorator in node.decorator_list])
+        function = ParsedPythonFunction(node, scope, defaults, [self._value(decorator) for decorator in node.decorator_list])
         self.functions.append(function)
         self._bind(node.name, function, node.lineno)
 
@@ -183,7 +183,7 @@ class ModuleReader(StaticExpressionEvaluator):
         foreign = [decorator for decorator in node.decorator_list if "dataclass" not in source_of(decorator)]
         for base in reversed(node.bases):
             value = self._value(base)
-            if isinstance(value, DictValue):
+            if isinstance(value, StaticDict):
                 self.merge(names, value, base)
             elif source_of(base) != "object":
                 foreign.append(base)
@@ -191,16 +191,16 @@ class ModuleReader(StaticExpressionEvaluator):
         self._block(node.body)
         self._scope = outer
         for one in foreign:
-            names.add_gap(Unknown(node.lineno, f"the class {node.name} depends on {source_of(one)}, which is not read"))
+            names.add_gap(UnknownPythonValue(node.lineno, f"the class {node.name} depends on {source_of(one)}, which is not read"))
         self._bind(node.name, names, node.lineno)
 
-    def _run(self, function: Function, given: dict[str, Any]) -> Any:
+    def _run(self, function: ParsedPythonFunction, given: dict[str, Any]) -> Any:
         function.was_read = True
         outer, line = self._scope, function.node.lineno
         scope = self._scope = NameScope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
         for parameter in ast.iter_child_nodes(function.node.args):
             if isinstance(parameter, ast.arg):
-                missing = Unknown(line, f"the parameter {parameter.arg} of {function.node.name} is only known at run time")
+                missing = UnknownPythonValue(line, f"the parameter {parameter.arg} of {function.node.name} is only known at run time")
                 self._bind(parameter.arg, given.get(parameter.arg, missing), line)
         self._calls += 1
         self._block(function.node.body)

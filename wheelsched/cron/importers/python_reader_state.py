@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers.python_values import DictValue, Unknown
+from wheelsched.cron.importers.python_values import StaticDict, UnknownPythonValue
 
 _STEPS_MAX: Final = 1_000_000
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
@@ -28,7 +28,7 @@ def source_of(node: ast.AST) -> str:
 class NameScope:
     """The variables of a module, class or function. For a function, `result` is the value that it returns."""
 
-    names: DictValue
+    names: StaticDict
     parent: NameScope | None = None
     outer_names: set[str] = field(default_factory=set)  # declared `global` or `nonlocal`
     is_class: bool = False
@@ -37,7 +37,7 @@ class NameScope:
 
 
 @dataclass(eq=False, repr=False)
-class Function:
+class ParsedPythonFunction:
     """A function that the module defines. `defaults` and `decorators` hold evaluated values, not syntax nodes."""
 
     node: Definition
@@ -51,7 +51,7 @@ class Function:
 
 
 @dataclass
-class _Branch:
+class _ConditionalBlock:
     """A block of code that may or may not run, such as the body of an `if`.
 
     If the block changes a dict or namespace that existed before it, the changed values are unknown after the block.
@@ -63,21 +63,21 @@ class _Branch:
 
     where: str
     serial: int
-    writes: list[tuple[DictValue, str, int, Any]] = field(default_factory=list)
+    writes: list[tuple[StaticDict, str, int, Any]] = field(default_factory=list)
 
 
-class ReaderState:
+class StaticReaderState:
     """The variables and scopes of a Python module, as far as it has been read.
 
-    `imports` has the names of the modules that it imports, and `star_imports` has an `Unknown` for each `from ... import *`.
+    `imports` has the names of the modules that it imports, and `star_imports` has an `UnknownPythonValue` for each `from ... import *`.
     """
 
     def __init__(self) -> None:
         self._serial = self._steps = self._depth = self._calls = 0
-        self._branches: list[_Branch] = []
-        self.functions: list[Function] = []
+        self._branches: list[_ConditionalBlock] = []
+        self.functions: list[ParsedPythonFunction] = []
         self.imports: set[str] = set()
-        self.star_imports: list[Unknown] = []
+        self.star_imports: list[UnknownPythonValue] = []
         self.module = self.table(is_namespace=True)
         self._scope = NameScope(self.module)
         self._line = 1
@@ -96,27 +96,27 @@ class ReaderState:
         scope = self._scope_of(name, self._scope) if name in self._scope.outer_names else self._scope
         self.put(scope.names, name, value, line)
 
-    def _unknown(self, node: ast.expr, *parts: Any) -> Unknown:
-        return Unknown(node.lineno, f"{source_of(node)} is only known at run time", aliases=parts)
+    def _unknown(self, node: ast.expr, *parts: Any) -> UnknownPythonValue:
+        return UnknownPythonValue(node.lineno, f"{source_of(node)} is only known at run time", aliases=parts)
 
     # Tables
 
-    def table(self, *, is_namespace: bool = False) -> DictValue:
+    def table(self, *, is_namespace: bool = False) -> StaticDict:
         self._serial += 1
-        return DictValue(self._serial, is_namespace=is_namespace)
+        return StaticDict(self._serial, is_namespace=is_namespace)
 
-    def put(self, table: DictValue, key: Any, value: Any, line: int) -> None:
+    def put(self, table: StaticDict, key: Any, value: Any, line: int) -> None:
         if not isinstance(key, str):
-            table.add_gap(key if isinstance(key, Unknown) else Unknown(line, "a key is not a string, as JSON requires"))
+            table.add_gap(key if isinstance(key, UnknownPythonValue) else UnknownPythonValue(line, "a key is not a string, as JSON requires"))
             return
         self._record(table, key, line)
         table[key], table.lines[key] = value, line
         table.stale.pop(key, None)
 
-    def merge(self, table: DictValue, other: Any, node: ast.expr) -> None:
+    def merge(self, table: StaticDict, other: Any, node: ast.expr) -> None:
         """Simulate `table.update(other)`. If the contents of `other` are unknown, record that any key of `table` may have been set."""
-        if not isinstance(other, DictValue):
-            table.add_gap(other if isinstance(other, Unknown) and not other.name else self._unknown(node, other))
+        if not isinstance(other, StaticDict):
+            table.add_gap(other if isinstance(other, UnknownPythonValue) and not other.name else self._unknown(node, other))
         elif other is not table:
             self._spend(len(other))
             for gap in other.gaps:
@@ -125,26 +125,26 @@ class ReaderState:
                 self.put(table, key, value, other.lines[key])
             table.stale.update(other.stale)
 
-    def _remove(self, table: DictValue, key: str, line: int) -> None:
+    def _remove(self, table: StaticDict, key: str, line: int) -> None:
         if key in table:
             self._record(table, key, line)
             del table[key]
 
-    def _record(self, table: DictValue, key: str, line: int) -> None:
+    def _record(self, table: StaticDict, key: str, line: int) -> None:
         if self._branches and table.serial <= self._branches[-1].serial:
             self._branches[-1].writes.append((table, key, line, table.get(key)))
 
     def _invalidate(self, value: Any, line: int, why: str) -> None:
         """Mark the contents of a dict or list as unknown at every depth, because the statement on `line` may have changed them."""
-        change, pending, seen = Unknown(line, why), [value], set()
+        change, pending, seen = UnknownPythonValue(line, why), [value], set()
         for one in pending:
             if id(one) in seen:
                 continue
             seen.add(id(one))
             self._spend(1)
-            if isinstance(one, Unknown):
+            if isinstance(one, UnknownPythonValue):
                 pending += one.aliases
-            elif isinstance(one, DictValue):
+            elif isinstance(one, StaticDict):
                 one.add_gap(change)
                 if not one.is_namespace:
                     pending += one.values()
@@ -156,15 +156,15 @@ class ReaderState:
 
     @contextmanager
     def _branch(self, where: str) -> Iterator[None]:
-        branch = _Branch(where, self._serial)
+        branch = _ConditionalBlock(where, self._serial)
         self._branches.append(branch)
         yield
         self._branches.pop()
         for table, key, line, before in branch.writes:
             after = table.get(key)
             # Alternative imports of one name, as in `try: ... except ImportError: ...`, keep the name.
-            if not (isinstance(after, Unknown) and after.name and (before is None or (isinstance(before, Unknown) and before.name))):
-                self.put(table, key, Unknown(line, f"{key!r} is changed {where}", aliases=(before, after)), line)
+            if not (isinstance(after, UnknownPythonValue) and after.name and (before is None or (isinstance(before, UnknownPythonValue) and before.name))):
+                self.put(table, key, UnknownPythonValue(line, f"{key!r} is changed {where}", aliases=(before, after)), line)
 
     def _spend(self, steps: int) -> None:
         self._steps += steps

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.plan import ImportEntryRejected
 
 SIZE_MAX: Final = 100_000  # characters of a computed string, items of a computed list, and values in one entry
 _NUMBER_MAX: Final = 10**100
@@ -30,7 +30,7 @@ _DAYS_BACK: Final = {"now", "utcnow", "today", "yesterday", "days_ago"}
 
 
 @dataclass(eq=False, repr=False)
-class Unknown:
+class UnknownPythonValue:
     """A placeholder for a Python value that cannot be determined without running the module.
 
     `why` gives the reason, and `line` is the line that it refers to.
@@ -49,7 +49,7 @@ class Unknown:
         return "<unknown>"
 
 
-class DictValue(dict[str, Any]):
+class StaticDict(dict[str, Any]):
     """A dict, or the variables of a module, class or function, as far as they are known without running the code.
 
     `lines` has the line that set each key.
@@ -62,16 +62,16 @@ class DictValue(dict[str, Any]):
         self.serial = serial
         self.is_namespace = is_namespace
         self.lines: dict[str, int] = {}
-        self.gaps: list[Unknown] = []
-        self.stale: dict[str, Unknown] = {}
+        self.gaps: list[UnknownPythonValue] = []
+        self.stale: dict[str, UnknownPythonValue] = {}
 
-    def add_gap(self, gap: Unknown) -> None:
+    def add_gap(self, gap: UnknownPythonValue) -> None:
         if not any((gap.line, gap.why) == (other.line, other.why) for other in self.gaps):
             self.gaps.append(gap)
         self.stale.update(dict.fromkeys(self, gap))
 
     def read(self, key: str, default: Any = None) -> Any:
-        """Return the value of a key, or `default`. Return an `Unknown` if a statement that could not be followed may have set the key."""
+        """Return the value of a key, or `default`. Return an `UnknownPythonValue` if a statement that could not be followed may have set the key."""
         if key in self:
             return self.stale.get(key, self[key])
         return self.gaps[-1] if self.gaps else default
@@ -83,7 +83,7 @@ class LibraryCall:
 
     name: str
     args: Sequence[Any]
-    keywords: DictValue
+    keywords: StaticDict
     line: int
 
     def __repr__(self) -> str:
@@ -92,7 +92,7 @@ class LibraryCall:
     def bound(self, *parameters: str) -> dict[str, Any]:
         """Return the arguments by name, given the names of the positional parameters."""
         if len(self.args) > len(parameters) or self.keywords.keys() & parameters[: len(self.args)]:
-            raise Rejected(f"the positional arguments of {self!r} are not understood", "pass them by name")
+            raise ImportEntryRejected(f"the positional arguments of {self!r} are not understood", "pass them by name")
         return dict(zip(parameters, self.args, strict=False)) | self.keywords
 
 
@@ -117,23 +117,23 @@ class StaticDatetime:
 def contents(value: Any) -> Iterator[Any]:
     """Yield a value and everything nested in it.
 
-    Raise `Rejected` if there are more than `SIZE_MAX` values. This also prevents an endless loop if the value contains itself.
+    Raise `ImportEntryRejected` if there are more than `SIZE_MAX` values. This also prevents an endless loop if the value contains itself.
     """
     pending = [value]
     for one in pending:
         yield one
-        if isinstance(one, DictValue):
+        if isinstance(one, StaticDict):
             pending += [*one.gaps, *one.values()]
         elif isinstance(one, list | tuple):
             pending += one
         elif isinstance(one, LibraryCall):
             pending += [*one.args, one.keywords]
         if len(pending) > SIZE_MAX:
-            raise Rejected(f"it holds more than {SIZE_MAX:,} values, or contains itself", "pass a reference instead")
+            raise ImportEntryRejected(f"it holds more than {SIZE_MAX:,} values, or contains itself", "pass a reference instead")
 
 
-def first_unknown(value: Any) -> Unknown | None:
-    return next((one for one in contents(value) if isinstance(one, Unknown)), None)
+def first_unknown(value: Any) -> UnknownPythonValue | None:
+    return next((one for one in contents(value) if isinstance(one, UnknownPythonValue)), None)
 
 
 def combine(left: Any, op: ast.operator, right: Any) -> Any:

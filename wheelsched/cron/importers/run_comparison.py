@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
-from wheelsched.cron import ZoneData
-from wheelsched.cron.importers.plan import PlannedSchedule, Rejected, interval_ms, timing_of
+from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron.importers.plan import PlannedSchedule, ImportEntryRejected, interval_ms, timing_of
 from wheelsched.cron.importers.run_logs import LoggedRun
 
 # A schedule that runs every minute has half a million runs a year. Comparing this many takes 10 seconds and 100 MB.
@@ -65,7 +65,7 @@ class ScheduleComparison:
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class RunLogComparison:
     """The result of comparing a plan with a log. `unplanned` counts the runs of each logged name that matches no schedule."""
 
     from_ms: int
@@ -88,7 +88,7 @@ class Comparison:
 
 
 def planned_runs(
-    schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: ZoneData, *, from_ms: int, to_ms: int, tolerance_ms: int
+    schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: TimeZoneDatabase, *, from_ms: int, to_ms: int, tolerance_ms: int
 ) -> list[PlannedRuns]:
     """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by `tolerance_ms` on both sides.
 
@@ -109,7 +109,7 @@ def planned_runs(
         begin_ms = max(0, from_ms - tolerance_ms - slack_ms)
         try:
             runs = _runs(schedule, keys, first_ms, zones, begin_ms, to_ms + tolerance_ms, left)
-        except Rejected as refused:
+        except ImportEntryRejected as refused:
             raise InvalidRequest(f"{schedule.name}: {refused.what}; {refused.remedy}") from refused
         left -= len(runs)
         payload = schedule.job_template.get("payload")
@@ -119,7 +119,7 @@ def planned_runs(
 
 
 def _runs(
-    schedule: PlannedSchedule, keys: frozenset[str], first_ms: Mapping[str, int], zones: ZoneData, from_ms: int, to_ms: int, left: int
+    schedule: PlannedSchedule, keys: frozenset[str], first_ms: Mapping[str, int], zones: TimeZoneDatabase, from_ms: int, to_ms: int, left: int
 ) -> tuple[int, ...]:
     anchor_ms = None
     if schedule.every_s is not None and schedule.anchor_at_ms is None:
@@ -172,7 +172,7 @@ def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *
     return replace(planned, runs_ms=tuple(sorted(found)))
 
 
-def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int) -> Comparison:
+def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int) -> RunLogComparison:
     """Compare the planned runs with the runs in the old scheduler's log, and report which are matched, missing or extra.
 
     This finds a maximum one-to-one matching, in O(n log n). A log entry can match a run if it is less than `tolerance_ms` late, beyond the
@@ -196,11 +196,11 @@ def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, fro
             pools[answering].append(entry.at_ms)
         elif from_ms <= entry.at_ms < to_ms:
             unplanned[entry.name] += 1
-    outcomes = [_Outcome() for _ in planned]
+    outcomes = [_MatchTally() for _ in planned]
     for group in _groups(pools, len(planned)):
         times = sorted(at_ms for indexes, found in pools.items() if indexes[0] in group for at_ms in found)
         _match([(planned[index], outcomes[index]) for index in sorted(group)], times, from_ms, to_ms, tolerance_ms)
-    return Comparison(
+    return RunLogComparison(
         from_ms,
         to_ms,
         tuple(
@@ -212,7 +212,7 @@ def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, fro
 
 
 @dataclass
-class _Outcome:
+class _MatchTally:
     matched: int = 0
     missing_ms: list[int] = field(default_factory=list)
     extra_ms: list[int] = field(default_factory=list)
@@ -236,7 +236,7 @@ def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
     return list({min(group): group for group in group_of.values()}.values())
 
 
-def _match(members: Sequence[tuple[PlannedRuns, _Outcome]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int) -> None:
+def _match(members: Sequence[tuple[PlannedRuns, _MatchTally]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int) -> None:
     """Pair the planned runs of some schedules with the sorted `times` of log entries.
 
     `members` has each schedule's runs, and the object in which to record its matched, missing and extra runs.

@@ -12,7 +12,7 @@ from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, load_one_json
 from wheelsched.core.text_files import InputError
 from wheelsched.cron.importers.aws_template_placeholders import (
-    Unresolved,
+    UnresolvedTemplateValue,
     check_members,
     line_of,
     mentions_schedule,
@@ -22,10 +22,10 @@ from wheelsched.cron.importers.aws_template_placeholders import (
     walk,
 )
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
-from wheelsched.cron.importers.cloudformation_functions import TemplateEvaluator
-from wheelsched.cron.importers.eventbridge_rules import RuleSource, add_rule
-from wheelsched.cron.importers.plan import PlanBuilder, Rejected
-from wheelsched.cron.importers.serverless_variables import VariableResolver
+from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
+from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
+from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
+from wheelsched.cron.importers.serverless_variables import ServerlessVariableResolver
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 _EXPORT: Final = (
@@ -46,35 +46,35 @@ def is_serverless(document: Mapping[str, Any]) -> bool:
     return bool(document.keys() & {"service", "provider", "functions"})
 
 
-def read_serverless(collector: PlanBuilder, service: Mapping[str, Any], line: int) -> None:
+def read_serverless(collector: ImportPlanBuilder, service: Mapping[str, Any], line: int) -> None:
     """Find the scheduled events and resources in a Serverless Framework file, and add them to the import plan in `collector`.
 
     Each is recorded as schedules, as a problem or as skipped. `service` is the parsed file, which starts on `line`.
     """
     with collector.at(f"line {line}"):
-        _Service(collector, service, line).read()
+        _ServerlessServiceReader(collector, service, line).read()
 
 
 @dataclass(frozen=True, slots=True)
-class _Target:
+class _InvocationTarget:
     """A Lambda function or state machine that scheduled events invoke.
 
     `name` is the default name of its first schedule. `obstacle`, if set, is why its schedules cannot be imported.
     """
 
     name: str
-    arn: Unresolved
-    obstacle: Rejected | None
+    arn: UnresolvedTemplateValue
+    obstacle: ImportEntryRejected | None
 
 
-class _Service:
-    def __init__(self, collector: PlanBuilder, service: Mapping[str, Any], line: int) -> None:
+class _ServerlessServiceReader:
+    def __init__(self, collector: ImportPlanBuilder, service: Mapping[str, Any], line: int) -> None:
         self._collector = collector
         self._service = service
         self._line = line
-        self._variables = VariableResolver(service)
+        self._variables = ServerlessVariableResolver(service)
         self._template = self._merged("resources", service.get("resources"), depth=1)
-        self._evaluator = TemplateEvaluator(self._template)
+        self._evaluator = CloudFormationEvaluator(self._template)
 
     def read(self) -> None:
         self._check_provider()
@@ -106,9 +106,9 @@ class _Service:
         provider = self._variables.resolve(self._service.get("provider"))
         name, syntax = (provider.get("name"), provider.get("variableSyntax")) if isinstance(provider, dict) else (provider, None)
         if isinstance(name, str) and name != "aws":
-            raise Rejected(f"the provider is {quoted(name)}, not aws", "create its schedules manually", place=self._place("provider"))
+            raise ImportEntryRejected(f"the provider is {quoted(name)}, not aws", "create its schedules manually", place=self._place("provider"))
         if isinstance(syntax, str) and not syntax.startswith(("\\${(", "\\$\\{(")):
-            raise Rejected("variableSyntax changes how variables are written", _EXPORT, place=self._place("provider"))
+            raise ImportEntryRejected("variableSyntax changes how variables are written", _EXPORT, place=self._place("provider"))
 
     def _check_other_sections(self) -> None:
         for section, value in self._service.items():
@@ -136,23 +136,23 @@ class _Service:
                 name = target.name if count == 1 else f"{target.name}.{count}"
                 self._read_event(require_object(value, "the event", _EXPORT), replace(target, name=name), place)
 
-    def _target(self, key: str, function: TypedFieldReader) -> _Target:
+    def _target(self, key: str, function: TypedFieldReader) -> _InvocationTarget:
         service, own_name = self._variables.resolve(self._service.get("service")), function.get("name")
         service = service.get("name") if isinstance(service, dict) else service
-        arn = Unresolved.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
-        return _Target(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
+        arn = UnresolvedTemplateValue.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
+        return _InvocationTarget(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
-    def _obstacle(self, key: str, function: TypedFieldReader) -> Rejected | None:
+    def _obstacle(self, key: str, function: TypedFieldReader) -> ImportEntryRejected | None:
         """Return the error that prevents importing a Lambda function's schedules, or None if there is none.
 
         They cannot be imported if deployment may change them: through a condition, a plugin, or a resource that overrides a generated rule.
         """
         package = "import the CloudFormation template that `serverless package` writes"
         if function.get("condition") is not None and self._evaluator.condition(function.get("condition")) is not True:
-            return Rejected("the function has a condition, so whether it exists is only known at deploy time", _EXPORT)
+            return ImportEntryRejected("the function has a condition, so whether it exists is only known at deploy time", _EXPORT)
         for member in ("enabled", "stages", "regions"):
             if function.get(member) not in (None, True):
-                return Rejected(f"the function has `{member}`, with which a plugin decides whether it is deployed", package)
+                return ImportEntryRejected(f"the function has `{member}`, with which a plugin decides whether it is deployed", package)
         stem = key.replace("-", "Dash").replace("_", "Underscore")
         generated = re.compile(
             rf"{re.escape(stem)}(?:EventsRuleSchedule|SchedulerSchedule)[0-9]+|.*{re.escape(stem)}.*EventBridgeRule", re.I
@@ -160,10 +160,10 @@ class _Service:
         for section in (self._template.get("Resources"), self._template.get("extensions")):
             for logical_id in section if isinstance(section, dict) else ():
                 if generated.fullmatch(logical_id[:255]):
-                    return Rejected(f"the resource {logical_id} overrides a rule that is generated for this function", package)
+                    return ImportEntryRejected(f"the resource {logical_id} overrides a rule that is generated for this function", package)
         return None
 
-    def _read_event(self, event: TypedFieldReader, target: _Target, place: str) -> None:
+    def _read_event(self, event: TypedFieldReader, target: _InvocationTarget, place: str) -> None:
         kind = "eventBridge" if "eventBridge" in event.value else "schedule"
         check_members(event, kind)
         value = event.get(kind)
@@ -171,21 +171,21 @@ class _Service:
         check_members(given, *_MEMBERS[kind])
         method = require_value(given.get("method"), "method", _EXPORT)
         if method not in (None, "eventBus", "scheduler"):
-            raise Rejected(f"method is {quoted(method)}", "write eventBus or scheduler")
-        origin = RuleSource(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
+            raise ImportEntryRejected(f"method is {quoted(method)}", "write eventBus or scheduler")
+        origin = EventBridgeRuleOrigin(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
         if origin.is_rule and given.get("timezone") is not None:
-            origin = replace(origin, obstacle=Rejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`"))
+            origin = replace(origin, obstacle=ImportEntryRejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`"))
         rates = self._evaluator.resolve(require_value(given.get("rate"), "rate", _EXPORT) if kind == "schedule" else given.get("schedule"))
         rates = rates if isinstance(rates, list) and rates else [rates]
         if len(rates) > 1 and given.get("name") is not None:
-            raise Rejected("it has a name and several rates, which the framework rejects", "remove the name")
+            raise ImportEntryRejected("it has a name and several rates, which the framework rejects", "remove the name")
         rule = self._rule(given, target, kind, is_rule=origin.is_rule)
         for number, rate in enumerate(rates, 1):
             with self._collector.entry(place):
                 name = target.name if number == 1 else f"{target.name}.rate{number}"
                 add_rule(self._collector, TypedFieldReader(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
 
-    def _rule(self, given: TypedFieldReader, target: _Target, kind: str, *, is_rule: bool) -> dict[str, Any]:
+    def _rule(self, given: TypedFieldReader, target: _InvocationTarget, kind: str, *, is_rule: bool) -> dict[str, Any]:
         """Return the EventBridge rule or schedule that the Serverless Framework generates for an event, without `ScheduleExpression`."""
         policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
         check_members(policy, "maximumEventAge", "maximumRetryAttempts")
@@ -213,7 +213,7 @@ def _may_be_scheduled(event: Any) -> bool:
     """Return whether a function's event is a schedule, looks like a mistyped schedule, or is unresolved and so might be one."""
     kinds = event if isinstance(event, dict) else ()
     return (
-        isinstance(event, Unresolved)
+        isinstance(event, UnresolvedTemplateValue)
         or mentions_schedule(event)
         or any(difflib.get_close_matches(kind[:60], _MEMBERS, 1, 0.8) for kind in kinds)
     )
@@ -227,15 +227,15 @@ def _merge(into: ParsedObject, part: Mapping[str, Any], depth: int) -> None:
         elif old is None or old == value:
             into.put(key, value, line)
         elif value is not None:
-            into.put(key, Unresolved("is defined in two parts that the framework merges", line=line), line)
+            into.put(key, UnresolvedTemplateValue("is defined in two parts that the framework merges", line=line), line)
 
 
-def _input(value: Any, *, parses_body: bool) -> str | Unresolved | None:
+def _input(value: Any, *, parses_body: bool) -> str | UnresolvedTemplateValue | None:
     """Convert an event's `input` to the text that its target receives. With `parses_body`, a string `body` is parsed as JSON first."""
     try:
         require_all(value, "", "", allow_dates=False)
-    except Rejected as rejected:
-        return Unresolved(rejected.what.strip(), rejected.remedy)
+    except ImportEntryRejected as rejected:
+        return UnresolvedTemplateValue(rejected.what.strip(), rejected.remedy)
     if value is None or isinstance(value, str):
         return value or None
     # The framework parses a `body` that is a string, and sends the result in its place.
@@ -243,5 +243,5 @@ def _input(value: Any, *, parses_body: bool) -> str | Unresolved | None:
         try:
             value = value | {"body": load_one_json(value["body"])}
         except InputError as error:
-            return Unresolved(f"has a body that cannot be read: {error.what}", "the framework requires JSON there")
+            return UnresolvedTemplateValue(f"has a body that cannot be read: {error.what}", "the framework requires JSON there")
     return exact_json.write(value)

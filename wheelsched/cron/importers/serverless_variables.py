@@ -1,6 +1,6 @@
 """Resolve the `${...}` variables of a Serverless Framework file.
 
-Only `${self:...}` and literal fallbacks can be resolved from the file alone. Any other variable becomes an `Unresolved`.
+Only `${self:...}` and literal fallbacks can be resolved from the file alone. Any other variable becomes an `UnresolvedTemplateValue`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.aws_template_placeholders import ExpansionBudget, Unresolved, joined, map_members
+from wheelsched.cron.importers.aws_template_placeholders import ExpansionBudget, UnresolvedTemplateValue, joined, map_members
 
 # `${AWS::Region}` and `${Queue.Arn}` name no source; they belong to CloudFormation's `Fn::Sub`.
 _START: Final = re.compile(r"(\\?)\$\{(?=\s*(?:[A-Za-z][\w.-]*(?::(?!:)|\()|\$\{))")
@@ -20,7 +20,7 @@ _TOKEN: Final = re.compile(rf"{_QUOTED.pattern}|[{{}}(),]")
 _OPTIONS: Final = ("provider.stage", "provider.region")
 
 
-class VariableResolver:
+class ServerlessVariableResolver:
     """A resolver for the `${...}` variables in one Serverless Framework file."""
 
     def __init__(self, service: Mapping[str, Any]) -> None:
@@ -29,7 +29,7 @@ class VariableResolver:
         self._open: set[str] = set()
 
     def resolve(self, value: Any) -> Any:
-        """Return `value` with every `${...}` variable in it substituted. A variable that the file does not determine becomes `Unresolved`.
+        """Return `value` with every `${...}` variable in it substituted. A variable that the file does not determine becomes `UnresolvedTemplateValue`.
         """
         self._budget.spend(value)
         if isinstance(value, dict):
@@ -51,7 +51,7 @@ class VariableResolver:
                 continue
             sources, at = _split(text, start.end())
             if not sources:
-                yield Unresolved("has a variable without its closing brace", "add the }")
+                yield UnresolvedTemplateValue("has a variable without its closing brace", "add the }")
                 return
             yield self._first_value(sources, text[start.start() : at])
         yield text[at:]
@@ -60,7 +60,7 @@ class VariableResolver:
         for source in sources:
             if (value := self._value(source)) is not None:
                 return value
-        return Unresolved(f"uses {variable[:80]}, which the file does not define", "define it, or give it a default")
+        return UnresolvedTemplateValue(f"uses {variable[:80]}, which the file does not define", "define it, or give it a default")
 
     def _value(self, source: str) -> Any:
         if _QUOTED.fullmatch(source):
@@ -69,18 +69,18 @@ class VariableResolver:
             return self.resolve(source)
         if source.startswith("self:"):
             path = joined([self.resolve(source.removeprefix("self:").strip())])
-            return Unresolved(path.cause, path.remedy) if isinstance(path, Unresolved) else self._look_up(path)
+            return UnresolvedTemplateValue(path.cause, path.remedy) if isinstance(path, UnresolvedTemplateValue) else self._look_up(path)
         if source.startswith("file("):
-            return Unresolved(f"depends on ${{{source[:80]}}}, which is in another file")
+            return UnresolvedTemplateValue(f"depends on ${{{source[:80]}}}, which is in another file")
         if re.fullmatch(r"true|false|null|-?(?:0|[1-9][0-9]{0,17})(?:\.[0-9]{1,17})?", source):
             return json_scalar(source)
-        return Unresolved.deployed(f"${{{source.partition(',')[0][:80]}}}")
+        return UnresolvedTemplateValue.deployed(f"${{{source.partition(',')[0][:80]}}}")
 
     def _look_up(self, path: str) -> Any:
         if path in _OPTIONS:
-            return Unresolved.deployed(f"the {path.removeprefix('provider.')}")
+            return UnresolvedTemplateValue.deployed(f"the {path.removeprefix('provider.')}")
         if path in self._open:
-            return Unresolved(f"uses ${{self:{path[:80]}}}, which refers to itself", "remove the cycle")
+            return UnresolvedTemplateValue(f"uses ${{self:{path[:80]}}}, which refers to itself", "remove the cycle")
         self._open.add(path)
         try:
             value: Any = self._service
@@ -88,8 +88,8 @@ class VariableResolver:
             for key in path.split(".") if path else ():
                 if isinstance(value, str) and not is_resolved:
                     value, is_resolved = self.resolve(value), True
-                if isinstance(value, Unresolved):
-                    return Unresolved(value.cause, value.remedy, value.line)
+                if isinstance(value, UnresolvedTemplateValue):
+                    return UnresolvedTemplateValue(value.cause, value.remedy, value.line)
                 if isinstance(value, list):
                     value = {str(index): one for index, one in enumerate(value)}
                 value = value.get(key) if isinstance(value, dict) else None

@@ -12,7 +12,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_json
 from wheelsched.core.text_files import InputError, normalise
-from wheelsched.cron.importers.plan import Rejected
+from wheelsched.cron.importers.plan import ImportEntryRejected
 
 _SHOWN_MAX: Final = 60
 _NUMBER: Final = re.compile(r"[+-]?(?:[0-9]{1,18}(?:\.[0-9]*)?|\.[0-9]+)")
@@ -29,7 +29,7 @@ class TypedFieldReader:
     @classmethod
     def of(cls, value: Any, path: str) -> TypedFieldReader:
         if not isinstance(value, dict):
-            raise Rejected(f"{path or 'the document'} is {quoted(value)}, not an object", "export it again")
+            raise ImportEntryRejected(f"{path or 'the document'} is {quoted(value)}, not an object", "export it again")
         return cls(value, path)
 
     def where(self, name: str) -> str:
@@ -46,7 +46,7 @@ class TypedFieldReader:
     def needed_text(self, name: str) -> str:
         value = self.text(name)
         if not value:
-            raise Rejected(f"{self.where(name)} is missing", "export the complete object again")
+            raise ImportEntryRejected(f"{self.where(name)} is missing", "export the complete object again")
         return value
 
     def flag(self, name: str) -> bool:
@@ -62,9 +62,9 @@ class TypedFieldReader:
         elif isinstance(value, Decimal):
             value = float(value)
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise Rejected(f"{self.where(name)} is {quoted(value)}, not a number", "correct it at the source")
+            raise ImportEntryRejected(f"{self.where(name)} is {quoted(value)}, not a number", "correct it at the source")
         if not abs(value) < _NUMBER_MAX:
-            raise Rejected(f"{self.where(name)} is {quoted(self.get(name))}, not a number in range", "correct it at the source")
+            raise ImportEntryRejected(f"{self.where(name)} is {quoted(self.get(name))}, not a number in range", "correct it at the source")
         return value
 
     def count(self, name: str) -> int | None:
@@ -73,7 +73,7 @@ class TypedFieldReader:
         if value is None:
             return None
         if value != int(value) or value < 0:
-            raise Rejected(f"{self.where(name)} is {quoted(value)}, not a whole number of at least 0", "correct it at the source")
+            raise ImportEntryRejected(f"{self.where(name)} is {quoted(value)}, not a whole number of at least 0", "correct it at the source")
         return int(value)
 
     def members(self, name: str) -> TypedFieldReader:
@@ -88,7 +88,7 @@ class TypedFieldReader:
         found = self.items(name)
         for number, value in enumerate(found):
             if not isinstance(value, str):
-                raise Rejected(f"{self.where(name)}[{number}] is {quoted(value)}, not a string", "quote it at the source")
+                raise ImportEntryRejected(f"{self.where(name)}[{number}] is {quoted(value)}, not a string", "quote it at the source")
         return found
 
     def others(self, *known: str) -> list[str]:
@@ -98,7 +98,7 @@ class TypedFieldReader:
     def _typed(self, name: str, kind: type[Any], description: str) -> Any:
         value = self.get(name)
         if value is not None and not isinstance(value, kind):
-            raise Rejected(f"{self.where(name)} is {quoted(value)}, not {description}", "correct it at the source")
+            raise ImportEntryRejected(f"{self.where(name)} is {quoted(value)}, not {description}", "correct it at the source")
         return value
 
 

@@ -26,7 +26,7 @@ from wheelsched.engine.schedules.runs import assign_interval, create_run, note_s
 from wheelsched.model.commands import Reply, RunNow, StartRun
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState, decode_spec, encode_spec
-from wheelsched.model.schedules import Run, Successor
+from wheelsched.model.schedules import Run, SuccessorOccurrence
 
 
 def start_run(context: ApplyContext, command: StartRun) -> Reply:
@@ -111,7 +111,7 @@ def _run_at_once(context: ApplyContext, command: RunNow, before: JobState, run: 
     return after
 
 
-def move(context: ApplyContext, before: JobState, successor: Successor | None) -> Run | None:
+def move(context: ApplyContext, before: JobState, successor: SuccessorOccurrence | None) -> Run | None:
     """Prepare to reschedule `before`, a run of a schedule. Return the `Run` to store in the job's state.
 
     The overlap policy is applied when the new time comes. If the run was the schedule's next occurrence, a job is created for `successor`,
@@ -129,7 +129,7 @@ def move(context: ApplyContext, before: JobState, successor: Successor | None) -
     return replace(run, phase=SET)
 
 
-def take_away(context: ApplyContext, before: JobState, successor: Successor | None) -> bool:
+def take_away(context: ApplyContext, before: JobState, successor: SuccessorOccurrence | None) -> bool:
     """Make a schedule stop tracking its waiting run `before`, which is about to be cancelled or rescheduled.
 
     If the run was the schedule's next occurrence, create the job for `successor`, the occurrence after it. If the schedule has changed

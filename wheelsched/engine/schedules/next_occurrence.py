@@ -8,7 +8,7 @@ from wheelsched.engine.context import ApplyContext, placed
 from wheelsched.engine.schedules.common import NEXT, ON_TIME, SET, is_already_created, load_run
 from wheelsched.engine.schedules.runs import create_run, hold_again, uncovered_from_ms, withdraw
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import Course, Definition, NextOccurrence, Run, Successor
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, Run, SuccessorOccurrence
 
 
 def insert_next(context: ApplyContext, definition: Definition, course: Course, following: NextOccurrence, *, earliest_ms: int = 0) -> None:
@@ -48,7 +48,7 @@ def insert_successor(context: ApplyContext, definition: Definition, course: Cour
 
 
 def is_valid_successor(
-    context: ApplyContext, definition: Definition | None, course: Course | None, before: JobState, successor: Successor | None
+    context: ApplyContext, definition: Definition | None, course: Course | None, before: JobState, successor: SuccessorOccurrence | None
 ) -> bool:
     """Return whether `before` is the schedule's next occurrence, and `successor` is still the right occurrence to follow it.
 

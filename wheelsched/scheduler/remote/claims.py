@@ -36,7 +36,7 @@ from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueState, Waiter
+from wheelsched.scheduler.queues import QueueState, ClaimWaiter
 from wheelsched.scheduler.remote.offers import (
     CLAIM_NOW,
     DELIVER,
@@ -45,12 +45,12 @@ from wheelsched.scheduler.remote.offers import (
     RENEW_MS,
     RPC_ERRORS,
     WITHDRAW,
-    Delivery,
-    Offer,
+    OfferedJobsDelivery,
+    JobOffer,
     OfferAcceptance,
     OfferResponse,
-    Offers,
-    ReadyHint,
+    JobOfferSender,
+    ReadyJobsSummary,
 )
 
 TICK_MS: Final = 250
@@ -86,7 +86,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _LOCAL: Final = -1
 
 
-class _Claim(Protocol):
+class _LocalClaimFunction(Protocol):
     async def __call__(
         self, tenant: str, queues: Sequence[str], *, jobs_max: int, lease_ms: int | None, wait_ms: int, worker: str
     ) -> list[ClaimedJob]: ...
@@ -108,20 +108,20 @@ class _ClaimRequest(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Promise:
+class _AcceptedOffer:
     """A long poll on this node that has accepted an offer of jobs from `node`.
 
     The poll receives no other jobs until the offered ones arrive or `until_ms` passes.
     """
 
-    waiter: Waiter
+    waiter: ClaimWaiter
     node: int
     offer: int
     until_ms: int
 
 
 @dataclass(slots=True)
-class _CachedHint:
+class _CachedReadyJobsSummary:
     """Another node's latest summary of the jobs that it has ready in one queue. It is valid until `until_ms`.
 
     This node adjusts the figures as it claims jobs from that node.
@@ -169,7 +169,7 @@ class RemoteClaims:
     def __init__(
         self,
         dispatcher: Dispatcher,
-        claim: _Claim,
+        claim: _LocalClaimFunction,
         request: Request,
         peers: Callable[[], Sequence[int]],
         clock: Clock,
@@ -193,16 +193,16 @@ class RemoteClaims:
         self._unsent: dict[int, dict[QueueState, None]] = {}
         self._sending: set[int] = set()
         self._flush_is_due = False
-        self._hints: dict[QueueState, dict[int, _CachedHint]] = {}
+        self._hints: dict[QueueState, dict[int, _CachedReadyJobsSummary]] = {}
         self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
         self._round_trip_ms: dict[int, int] = {}  # of the last demand, by node
         self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
-        self._promises: dict[int, _Promise] = {}  # ordered by expiry
+        self._promises: dict[int, _AcceptedOffer] = {}  # ordered by expiry
         self._promise_number = 0
         self._outcomes: dict[int, tuple[bool, int]] = {}  # promise -> (whether the jobs were taken, when), oldest first
         self._given_back = 0  # jobs
         self._in_flight: set[asyncio.Task[Any]] = set()
-        self.offers = Offers(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=self._epoch)
+        self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=self._epoch)
         self._claims.remote = self
 
     # Lifecycle.
@@ -513,7 +513,7 @@ class RemoteClaims:
 
     # Callbacks from the local scheduler (`RemoteClaimHook`).
 
-    def on_wait(self, waiter: Waiter) -> None:
+    def on_wait(self, waiter: ClaimWaiter) -> None:
         for queue in waiter.queues:
             self._note_interest(queue)
             for node in self._nodes:
@@ -606,10 +606,10 @@ class RemoteClaims:
         if (waiting := self._next_hints.pop(node, None)) is not None:
             waiting.set_result(None)
 
-    def _take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyHint]) -> None:
+    def _take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyJobsSummary]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
-            self._hints.setdefault(queue, {})[node] = _CachedHint(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
+            self._hints.setdefault(queue, {})[node] = _CachedReadyJobsSummary(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
 
     def _renew(self, now_ms: int) -> None:
         """Tell all other nodes again which jobs this node's workers want.
@@ -639,7 +639,7 @@ class RemoteClaims:
 
     # Promises to local waiters.
 
-    def on_offer(self, sender: int, offer: Offer) -> OfferResponse:
+    def on_offer(self, sender: int, offer: JobOffer) -> OfferResponse:
         """Accept jobs that another node offers, on behalf of the long polls that have waited longest on this node.
 
         The response has one `OfferAcceptance` for each poll that takes jobs. This method must not await, or two nodes' offers could be
@@ -658,7 +658,7 @@ class RemoteClaims:
                 continue
             self._promise_number += 1
             waiter.is_promised = True
-            self._promises[self._promise_number] = _Promise(waiter, sender, offer.number, until_ms)
+            self._promises[self._promise_number] = _AcceptedOffer(waiter, sender, offer.number, until_ms)
             jobs_max = min(waiter.jobs_max, left)
             left -= jobs_max
             grants.append(OfferAcceptance(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
@@ -674,7 +674,7 @@ class RemoteClaims:
             if (promise.node, promise.offer) == (sender, offer):
                 self._end_promise(number, [])
 
-    def on_deliver(self, epoch: int, deliveries: list[Delivery]) -> list[int] | None:
+    def on_deliver(self, epoch: int, deliveries: list[OfferedJobsDelivery]) -> list[int] | None:
         """Hand the jobs that another node has leased to the long polls that accepted its offer.
 
         Return the `promise` number of each delivery whose poll has gone, so that the sender can release those jobs. A repeated delivery

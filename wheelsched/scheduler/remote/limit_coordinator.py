@@ -19,7 +19,7 @@ change. It needs no timeout:
 
 A rate is shared as whole tokens from one bucket. The bucket and the outstanding tokens together never exceed one second's worth. A node
 drops its unused tokens one second after it asked for them, and a new coordinator starts with an empty bucket. A strict rate relies on no
-timeout: see `_StrictLedger`.
+timeout: see `_StrictRateLedger`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictBucket
+from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictTokenBucket
 
 Name = tuple[str, str]  # (tenant, queue)
 Limits = Callable[[str, str], tuple[int, float]]  # a queue's max_concurrency and rate_per_s; negative means no limit
@@ -57,7 +57,7 @@ REPORT_ALL: Final = 1  # the coordinator is new or lacks the node's state, and n
 LATE: Final = 2  # a newer report from the node has already been processed
 
 
-class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class QueueLimitUsage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One node's usage of a queue's cluster-wide concurrency and rate limits, as reported to the node that divides them.
 
     `allowance`: how many jobs the node may currently run at once, or negative if it knows of no concurrency limit.
@@ -80,7 +80,7 @@ class QueueReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     idle_ms: int | None = None
 
 
-class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class LimitUsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node's report of its usage of queue limits. It goes to the *coordinator*, the node that divides the limits among the cluster.
 
     `token`: identifies the coordinator that the node last heard from.
@@ -95,7 +95,7 @@ class UsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: int
     epoch: int
     led: list[tuple[int, int]] | None
-    entries: list[QueueReport]
+    entries: list[QueueLimitUsage]
 
 
 class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -117,7 +117,7 @@ class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The response to a node's `UsageReport`, with the node's new shares of the cluster-wide queue limits.
+    """The response to a node's `LimitUsageReport`, with the node's new shares of the cluster-wide queue limits.
 
     If `result` is `DONE`, `given` has one item for each reported queue, in order.
     """
@@ -127,7 +127,7 @@ class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     given: list[QueueAllowance]
 
 
-class _NodeShare:
+class _NodeLimitShare:
     """One node's share of one queue's cluster-wide limits, as recorded by the node that divides them.
 
     `open` maps each group in which the node may still be running jobs to the term in which the node led it. A group is removed once its
@@ -193,13 +193,13 @@ class _UnreportedJobs:
         self.bound = bound
 
 
-class _Ledger:
+class _QueueLimitLedger:
     """Tracks how one queue's limits are divided: each node's share of `max_concurrency`, and the token bucket of the rate limit."""
 
     def __init__(self, group_count: int, rate: float, began_at_ms: int, *, is_capped: bool) -> None:
         self._group_count = group_count
         self.is_capped = is_capped
-        self.allotments: dict[int, _NodeShare] = {}
+        self.allotments: dict[int, _NodeLimitShare] = {}
         self.residues: list[_UnreportedJobs] = []
         self.heard: dict[int, int] = {}  # group -> the latest term that was reported
         self._rate = rate
@@ -223,7 +223,7 @@ class _Ledger:
         if allotment is not None and allotment.open and allotment.bound:
             self.residues.append(_UnreportedJobs(node, allotment.open, allotment.bound))
 
-    def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, now_ms: int) -> _NodeShare | None:
+    def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, now_ms: int) -> _NodeLimitShare | None:
         """Record a node's usage of this queue, and return its share. Return None if other nodes have taken over all its groups."""
         allotment = self.allotments.get(node)
         if allotment is None or (allotment.run_id, allotment.epoch) != (run_id, epoch):
@@ -239,8 +239,8 @@ class _Ledger:
         return allotment
 
     def _begin(
-        self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueReport, before: _NodeShare | None
-    ) -> _NodeShare | None:
+        self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, before: _NodeLimitShare | None
+    ) -> _NodeLimitShare | None:
         """Create and return a new record of a node's share of the queue's limits.
 
         This is needed on the node's first report, after it has restarted, and after it has gained or lost a group. `before` is its previous
@@ -267,7 +267,7 @@ class _Ledger:
         open_ = {group: term for group, term in led.items() if self.heard[group] == term}
         if not open_:
             return None
-        allotment = self.allotments[node] = _NodeShare(node)
+        allotment = self.allotments[node] = _NodeLimitShare(node)
         allotment.run_id, allotment.epoch, allotment.led, allotment.open = run_id, epoch, led, open_
         if before is not None:
             allotment.dealt_at_ms, allotment.raised_at_ms = before.dealt_at_ms, before.raised_at_ms
@@ -310,7 +310,7 @@ class _Ledger:
         return targets
 
     @staticmethod
-    def _rank(allotment: _NodeShare, lowest: int, now_ms: int) -> tuple[int, int, int]:
+    def _rank(allotment: _NodeLimitShare, lowest: int, now_ms: int) -> tuple[int, int, int]:
         """Return a sort key that decides which nodes get the leftover slots when a concurrency limit cannot be divided equally.
 
         The following order makes those slots rotate among the nodes:
@@ -327,7 +327,7 @@ class _Ledger:
             return 0, allotment.raised_at_ms, allotment.node
         return 2, -allotment.raised_at_ms, allotment.node
 
-    def give(self, allotment: _NodeShare, cap: int, now_ms: int) -> tuple[int, bool]:
+    def give(self, allotment: _NodeLimitShare, cap: int, now_ms: int) -> tuple[int, bool]:
         """Decide a node's new share of the concurrency limit `cap`, after the node has reported its usage.
 
         Return (how many jobs it may now run at once, whether other nodes are waiting for capacity).
@@ -351,7 +351,7 @@ class _Ledger:
             allotment.raised_at_ms = now_ms
         return allotment.limit, is_wanted
 
-    def _reserved_for_others(self, allotment: _NodeShare, targets: dict[int, int], now_ms: int) -> int:
+    def _reserved_for_others(self, allotment: _NodeLimitShare, targets: dict[int, int], now_ms: int) -> int:
         """Return how many free slots of the concurrency limit to withhold from a node, because other nodes come first.
 
         `allotment` is that node's share. `targets` has the number of slots that each node should get, in order of precedence. Slots are
@@ -367,7 +367,7 @@ class _Ledger:
         return ahead
 
     @staticmethod
-    def _is_short(allotment: _NodeShare, targets: dict[int, int]) -> bool:
+    def _is_short(allotment: _NodeLimitShare, targets: dict[int, int]) -> bool:
         return allotment.ready > 0 and allotment.limit < targets[allotment.node]
 
     def to_ask(self, cap: int, now_ms: int) -> list[int]:
@@ -403,7 +403,7 @@ class _Ledger:
             self._rate = rate
             self._bucket, self._filled_at_ms = max(rate, 1.0), max(now_ms, self._filled_at_ms)
 
-    def _note_tokens(self, allotment: _NodeShare, entry: QueueReport, now_ms: int) -> None:
+    def _note_tokens(self, allotment: _NodeLimitShare, entry: QueueLimitUsage, now_ms: int) -> None:
         self._fill(now_ms)
         allotment.tokens = entry.tokens + entry.reserved
         self._bucket += entry.returned
@@ -419,7 +419,7 @@ class _Ledger:
             self._filled_at_ms = now_ms
         self._bucket = max(min(self._bucket, max(self._rate, 1.0) - out), 0.0)
 
-    def deal(self, allotment: _NodeShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
+    def deal(self, allotment: _NodeLimitShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         """Grant rate limit tokens to a node that has just reported its usage.
 
         Return (tokens granted, milliseconds until the node should ask again). The time is 0 if it need not ask. `unused` is how many tokens
@@ -446,7 +446,7 @@ class _Ledger:
         missing = max(1 - self._bucket, 0.0)
         return tokens, max(TOKENS_AGAIN_MS, int(missing * 1000 / self._rate) + 1)
 
-    def _share(self, allotment: _NodeShare, unused: int, allowance: int, available: float, burst: float, now_ms: int) -> int:
+    def _share(self, allotment: _NodeLimitShare, unused: int, allowance: int, available: float, burst: float, now_ms: int) -> int:
         """Return how many of the available tokens a node may have."""
         waiting = [other for other in self.allotments.values() if other is allotment or self._can_use_tokens(other, now_ms)]
         tokens = int(available) // len(waiting)
@@ -457,12 +457,12 @@ class _Ledger:
             tokens = min(tokens, max(allowance - allotment.used - unused, spare, 0))
         return tokens
 
-    def _can_use_tokens(self, allotment: _NodeShare, now_ms: int) -> bool:
+    def _can_use_tokens(self, allotment: _NodeLimitShare, now_ms: int) -> bool:
         has_slot = not self.is_capped or allotment.limit > allotment.used
         return has_slot and allotment.ready > 0 and now_ms - allotment.reported_at_ms <= WAITING_MS
 
 
-class _StrictLedger(_Ledger):
+class _StrictRateLedger(_QueueLimitLedger):
     """Tracks how a queue's limits are divided among the nodes, for a queue with a strict rate limit.
 
     A strict limit bounds when jobs actually start, so a granted rate token is never assumed to have expired. It counts against the limit
@@ -475,7 +475,7 @@ class _StrictLedger(_Ledger):
     def __init__(self, group_count: int, rate: float, burst: float, *, is_capped: bool) -> None:
         super().__init__(group_count, rate, 0, is_capped=is_capped)
         self._burst = burst
-        self._strict: StrictBucket | None = None
+        self._strict: StrictTokenBucket | None = None
         self._last_start_ms: int | None = None  # monotonic, from the reports so far
 
     def set_strict_rate(self, rate: float, burst: float, now_ms: int) -> None:
@@ -489,7 +489,7 @@ class _StrictLedger(_Ledger):
         self._fill(now_ms)
         super().leave(node, now_ms)
 
-    def _note_tokens(self, allotment: _NodeShare, entry: QueueReport, now_ms: int) -> None:
+    def _note_tokens(self, allotment: _NodeLimitShare, entry: QueueLimitUsage, now_ms: int) -> None:
         allotment.tokens = entry.tokens + entry.reserved
         if self._strict is not None:
             self._strict.tokens += entry.returned
@@ -500,7 +500,7 @@ class _StrictLedger(_Ledger):
         self._fill(now_ms)
         if not self.is_blind:
             idle_ms = NEVER_STARTED if self._last_start_ms is None else now_ms - self._last_start_ms
-            self._strict = StrictBucket(self._rate, self._burst, now_ms, idle_ms)
+            self._strict = StrictTokenBucket(self._rate, self._burst, now_ms, idle_ms)
 
     def _fill(self, now_ms: int) -> None:
         out = sum(allotment.tokens for allotment in self.allotments.values())
@@ -509,7 +509,7 @@ class _StrictLedger(_Ledger):
         elif out:
             self._last_start_ms = now_ms  # tokens of an earlier coordinator may be used at any moment
 
-    def deal(self, allotment: _NodeShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
+    def deal(self, allotment: _NodeLimitShare, unused: int, allowance: int, now_ms: int) -> tuple[int, int]:
         wanted, bucket = allotment.ready - unused, self._strict
         if wanted <= 0:
             return 0, 0
@@ -544,8 +544,8 @@ def _fill_evenly(targets: dict[int, int], wants: dict[int, int], left: int) -> i
     return left
 
 
-class _Node:
-    """What the coordinator knows of a node from its latest `UsageReport`: its process, its groups and the report's number."""
+class _LastNodeReport:
+    """What the coordinator knows of a node from its latest `LimitUsageReport`: its process, its groups and the report's number."""
 
     __slots__ = ("epoch", "led", "number", "run_id")
 
@@ -576,8 +576,8 @@ class LimitCoordinator:
         self._group_count = group_count
         self._limits = limits
         self._began_at_ms = now_ms
-        self._nodes: dict[int, _Node] = {}
-        self._ledgers: dict[Name, _Ledger] = {}
+        self._nodes: dict[int, _LastNodeReport] = {}
+        self._ledgers: dict[Name, _QueueLimitLedger] = {}
         self._asks: dict[int, dict[Name, None]] = {}
 
     def take_asks(self) -> dict[int, list[Name]]:
@@ -590,7 +590,7 @@ class LimitCoordinator:
         ledger = self._ledgers.get((tenant, queue))
         return 0 if ledger is None else ledger.total()
 
-    def on_report(self, node: int, report: UsageReport, now_ms: int) -> AllowanceResponse:
+    def on_report(self, node: int, report: LimitUsageReport, now_ms: int) -> AllowanceResponse:
         """Record a node's usage, and return its new share of each reported queue's limits.
 
         Call this only while no other node can be the coordinator.
@@ -602,19 +602,19 @@ class LimitCoordinator:
             return AllowanceResponse(self.token, LATE, [])
         if report.led is not None:
             self._leave_unreported(node, report.entries, now_ms)
-            known = self._nodes[node] = _Node(report.run_id, report.number, report.epoch, dict(report.led))
+            known = self._nodes[node] = _LastNodeReport(report.run_id, report.number, report.epoch, dict(report.led))
         elif known is None or (known.run_id, known.epoch) != (report.run_id, report.epoch):
             return AllowanceResponse(self.token, REPORT_ALL, [])
         known.number = report.number
         return AllowanceResponse(self.token, DONE, [self._allocate(node, known, entry, now_ms) for entry in report.entries])
 
-    def _leave_unreported(self, node: int, entries: Iterable[QueueReport], now_ms: int) -> None:
+    def _leave_unreported(self, node: int, entries: Iterable[QueueLimitUsage], now_ms: int) -> None:
         reported = {(entry.tenant, entry.queue) for entry in entries}
         for name, ledger in self._ledgers.items():
             if name not in reported:
                 ledger.leave(node, now_ms)
 
-    def _allocate(self, node: int, known: _Node, entry: QueueReport, now_ms: int) -> QueueAllowance:
+    def _allocate(self, node: int, known: _LastNodeReport, entry: QueueLimitUsage, now_ms: int) -> QueueAllowance:
         name = (entry.tenant, entry.queue)
         cap, rate = self._limits(*name)
         if cap < 0 and rate < 0:
@@ -625,17 +625,17 @@ class LimitCoordinator:
         is_unaware = (cap >= 0 and entry.allowance < 0) or (burst > 0 and entry.idle_ms is None)
         if (
             ledger is None
-            or (ledger.is_capped, isinstance(ledger, _StrictLedger)) != (cap >= 0, burst > 0)
+            or (ledger.is_capped, isinstance(ledger, _StrictRateLedger)) != (cap >= 0, burst > 0)
             or (is_unaware and node in ledger.allotments)
         ):
             # A new cap takes effect once every node has reported that it knows the cap, along with its running jobs.
             if burst:
-                ledger = self._ledgers[name] = _StrictLedger(self._group_count, rate, burst, is_capped=cap >= 0)
+                ledger = self._ledgers[name] = _StrictRateLedger(self._group_count, rate, burst, is_capped=cap >= 0)
             else:
-                ledger = self._ledgers[name] = _Ledger(self._group_count, rate, self._began_at_ms, is_capped=cap >= 0)
+                ledger = self._ledgers[name] = _QueueLimitLedger(self._group_count, rate, self._began_at_ms, is_capped=cap >= 0)
         if is_unaware:
             return QueueAllowance(0, is_limited=False)
-        if isinstance(ledger, _StrictLedger):
+        if isinstance(ledger, _StrictRateLedger):
             ledger.set_strict_rate(rate, burst, now_ms)  # also refills the bucket before the report changes the outstanding tokens
         else:
             ledger.set_rate(rate, now_ms)
@@ -648,7 +648,7 @@ class LimitCoordinator:
         self._ask(name, ledger, cap, now_ms)
         return given
 
-    def _ask(self, name: Name, ledger: _Ledger, cap: int, now_ms: int) -> None:
+    def _ask(self, name: Name, ledger: _QueueLimitLedger, cap: int, now_ms: int) -> None:
         if ledger.is_blind:
             # Ask the leaders that have no allotment yet. They may have reported before the limit was known here or there, or not at all.
             asked = [node for node, known in self._nodes.items() if known.led and node not in ledger.allotments]

@@ -7,7 +7,7 @@ a cap or rate, a node reports its running jobs, ready jobs and current allowance
 - within a second of any other change;
 - for all such queues at once, if the node gains or loses a group or the coordinator changes.
 
-Queues without limits are ignored here. A tenant's cap is treated as one more queue, with no name (`TenantCap`).
+Queues without limits are ignored here. A tenant's cap is treated as one more queue, with no name (`TenantConcurrencyLimit`).
 
 A starting node may have missed changes to the limits. It hands out no jobs until it has caught up with the meta group, or for at most five
 seconds.
@@ -40,8 +40,8 @@ from wheelsched.scheduler.remote.limit_coordinator import (
     LimitCoordinator,
     Name,
     QueueAllowance,
-    QueueReport,
-    UsageReport,
+    QueueLimitUsage,
+    LimitUsageReport,
 )
 from wheelsched.scheduler.remote.offers import RPC_ERRORS
 
@@ -61,7 +61,7 @@ ENTRIES_MAX: Final = 5_000
 
 log = structlog.get_logger()
 
-REPORT_USE: Final[Rpc[AllowanceResponse]] = Rpc("report_use", tuple[UsageReport], AllowanceResponse, is_safe=True)
+REPORT_USE: Final[Rpc[AllowanceResponse]] = Rpc("report_use", tuple[LimitUsageReport], AllowanceResponse, is_safe=True)
 META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
 ASK_REPORT: Final[Rpc[None]] = Rpc("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
 
@@ -69,7 +69,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(slots=True)
-class _QueueUse:
+class _ReportedQueueUsage:
     """What this node last reported about its usage of a queue's cluster-wide concurrency or rate limit.
 
     `reported_used`: the running and reserved jobs in the last acknowledged report, or -1 if there is none.
@@ -85,7 +85,7 @@ class _QueueUse:
 
 
 @dataclass(frozen=True, slots=True)
-class AllowanceStatistics:
+class LimitShareStatistics:
     """Counters for this node's part in enforcing cluster-wide queue limits.
 
     `queues`: queues that have a concurrency or rate limit.
@@ -138,7 +138,7 @@ class LimitShareClient:
         self._token = 0
         self._coordinator_id = 0
         self._coordinator: LimitCoordinator | None = None  # set only while this node is the coordinator
-        self._uses: dict[QueueState, _QueueUse] = {}
+        self._uses: dict[QueueState, _ReportedQueueUsage] = {}
         self._due: dict[QueueState, int] = {}  # when each queue must next be reported
         self._wake = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
@@ -146,8 +146,8 @@ class LimitShareClient:
         self._dispatcher.queues.share(self)
         self._dispatcher.claims.withhold()
 
-    def statistics(self) -> AllowanceStatistics:
-        return AllowanceStatistics(len(self._uses), self._reports, self._unanswered, self._coordinator is not None)
+    def statistics(self) -> LimitShareStatistics:
+        return LimitShareStatistics(len(self._uses), self._reports, self._unanswered, self._coordinator is not None)
 
     # Callbacks from the queues and groups.
 
@@ -158,7 +158,7 @@ class LimitShareClient:
                 self._due.pop(queue, None)
                 queue.allowance, queue.is_recalled = 0, False
             return
-        use = self._uses.setdefault(queue, _QueueUse())
+        use = self._uses.setdefault(queue, _ReportedQueueUsage())
         use.reported_used = -1
         use.tokens_again_ms = 0
         if settings.max_concurrency < 0:
@@ -235,7 +235,7 @@ class LimitShareClient:
         self.on_ask(*ASK_REPORT.decode(body))
         return _encode(None)
 
-    def on_report(self, sender: int, report: UsageReport) -> AllowanceResponse:
+    def on_report(self, sender: int, report: LimitUsageReport) -> AllowanceResponse:
         """Process a node's report of its usage of queue limits, and return its new shares of them.
 
         Only the meta group's leader divides the limits. Raise `NotLeader` if this node is not that leader right now.
@@ -358,7 +358,7 @@ class LimitShareClient:
         was_blocked = [queue for queue in due if self._uses[queue].was_blocked]
         led_terms = [(group, self._replicas.term_of(group)) for group in led] if is_new else None
         entries = [self._queue_report(queue) for queue in due]
-        report = UsageReport(self._token, self._run_id, self._number, epoch, led_terms, entries)
+        report = LimitUsageReport(self._token, self._run_id, self._number, epoch, led_terms, entries)
         for queue in due:
             self._due.pop(queue, None)
             self._uses[queue].was_blocked = False
@@ -390,12 +390,12 @@ class LimitShareClient:
             if queue in self._uses:
                 self._uses[queue].was_blocked = True
 
-    async def _send_report(self, coordinator: int, report: UsageReport) -> AllowanceResponse:
+    async def _send_report(self, coordinator: int, report: LimitUsageReport) -> AllowanceResponse:
         if coordinator == self._own_id:
             return self.on_report(coordinator, report)
         return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), REQUEST_TIMEOUT_MS))
 
-    def _queue_report(self, queue: QueueState) -> QueueReport:
+    def _queue_report(self, queue: QueueState) -> QueueLimitUsage:
         settings, use = queue.settings, self._uses[queue]
         is_wanted = use.was_blocked or queue.has_demand
         ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
@@ -404,9 +404,9 @@ class LimitShareClient:
         allowance = queue.allowance if settings.max_concurrency >= 0 else -1
         returned += queue.take_stale_tokens() if settings.strict_burst else 0
         idle_ms = queue.idle_ms() if settings.strict_burst else None
-        return QueueReport(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
+        return QueueLimitUsage(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
-    def _apply_allowance(self, queue: QueueState, entry: QueueReport, given: QueueAllowance, sent_at_ms: int) -> None:
+    def _apply_allowance(self, queue: QueueState, entry: QueueLimitUsage, given: QueueAllowance, sent_at_ms: int) -> None:
         """Apply this node's newly granted share of a queue's limits, and hand out the jobs that may now start."""
         use = self._uses[queue]
         if not given.is_limited:

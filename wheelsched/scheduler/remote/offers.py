@@ -18,9 +18,9 @@ from wheelsched.cluster.routing.rpc import Rpc, split_to_fit
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
-from wheelsched.scheduler.claims import Claims
+from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import QueueState, Reservation
+from wheelsched.scheduler.queues import QueueState, ReadyJobReservation
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000
@@ -44,7 +44,7 @@ log = structlog.get_logger()
 Spawn = Callable[[Coroutine[Any, Any, Any], str], "asyncio.Task[Any] | None"]
 
 
-class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ReadyJobsSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A summary of the jobs that a node has ready in one queue.
 
     `ready`: how many jobs may be claimed now.
@@ -58,7 +58,7 @@ class ReadyHint(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_empty: bool = False
 
 
-class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class JobOffer(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A message that offers `count` ready jobs of a queue to the workers waiting on another node.
 
     The sender keeps the jobs reserved until the response. `number` identifies the offer, in case the sender has to withdraw it.
@@ -71,9 +71,9 @@ class Offer(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Accepts up to `jobs_max` jobs of an `Offer` for one waiting worker, with the arguments needed to claim them.
+    """Accepts up to `jobs_max` jobs of an `JobOffer` for one waiting worker, with the arguments needed to claim them.
 
-    `promise` identifies the worker's long poll, and comes back in the `Delivery`.
+    `promise` identifies the worker's long poll, and comes back in the `OfferedJobsDelivery`.
     """
 
     promise: int
@@ -83,7 +83,7 @@ class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The response to an `Offer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
+    """The response to an `JobOffer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
 
     `epoch`: identifies this run of the responding node's process, so that it can reject a delivery that arrives after a restart.
     `slots`: how many more jobs the node's other waiting workers can take.
@@ -94,7 +94,7 @@ class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     grants: list[OfferAcceptance]
 
 
-class Delivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class OfferedJobsDelivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The jobs that were leased for one `OfferAcceptance`, sent to the worker's node. `jobs` is empty if none could still be claimed."""
 
     promise: int
@@ -102,14 +102,14 @@ class Delivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
-DEMAND: Final[Rpc[list[ReadyHint]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyHint], is_safe=True)
-OFFER: Final[Rpc[OfferResponse]] = Rpc("offer", tuple[Offer], OfferResponse)
+DEMAND: Final[Rpc[list[ReadyJobsSummary]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyJobsSummary], is_safe=True)
+OFFER: Final[Rpc[OfferResponse]] = Rpc("offer", tuple[JobOffer], OfferResponse)
 WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
 # Returns the promises whose waiter has gone, or None if the receiver has restarted since it made them.
-DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[Delivery]], list[int] | None, is_safe=True)
+DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[OfferedJobsDelivery]], list[int] | None, is_safe=True)
 
 
-class _Demand:
+class _RemoteJobDemand:
     """How many jobs of one queue the workers on one peer are waiting for (`slots`), as last reported to this node."""
 
     __slots__ = ("is_offered", "quiet_until_ms", "since_ms", "slots", "until_ms", "update_count")
@@ -131,7 +131,7 @@ class _Demand:
         self.slots = slots
 
 
-class Offers:
+class JobOfferSender:
     """Offers this node's ready jobs to the workers waiting on other nodes, and delivers the jobs that they accept.
 
     Args:
@@ -141,7 +141,7 @@ class Offers:
 
     def __init__(
         self,
-        claims: Claims,
+        claims: ClaimBroker,
         queues: QueueRegistry,
         request: Request,
         clock: Clock,
@@ -157,7 +157,7 @@ class Offers:
         self._clock = clock
         self._spawn = spawn
         self._give_back = give_back
-        self._demand: dict[QueueState, dict[int, _Demand]] = {}  # per queue, the least recently served node first
+        self._demand: dict[QueueState, dict[int, _RemoteJobDemand]] = {}  # per queue, the least recently served node first
         self._number = 0
         self.is_closed = True
         self.made = 0
@@ -169,7 +169,7 @@ class Offers:
         """The number of queues for which workers on other nodes are waiting."""
         return sum(queue.remote_demand > 0 for queue in self._demand)
 
-    def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyHint]:
+    def on_demand(self, sender: int, wanted: list[tuple[str, str, int]]) -> list[ReadyJobsSummary]:
         """Record how many jobs a node's workers are waiting for, and offer it any ready jobs immediately.
 
         `wanted` has (tenant, queue, number of jobs). Return, for each of those queues, a summary of the jobs that are still ready here.
@@ -180,7 +180,7 @@ class Offers:
             # A queue is normally created by its first job, but demand may arrive before that.
             queue = self._queues.get(tenant, name) if slots <= 0 else self._queues.ensure(tenant, name)
             if queue is None:
-                hints.append(ReadyHint(0, is_empty=True))
+                hints.append(ReadyJobsSummary(0, is_empty=True))
                 continue
             demand = self._demand.get(queue, {}).get(sender) or self._add_demand(queue, sender)
             demand.want(slots, now_ms)
@@ -192,22 +192,22 @@ class Offers:
             hints.append(self._hint(queue))
         return hints
 
-    def _add_demand(self, queue: QueueState, node: int) -> _Demand:
+    def _add_demand(self, queue: QueueState, node: int) -> _RemoteJobDemand:
         """Add a node to the round robin in which the queue's jobs are offered, and return a new record of how many jobs it wants.
 
         All leaders hear of waiting workers in the same order. If they all kept that order, they would offer their jobs to the same few
         nodes. So only the first two nodes are appended, and later ones are inserted at a position that differs from leader to leader.
         """
-        turns, demand = list(self._demand.get(queue, {}).items()), _Demand()
+        turns, demand = list(self._demand.get(queue, {}).items()), _RemoteJobDemand()
         turns.insert(hash((self._salt, node)) % (len(turns) + 1) if len(turns) >= 2 else len(turns), (node, demand))
         self._demand[queue] = dict(turns)
         return demand
 
     @staticmethod
-    def _hint(queue: QueueState) -> ReadyHint:
+    def _hint(queue: QueueState) -> ReadyJobsSummary:
         ready = min(queue.ready_count, queue.may_take()) if queue.ready_count else 0
         head = queue.head() if ready else None
-        return ReadyHint(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else ReadyHint(ready, *head)
+        return ReadyJobsSummary(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else ReadyJobsSummary(ready, *head)
 
     def _note_wanted(self, queue: QueueState) -> None:
         by_node = self._demand.get(queue, {})
@@ -269,14 +269,14 @@ class Offers:
         self._spawn(self._run_offer(node, demand, queue, reservation), "offer")
         return True
 
-    async def _run_offer(self, node: int, demand: _Demand, queue: QueueState, reservation: Reservation) -> None:
+    async def _run_offer(self, node: int, demand: _RemoteJobDemand, queue: QueueState, reservation: ReadyJobReservation) -> None:
         """Offer reserved jobs to a node. Claim and deliver those that it accepts, and put the others back in their ready queues."""
         try:
             granted = await self._send_offer(node, demand, queue, _count(reservation))
         except asyncio.CancelledError:
             self._claims.put_back(queue, reservation)
             raise
-        parts: list[tuple[OfferAcceptance, Reservation]] = []
+        parts: list[tuple[OfferAcceptance, ReadyJobReservation]] = []
         for grant in granted.grants:
             part, reservation = _split(reservation, grant.jobs_max)
             parts.append((grant, part))
@@ -285,13 +285,13 @@ class Offers:
         if parts:
             await self._claim_and_deliver(node, granted.epoch, queue, parts)
 
-    async def _send_offer(self, node: int, demand: _Demand, queue: QueueState, count: int) -> OfferResponse:
+    async def _send_offer(self, node: int, demand: _RemoteJobDemand, queue: QueueState, count: int) -> OfferResponse:
         """Offer `count` jobs to a node, and note from its response how many more it wants. A failed request counts as a refusal."""
         self._number += 1
         number, update_count = self._number, demand.update_count
         granted: OfferResponse | None = None
         try:
-            body = OFFER.encode((Offer(number, queue.tenant, queue.name, count),))
+            body = OFFER.encode((JobOffer(number, queue.tenant, queue.name, count),))
             granted = OFFER.decode_result(await self._request(node, OFFER.name, body, OFFER_MS))
         except RPC_ERRORS as error:
             if isinstance(error, OutcomeUnknown):
@@ -315,7 +315,7 @@ class Offers:
 
     # Deliveries.
 
-    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[OfferAcceptance, Reservation]]) -> None:
+    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[OfferAcceptance, ReadyJobReservation]]) -> None:
         """Claim the jobs that a node accepted, concurrently for each of its workers, and send them to the node.
 
         Claims that finish in the same loop iteration are delivered together.
@@ -332,7 +332,7 @@ class Offers:
                 else:
                     await self._deliver(node, epoch, chunk)
 
-    async def _claim_for(self, queue: QueueState, grant: OfferAcceptance, part: Reservation) -> Delivery:
+    async def _claim_for(self, queue: QueueState, grant: OfferAcceptance, part: ReadyJobReservation) -> OfferedJobsDelivery:
         try:
             jobs = await self._claims.claim_reserved(queue, part, lease_ms=grant.lease_ms, worker=grant.worker)
         except (Unavailable, OutcomeUnknown):
@@ -340,9 +340,9 @@ class Offers:
         fitting, rest = split_to_fit(jobs)
         if rest:
             self._give_back(rest)
-        return Delivery(grant.promise, fitting)
+        return OfferedJobsDelivery(grant.promise, fitting)
 
-    async def _deliver(self, node: int, epoch: int, deliveries: list[Delivery]) -> None:
+    async def _deliver(self, node: int, epoch: int, deliveries: list[OfferedJobsDelivery]) -> None:
         """Send leased jobs to the node whose workers accepted them, retrying for a while if the outcome is unknown.
 
         Release the jobs that the node certainly did not take.
@@ -374,16 +374,16 @@ class Offers:
                 self.delivered += len(delivery.jobs)
 
 
-def _count(reservation: Reservation) -> int:
+def _count(reservation: ReadyJobReservation) -> int:
     return sum(len(records) for _, records in reservation) // TIMER_BYTES
 
 
-def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservation]:
+def _split(reservation: ReadyJobReservation, count: int) -> tuple[ReadyJobReservation, ReadyJobReservation]:
     """Split a reservation into its first `count` jobs and the rest.
 
     Batches of records are never merged, so each batch still has jobs of only one priority.
     """
-    first, rest = Reservation.under(reservation.epoch), Reservation.under(reservation.epoch)
+    first, rest = ReadyJobReservation.under(reservation.epoch), ReadyJobReservation.under(reservation.epoch)
     for lane, records in reservation:
         size = min(count * TIMER_BYTES, len(records))
         count -= size // TIMER_BYTES
@@ -394,9 +394,9 @@ def _split(reservation: Reservation, count: int) -> tuple[Reservation, Reservati
     return first, rest
 
 
-def _split_into_requests(deliveries: Sequence[Delivery]) -> list[list[Delivery]]:
+def _split_into_requests(deliveries: Sequence[OfferedJobsDelivery]) -> list[list[OfferedJobsDelivery]]:
     """Divide deliveries of jobs into batches that each fit in one request. No single delivery may be too large for a request."""
-    messages: list[list[Delivery]] = []
+    messages: list[list[OfferedJobsDelivery]] = []
     held: list[ClaimedJob] = []
     for delivery in deliveries:
         held += delivery.jobs

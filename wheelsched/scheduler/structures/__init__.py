@@ -3,7 +3,7 @@
 - `TimingWheel` holds packed timers and returns the due ones, oldest first. `WheelSet` advances many wheels in one call.
 - `ReadyQueue` holds the QUEUED jobs of one lane, tenant, queue and priority, in claim order.
 - `split_by_queue` groups a wheel's output by ready queue. `without_partitions` drops the records of a group that is no longer led here.
-- `PriorityShares` divides claims among critical, default and bulk jobs, at 70/25/5 while all three have work. `DeficitRoundRobin` divides
+- `PriorityRoundRobin` divides claims among critical, default and bulk jobs, at 70/25/5 while all three have work. `DeficitRoundRobin` divides
   them among tenants by weight.
 
 Wheels and ready queues accept, store and return the same 24-byte little-endian record, `TIMER`:
@@ -43,7 +43,7 @@ from typing import TYPE_CHECKING
 
 from wheelsched._native import NATIVE
 from wheelsched.model.rows import TIMER
-from wheelsched.scheduler.structures.fair_share import DeficitRoundRobin, PriorityShares
+from wheelsched.scheduler.structures.fair_share import DeficitRoundRobin, PriorityRoundRobin
 
 if TYPE_CHECKING:
     from wheelsched.scheduler.structures.ready_queue import ReadyQueue, split_by_queue, without_partitions
@@ -60,7 +60,7 @@ __all__ = [
     "NATIVE",
     "TIMER",
     "DeficitRoundRobin",
-    "PriorityShares",
+    "PriorityRoundRobin",
     "ReadyQueue",
     "TimingWheel",
     "WheelSet",

@@ -20,7 +20,7 @@ def whole_rounds(n: int, claimants: Iterable[tuple[int, int]]) -> int:
     return min(n // round_size, min(available // weight for weight, available in claimants))
 
 
-class PriorityShares:
+class PriorityRoundRobin:
     """Divides claims among the critical, default and bulk priorities by weight. A weight below 1 raises `ValueError`.
 
     This is smooth weighted round robin, as in nginx. For each claim, every priority that has jobs gains its weight in credit. The priority

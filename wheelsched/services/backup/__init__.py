@@ -14,16 +14,16 @@ Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `b
 restored nodes.
 """
 
-from wheelsched.services.backup.capture import OpenSnapshots, SnapshotPage, take_backup
-from wheelsched.services.backup.format import BackupUnusable, Manifest, ManifestGroupEntry
+from wheelsched.services.backup.capture import BackupSnapshotReader, SnapshotPage, take_backup
+from wheelsched.services.backup.format import BackupUnusable, BackupManifest, ManifestGroupEntry
 from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
 from wheelsched.services.backup.verify import verify
 
 __all__ = [
     "BackupUnusable",
-    "Manifest",
+    "BackupManifest",
     "ManifestGroupEntry",
-    "OpenSnapshots",
+    "BackupSnapshotReader",
     "SnapshotPage",
     "check_target_groups",
     "fill_group",

@@ -25,8 +25,8 @@ from wheelsched.core.settings import Settings
 from wheelsched.core.urls import check_store_url
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
-from wheelsched.services.backup import Manifest, take_backup
-from wheelsched.services.backup.capture import BackupProgress, OpenSnapshots, Read, SnapshotPage
+from wheelsched.services.backup import BackupManifest, take_backup
+from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, Read, SnapshotPage
 from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
@@ -51,7 +51,7 @@ class BackupRunStatus:
     state: Literal["running", "done", "failed"] = "running"
     ended_at_ms: int = 0
     error: str = ""
-    manifest: Manifest | None = field(default=None, repr=False)
+    manifest: BackupManifest | None = field(default=None, repr=False)
 
 
 def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
@@ -59,7 +59,7 @@ def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
 
     This also registers the RPC with which this node answers such reads for the groups that it leads.
     """
-    views = OpenSnapshots(store)
+    views = BackupSnapshotReader(store)
 
     async def read_here(group: int, reader: bytes, sequence: int) -> SnapshotPage:
         leaders.require(group)
@@ -145,7 +145,7 @@ class BackupService:
     async def _take(self, record: BackupRunStatus, path: str, objects: ObjectStore | None = None) -> None:
         folder, made = await asyncio.to_thread(_make_folder, path)
         cluster = self._settings.cluster
-        about = Manifest(
+        about = BackupManifest(
             id=record.id,
             release=__version__,
             cluster=cluster.name,

@@ -20,7 +20,7 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import Configuration, InstallSnapshot
-from wheelsched.services.backup.format import MANIFEST, GroupWriter, Manifest, ManifestGroupEntry, group_name, write_manifest
+from wheelsched.services.backup.format import MANIFEST, BackupGroupWriter, BackupManifest, ManifestGroupEntry, group_name, write_manifest
 from wheelsched.services.backup.object_store import move_file
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
@@ -51,7 +51,7 @@ Read = Callable[[int, bytes, int], Awaitable[SnapshotPage]]
 
 
 @dataclass(slots=True)
-class _View:
+class _OpenSnapshot:
     """An open snapshot of one group, with the reader's position and the timer that closes it when idle."""
 
     chunks: AsyncIterator[bytes]
@@ -61,7 +61,7 @@ class _View:
     ahead: bytes = b""  # a chunk that was read but did not fit in the previous batch
 
 
-class OpenSnapshots:
+class BackupSnapshotReader:
     """Holds the snapshots of groups that backups are currently reading from this node.
 
     A backup reads a snapshot in several requests, and all of them see the group as it was at the first request.
@@ -70,7 +70,7 @@ class OpenSnapshots:
     def __init__(self, store: Store, *, view_s: float = VIEW_S) -> None:
         self._store = store
         self._view_s = view_s
-        self._views: dict[tuple[bytes, int], _View] = {}
+        self._views: dict[tuple[bytes, int], _OpenSnapshot] = {}
 
     def __len__(self) -> int:
         return len(self._views)
@@ -106,7 +106,7 @@ class OpenSnapshots:
                 del self._views[key]
         return SnapshotPage(chunks, is_last=not chunk)
 
-    def _open(self, key: tuple[bytes, int]) -> _View:
+    def _open(self, key: tuple[bytes, int]) -> _OpenSnapshot:
         self._forget(key)
         if len(self._views) >= VIEWS_MAX:
             raise Unavailable(f"this node is already reading {VIEWS_MAX} groups for backups; retry in a minute", retry_after_s=60)
@@ -115,7 +115,7 @@ class OpenSnapshots:
         state = read_group_state(self._store, group)
         message = InstallSnapshot(group, 0, 0, 0, state.applied_index, state.applied_term, Configuration())
         timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, key)
-        view = self._views[key] = _View(SnapshotView(self._store, message, state).chunks(SLICE_BYTES), timer)
+        view = self._views[key] = _OpenSnapshot(SnapshotView(self._store, message, state).chunks(SLICE_BYTES), timer)
         return view
 
     def _forget(self, key: tuple[bytes, int]) -> None:
@@ -135,7 +135,7 @@ class BackupProgress:
 
 async def take_backup(
     folder: Path,
-    about: Manifest,
+    about: BackupManifest,
     read: Read,
     *,
     ended_at: Callable[[], str],
@@ -143,7 +143,7 @@ async def take_backup(
     progress: BackupProgress,
     check: Callable[[], None] = lambda: None,
     objects: ObjectStore | None = None,
-) -> Manifest:
+) -> BackupManifest:
     """Write a backup into an empty directory, and return its manifest.
 
     `about` is the manifest without its groups and end time.
@@ -154,7 +154,7 @@ async def take_backup(
     """
     entries = []
     highest_format = OLDEST_SERVED
-    throttle = _Throttle(bytes_per_s)
+    throttle = _BandwidthThrottle(bytes_per_s)
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):
         entry, group_format = await _take_group(folder, group, reader, read, throttle, progress, check)
@@ -171,7 +171,7 @@ async def take_backup(
 
 
 async def _take_group(
-    folder: Path, group: int, reader: bytes, read: Read, throttle: _Throttle, progress: BackupProgress, check: Callable[[], None]
+    folder: Path, group: int, reader: bytes, read: Read, throttle: _BandwidthThrottle, progress: BackupProgress, check: Callable[[], None]
 ) -> tuple[ManifestGroupEntry, int]:
     """Write one group's backup file, starting again if the read fails. Return (its manifest entry, the group's data format number)."""
     reason = ""
@@ -182,7 +182,7 @@ async def _take_group(
             await asyncio.sleep(_RETRY_S)
         progress.rows, progress.bytes = rows, size
         check()
-        writer = await asyncio.to_thread(GroupWriter, folder, group)
+        writer = await asyncio.to_thread(BackupGroupWriter, folder, group)
         try:
             if await _copy(writer, group, reader, read, throttle, progress, check):
                 return await asyncio.to_thread(writer.finish), writer.format
@@ -200,7 +200,7 @@ async def _take_group(
 
 
 async def _copy(
-    writer: GroupWriter, group: int, reader: bytes, read: Read, throttle: _Throttle, progress: BackupProgress, check: Callable[[], None]
+    writer: BackupGroupWriter, group: int, reader: bytes, read: Read, throttle: _BandwidthThrottle, progress: BackupProgress, check: Callable[[], None]
 ) -> bool:
     """Copy a group to `writer`. Return False if its snapshot was closed midway, in which case the copy must start again."""
     rows, size = progress.rows, progress.bytes
@@ -218,7 +218,7 @@ async def _copy(
         await throttle.wait(found.chunks)
 
 
-class _Throttle:
+class _BandwidthThrottle:
     """A limit on the average bytes per second. It uses real time, so that a stopped virtual clock cannot stall a backup."""
 
     def __init__(self, bytes_per_s: int) -> None:

@@ -20,7 +20,7 @@ from zlib import crc32
 
 import msgspec
 
-from wheelsched.cluster.replication.snapshots import RowsChunk, SnapshotChunkValidator, SnapshotRefused
+from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk, SnapshotChunkValidator, SnapshotRefused
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
@@ -56,7 +56,7 @@ class ManifestGroupEntry(msgspec.Struct, frozen=True, kw_only=True):
     checksum: str
 
 
-class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of `manifest.json`.
 
     `id` is 32 random hexadecimal digits that identify the backup.
@@ -97,7 +97,7 @@ def group_name(group: int) -> str:
 # The manifest
 
 
-def write_manifest(folder: Path, manifest: Manifest) -> Manifest:
+def write_manifest(folder: Path, manifest: BackupManifest) -> BackupManifest:
     """Write the manifest durably, which completes the backup. Return the manifest with its checksum."""
     manifest = _sealed(manifest)
     part = folder / _MANIFEST_PART
@@ -111,7 +111,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> Manifest:
     return manifest
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(folder: Path) -> BackupManifest:
     """Read a backup's manifest. Raise `BackupUnusable` if it is missing, damaged or in a newer format."""
     path = folder / MANIFEST
     try:
@@ -121,7 +121,7 @@ def read_manifest(folder: Path) -> Manifest:
     except OSError as error:
         raise BackupUnusable(f"{path} cannot be read: {error.strerror}") from error
     try:
-        version = msgspec.json.decode(data, type=_Version).format
+        version = msgspec.json.decode(data, type=_ManifestVersion).format
     except msgspec.MsgspecError as error:
         raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
     if version > NEWEST_FORMAT:
@@ -129,7 +129,7 @@ def read_manifest(folder: Path) -> Manifest:
             f"{path} has format {version}, but this release reads formats up to {NEWEST_FORMAT}; use the release that wrote it"
         )
     try:
-        manifest = msgspec.json.decode(data, type=Manifest)
+        manifest = msgspec.json.decode(data, type=BackupManifest)
     except msgspec.MsgspecError as error:
         raise BackupUnusable(f"{path} cannot be read: {error}; use another copy of the backup") from error
     # The checksum covers the raw bytes, so even a change in whitespace is detected.
@@ -141,24 +141,24 @@ def read_manifest(folder: Path) -> Manifest:
     return manifest
 
 
-class _Version(msgspec.Struct):
+class _ManifestVersion(msgspec.Struct):
     format: int
 
 
 def _checksum_of(data: bytes, checksum: str) -> str:
     """Compute a manifest's checksum from the file's raw bytes, with the stored `checksum` value blanked out.
 
-    Hashing a re-encoded manifest instead would invalidate old backups whenever `Manifest` gains a field.
+    Hashing a re-encoded manifest instead would invalidate old backups whenever `BackupManifest` gains a field.
     """
     return _digest(data.replace(b'"checksum": "%b"' % checksum.encode(), b'"checksum": ""')).hexdigest()
 
 
-def _sealed(manifest: Manifest) -> Manifest:
+def _sealed(manifest: BackupManifest) -> BackupManifest:
     blank = msgspec.structs.replace(manifest, checksum="")
     return msgspec.structs.replace(manifest, checksum=_digest(_encoded(blank)).hexdigest())
 
 
-def _encoded(manifest: Manifest) -> bytes:
+def _encoded(manifest: BackupManifest) -> bytes:
     return msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
 
 
@@ -169,7 +169,7 @@ def _digest(data: bytes = b"") -> hashlib.blake2b:
 # Group files
 
 
-class GroupWriter:
+class BackupGroupWriter:
     """A writer of one group's file, which validates each chunk before writing it. Call `close` if `finish` is not reached."""
 
     def __init__(self, folder: Path, group: int) -> None:
@@ -228,7 +228,7 @@ class GroupWriter:
         self._file.close()
 
 
-class GroupFileReader:
+class BackupGroupReader:
     """A reader of one group's backup file, which verifies every byte.
 
     `state`, the group's saved `GroupState`, is available only after `chunks()` has yielded its first chunk or has finished.
@@ -243,7 +243,7 @@ class GroupFileReader:
     def state(self) -> GroupState:
         return self._reader.state
 
-    def chunks(self) -> Iterator[RowsChunk]:
+    def chunks(self) -> Iterator[SnapshotRowsChunk]:
         """Yield the file's chunks of rows in order. Raise `BackupUnusable` at the first error; the file's totals are checked at the end."""
         if self._entry.file != file_name(self._entry.group):
             raise BackupUnusable(f"{self._path} is not the expected file for group {group_name(self._entry.group)}")
@@ -257,7 +257,7 @@ class GroupFileReader:
         except SnapshotRefused as refused:
             raise self._fault(f"is damaged: {refused}") from refused
 
-    def _read(self, file: BinaryIO) -> Iterator[RowsChunk]:
+    def _read(self, file: BinaryIO) -> Iterator[SnapshotRowsChunk]:
         digest = _digest()
         size = 0
 

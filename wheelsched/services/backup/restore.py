@@ -8,15 +8,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication.snapshots import RowsChunk
+from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import parse_instant
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import GroupState
-from wheelsched.services.backup.format import BackupUnusable, GroupFileReader, Manifest, ManifestGroupEntry, read_manifest
-from wheelsched.services.backup.split import GroupSplitter
+from wheelsched.services.backup.format import BackupUnusable, BackupGroupReader, BackupManifest, ManifestGroupEntry, read_manifest
+from wheelsched.services.backup.split import BackupGroupSplitter
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 
@@ -25,7 +25,7 @@ _HOLD_FORMAT: Final = b"\x01"
 _CLOCKS_APART_MS: Final = 1_000
 
 
-def check_target_groups(manifest: Manifest, group_count: int) -> None:
+def check_target_groups(manifest: BackupManifest, group_count: int) -> None:
     """Raise `BackupUnusable` unless the backup fits a cluster of `group_count` groups and this release's partition count."""
     if group_count < manifest.group_count:
         raise BackupUnusable(
@@ -39,7 +39,7 @@ def check_target_groups(manifest: Manifest, group_count: int) -> None:
         )
 
 
-def check_splittable(folder: Path, manifest: Manifest, group_count: int) -> None:
+def check_splittable(folder: Path, manifest: BackupManifest, group_count: int) -> None:
     """Raise `BackupUnusable` if the backup would have to be split into more groups, but its data is too old for that.
 
     `group_count` is the number of groups to restore to. A group whose rows are in format 0, the oldest data format, cannot be split.
@@ -47,7 +47,7 @@ def check_splittable(folder: Path, manifest: Manifest, group_count: int) -> None
     if group_count == manifest.group_count:
         return
     for entry in manifest.groups:
-        file = GroupFileReader(folder, entry)
+        file = BackupGroupReader(folder, entry)
         next(file.chunks(), None)
         if file.state.format == 0:
             raise BackupUnusable(
@@ -81,7 +81,7 @@ def fill_group(
     *,
     hold: bytes = b"",
     on_rows: Callable[[int], None] = lambda _: None,
-    splitter: GroupSplitter | None = None,
+    splitter: BackupGroupSplitter | None = None,
 ) -> None:
     """Restore one group from its backup file: write its rows, and then the metadata that starts its Raft log.
 
@@ -92,7 +92,7 @@ def fill_group(
 
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
-    file = GroupFileReader(folder, entry)
+    file = BackupGroupReader(folder, entry)
     for chunk in file.chunks():
         given = chunk.rows if splitter is None else splitter.split(chunk)
         rows: dict[bytes, bytes | None] = {key: value for key, value in given if not _is_of_old_cluster(chunk.family, key)}
@@ -126,7 +126,7 @@ def _deleted_tenants(store: Store, folder: Path) -> list[str]:
     for entry in manifest.groups:
         if entry.group == keys.META_GROUP:
             continue
-        file = GroupFileReader(folder, entry)
+        file = BackupGroupReader(folder, entry)
         owners = {tenant for chunk in file.chunks() for tenant in _owners(chunk)}
         for tenant in owners - {tenants.DEFAULT, tenants.SYSTEM}:
             row = store.get(keys.META, tenants.tenant_key(tenant))
@@ -135,7 +135,7 @@ def _deleted_tenants(store: Store, folder: Path) -> list[str]:
     return sorted(deleted)
 
 
-def _owners(chunk: RowsChunk) -> list[str]:
+def _owners(chunk: SnapshotRowsChunk) -> list[str]:
     """Return the tenants that have jobs, schedules or events in a chunk of a data group."""
     if chunk.family == keys.COUNTS:
         return [keys.parse_counts_key(key)[0] for key, _ in chunk.rows]

@@ -26,10 +26,10 @@ from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.process_settings import process_settings
-from wheelsched.services.backup import BackupUnusable, Manifest, check_target_groups, fill_group, verify
+from wheelsched.services.backup import BackupUnusable, BackupManifest, check_target_groups, fill_group, verify
 from wheelsched.services.backup.format import ManifestGroupEntry
 from wheelsched.services.backup.restore import check_splittable
-from wheelsched.services.backup.split import GroupSplitter, groups_from
+from wheelsched.services.backup.split import BackupGroupSplitter, groups_from
 from wheelsched.store import Store, StoreError
 from wheelsched.store.directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.format import add_directory_format
@@ -51,7 +51,7 @@ class RestoredNode:
     rows: int
 
 
-def origin_of(manifest: Manifest, *, hold: bool) -> str:
+def origin_of(manifest: BackupManifest, *, hold: bool) -> str:
     """Return the text that names a restored cluster's source backup (`InitialCluster.origin`). All nodes must have the same text.
 
     The text includes `hold` (start no jobs until an operator releases the cluster), because the nodes must agree on that too.
@@ -59,7 +59,7 @@ def origin_of(manifest: Manifest, *, hold: bool) -> str:
     return f"backup {manifest.id}" + (", held" if hold else "")
 
 
-def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> Manifest:
+def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> BackupManifest:
     """Verify a backup and return its manifest. Raise `BackupUnusable` if it is damaged or does not fit the settings."""
     manifest, faults = verify(folder, on_group=on_group)
     if faults:
@@ -71,7 +71,7 @@ def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[Manife
 
 def restore(
     folder: Path,
-    manifest: Manifest,
+    manifest: BackupManifest,
     settings: Settings,
     nodes: Sequence[str],
     *,
@@ -105,7 +105,7 @@ def _check_empty(path: Path) -> None:
         )
 
 
-def _restore_node(folder: Path, manifest: Manifest, settings: Settings, hold: bool, on_rows: Callable[[int], None]) -> RestoredNode:
+def _restore_node(folder: Path, manifest: BackupManifest, settings: Settings, hold: bool, on_rows: Callable[[int], None]) -> RestoredNode:
     node, path = settings.node.id, data_dir(settings)
     staging = path / ASIDE_NAME
     shutil.rmtree(staging, ignore_errors=True)  # left by an interrupted restore
@@ -133,7 +133,7 @@ def _restore_node(folder: Path, manifest: Manifest, settings: Settings, hold: bo
 def fill_node(
     store: Store,
     folder: Path,
-    manifest: Manifest,
+    manifest: BackupManifest,
     settings: Settings,
     *,
     hold: bool = False,
@@ -150,7 +150,7 @@ def fill_node(
         identity.restore(founding)
     for entry in manifest.groups:
         if wanted := [group for group in groups_from(entry.group, old_count, new_count) if group in held]:
-            splitter = None if new_count == old_count else GroupSplitter(entry.group, old_count, new_count, wanted)
+            splitter = None if new_count == old_count else BackupGroupSplitter(entry.group, old_count, new_count, wanted)
             fill_group(store, folder, entry, hold=marker, on_rows=on_rows, splitter=splitter)
     puts: Puts = {}
     add_directory_format(store, puts, manifest.format)

@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication.snapshots import RowsChunk
+from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.core.ids import ID_BYTES, PARTITION_COUNT, partition_of, schedule_partition
 from wheelsched.model import events, keys
 from wheelsched.model.promotion import PROMOTION_LETTER
@@ -60,7 +60,7 @@ def groups_from(group: int, old_count: int, new_count: int) -> range:
     return range(group * new_count // old_count, (group + 1) * new_count // old_count)
 
 
-class GroupSplitter:
+class BackupGroupSplitter:
     """Rewrites the rows of one backed-up group for a cluster with more groups. It returns rows only for the new groups in `wanted`."""
 
     def __init__(self, group: int, old_count: int, new_count: int, wanted: Collection[int]) -> None:
@@ -71,7 +71,7 @@ class GroupSplitter:
         self.wanted = frozenset(wanted)
         self._counts: defaultdict[bytes, QueueCounts] = defaultdict(QueueCounts)
 
-    def split(self, chunk: RowsChunk) -> Iterator[tuple[bytes, bytes]]:
+    def split(self, chunk: SnapshotRowsChunk) -> Iterator[tuple[bytes, bytes]]:
         """Yield the new keys and values for a chunk. Raise `BackupUnusable` for a kind of row that this release does not know."""
         for key, value in chunk.rows:
             for group, new_value in self._place(chunk.family, key, value):
@@ -129,7 +129,7 @@ class GroupSplitter:
         row = events.decode(value)
         if row.trouble is not None:
             return [(self._group_of(schedule_partition(tenant, row.trouble.queue)), value)]
-        parts: defaultdict[int, events.FeedRow] = defaultdict(lambda: events.FeedRow([], {}))
+        parts: defaultdict[int, events.EventFeedRow] = defaultdict(lambda: events.EventFeedRow([], {}))
         for index, state in enumerate(row.states):
             part = parts[self._group_of(partition_of(state.job_id))]
             if index in row.records:

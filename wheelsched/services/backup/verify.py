@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from wheelsched.cluster.replication.snapshots import RowsChunk
+from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.model import audit, cluster, events, keys, tenants
 from wheelsched.model.flows import decode_flow
 from wheelsched.model.job_keys import decode_key_row, decode_links
@@ -24,7 +24,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.signing import decode_signing
 from wheelsched.services import format0
-from wheelsched.services.backup.format import BackupUnusable, GroupFileReader, Manifest, ManifestGroupEntry, read_manifest
+from wheelsched.services.backup.format import BackupUnusable, BackupGroupReader, BackupManifest, ManifestGroupEntry, read_manifest
 
 _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.JOBS: decode_header,
@@ -61,7 +61,7 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
 }
 
 
-def verify(folder: Path, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> tuple[Manifest, list[str]]:
+def verify(folder: Path, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> tuple[BackupManifest, list[str]]:
     """Return the manifest and a list of errors, one for each damaged file. Raise `BackupUnusable` if the manifest itself is unusable."""
     manifest = read_manifest(folder)
     faults = []
@@ -75,7 +75,7 @@ def verify(folder: Path, *, on_group: Callable[[ManifestGroupEntry], None] = lam
 
 
 def _verify_group(folder: Path, entry: ManifestGroupEntry) -> None:
-    file = GroupFileReader(folder, entry)
+    file = BackupGroupReader(folder, entry)
     for chunk in file.chunks():
         try:
             if file.state.format == 0:
@@ -89,7 +89,7 @@ def _verify_group(folder: Path, entry: ManifestGroupEntry) -> None:
             ) from error
 
 
-def _read_rows(chunk: RowsChunk) -> None:
+def _read_rows(chunk: SnapshotRowsChunk) -> None:
     if (by_letter := _READ_BY_LETTER.get(chunk.family)) is None:
         read = _READ[chunk.family]
         for _, value in chunk.rows:

@@ -41,7 +41,7 @@ REFERENCED: Final[Rpc[set[str]]] = Rpc("blobs_named", tuple[list[int], list[str]
 log = structlog.get_logger()
 
 
-class Download(NamedTuple):
+class BlobDownload(NamedTuple):
     """A blob's size and content. Iterating over `pieces` raises `Unavailable` if the object store fails midway."""
 
     size: int
@@ -114,10 +114,10 @@ class BlobService:
                 await asyncio.to_thread(file.close)  # freeing 64 MiB takes the file system a while
         return ref, size
 
-    async def open(self, tenant: str, ref: str) -> Download | None:
+    async def open(self, tenant: str, ref: str) -> BlobDownload | None:
         """Return a blob for download, or None if the tenant has no such blob.
 
-        The content is not fetched until the caller iterates over `Download.pieces`, so an unused result needs no closing.
+        The content is not fetched until the caller iterates over `BlobDownload.pieces`, so an unused result needs no closing.
         """
         objects = self._required()
         at_ms = uploaded_at_ms(ref)
@@ -129,7 +129,7 @@ class BlobService:
                 size = await objects.size(name)
         except TimeoutError:
             raise Unavailable(f"the object store in blobs.url did not respond within {LOOK_UP_S:g} s", retry_after_s=1) from None
-        return None if size is None else Download(size, objects.pieces(name, size))
+        return None if size is None else BlobDownload(size, objects.pieces(name, size))
 
     # Garbage collection.
 

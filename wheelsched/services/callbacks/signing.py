@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable
 from wheelsched.core.clock import Clock
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.model import keys
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, PutSigningKey, Reply
 from wheelsched.model.signing import KEY_BYTES, SigningKey, decode_signing, live_keys, signing_row_key
 from wheelsched.store import Store
 
 
-class SigningKeys:
+class SigningKeyService:
     """Reads, creates and rotates the tenants' signing keys.
 
     Args:
@@ -46,7 +46,7 @@ class SigningKeys:
         row = self._store.get(keys.META, signing_row_key(tenant))
         return () if row is None else live_keys(decode_signing(row), self._clock.wall_ms())
 
-    async def rotate(self, tenant: str, *, overlap_ms: int, author: Author = NOBODY) -> int:
+    async def rotate(self, tenant: str, *, overlap_ms: int, author: AuditAuthor = NOBODY) -> int:
         """Create a new signing key and return its creation time. Callbacks are also signed with the old key for `overlap_ms`."""
         await self.live(tenant)  # make sure that an old key exists for the overlap
         return await self._put(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES), overlap_ms, author))

@@ -14,11 +14,11 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
 from wheelsched.scheduler.callback_queue import CallbackQueue
-from wheelsched.scheduler.callback_targets import Host
+from wheelsched.scheduler.callback_targets import CallbackHost
 from wheelsched.scheduler.circuit_breaker import BreakerState
 
 
-class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class CallbackTargetHealth(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The health of one callback target, which is a server that callbacks are sent to.
 
     `target` is `scheme://host:port`, and `failures` counts consecutive failures.
@@ -34,8 +34,8 @@ class TargetView(msgspec.Struct, array_like=True, frozen=True, gc=False):
     next_probe_at_ms: int
 
 
-TARGET_VIEWS: Final[Rpc[list[TargetView]]] = Rpc("target_views", tuple[str], list[TargetView], is_safe=True)
-RESET_TARGET: Final[Rpc[TargetView | None]] = Rpc("reset_target", tuple[str, str], TargetView | None, is_safe=True)
+TARGET_VIEWS: Final[Rpc[list[CallbackTargetHealth]]] = Rpc("target_views", tuple[str], list[CallbackTargetHealth], is_safe=True)
+RESET_TARGET: Final[Rpc[CallbackTargetHealth | None]] = Rpc("reset_target", tuple[str, str], CallbackTargetHealth | None, is_safe=True)
 
 
 class TargetHealthService:
@@ -48,36 +48,36 @@ class TargetHealthService:
         leaders.serve(TARGET_VIEWS, self._views_here)
         leaders.serve(RESET_TARGET, self._reset_here)
 
-    async def all(self, tenant: str) -> Sequence[TargetView]:
+    async def all(self, tenant: str) -> Sequence[CallbackTargetHealth]:
         """Return a tenant's targets that were called recently or are unhealthy, sorted by name."""
-        by_name: dict[str, list[TargetView]] = {}
+        by_name: dict[str, list[CallbackTargetHealth]] = {}
         for views in (await self._leaders.ask_everyone(TARGET_VIEWS, tenant)).values():
             for view in views:
                 by_name.setdefault(view.target, []).append(view)
         return [_merge_views(by_name[name]) for name in sorted(by_name)]
 
-    async def reset(self, tenant: str, target: str) -> TargetView | None:
+    async def reset(self, tenant: str, target: str) -> CallbackTargetHealth | None:
         """Close a target's circuit breaker on all nodes and return its view, or None if no node knows the target."""
         views = [view for view in (await self._leaders.ask_everyone(RESET_TARGET, tenant, target)).values() if view is not None]
         return _merge_views(views) if views else None
 
-    async def _views_here(self, tenant: str) -> list[TargetView]:
+    async def _views_here(self, tenant: str) -> list[CallbackTargetHealth]:
         return [self._view(host) for host in self._callbacks.targets.hosts(tenant)]
 
-    def _view(self, host: Host) -> TargetView:
+    def _view(self, host: CallbackHost) -> CallbackTargetHealth:
         breaker = host.worst_breaker
         next_at_ms = -1
         if breaker.state is BreakerState.OPEN:
             next_at_ms = self._clock.wall_ms() + max(breaker.opens_at_ms - self._callbacks.now_ms(), 0)
         waiting = sum(route.parked.count for route in host.routes.values())
-        return TargetView(host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms)
+        return CallbackTargetHealth(host.name, int(breaker.state), host.in_flight, waiting, breaker.failures, host.last_error, next_at_ms)
 
-    async def _reset_here(self, tenant: str, target: str) -> TargetView | None:
+    async def _reset_here(self, tenant: str, target: str) -> CallbackTargetHealth | None:
         found = self._callbacks.reset(tenant, target)
         return None if found is None else self._view(found)
 
 
-def _merge_views(views: Sequence[TargetView]) -> TargetView:
+def _merge_views(views: Sequence[CallbackTargetHealth]) -> CallbackTargetHealth:
     """Merge several nodes' views of one target. Counts are summed, and the breaker state is the worst of any node."""
     worst = max(views, key=lambda view: (view.state, view.failures))
     return msgspec.structs.replace(

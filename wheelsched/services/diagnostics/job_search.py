@@ -53,7 +53,7 @@ class JobQuery(msgspec.Struct, frozen=True):
         return self.queue in ("", queue) and covers(self.allowed, queue)
 
 
-class FoundJobs(msgspec.Struct, array_like=True):
+class JobSearchPage(msgspec.Struct, array_like=True):
     """One page of the results of a job search.
 
     `cursor` is where the scan for matching job ids continues, or None if it is complete. `is_exact` is False if the search by job key
@@ -65,8 +65,8 @@ class FoundJobs(msgspec.Struct, array_like=True):
     is_exact: bool = True
 
 
-FIND_BY_ID: Final[Rpc[FoundJobs]] = Rpc("find_by_id", tuple[JobQuery, int, str, bytes | None], FoundJobs, is_safe=True)
-FIND_BY_KEY: Final[Rpc[FoundJobs]] = Rpc("find_by_key", tuple[JobQuery, list[int]], FoundJobs, is_safe=True)
+FIND_BY_ID: Final[Rpc[JobSearchPage]] = Rpc("find_by_id", tuple[JobQuery, int, str, bytes | None], JobSearchPage, is_safe=True)
+FIND_BY_KEY: Final[Rpc[JobSearchPage]] = Rpc("find_by_key", tuple[JobQuery, list[int]], JobSearchPage, is_safe=True)
 
 
 class JobSearch:
@@ -80,9 +80,9 @@ class JobSearch:
         leaders.serve(FIND_BY_ID, self._by_id_here)
         leaders.serve(FIND_BY_KEY, self._by_key_here)
 
-    async def find(self, query: JobQuery, cursor: bytes | None) -> FoundJobs:
+    async def find(self, query: JobQuery, cursor: bytes | None) -> JobSearchPage:
         """Return the matching jobs, the latest due first. Only the first page, which has no `cursor`, includes the matches by job key."""
-        found = FoundJobs()
+        found = JobSearchPage()
         if cursor is None:
             parts = await self._leaders.ask_all(FIND_BY_KEY, lambda groups: (query, groups))
             found = _newest([job for part in parts for job in part.jobs], is_exact=all(part.is_exact for part in parts))
@@ -94,14 +94,14 @@ class JobSearch:
         found.jobs = sorted(distinct.values(), key=lambda job: place_of(job.state), reverse=True)
         return found
 
-    async def _by_id_here(self, query: JobQuery, group: int, digits: str, cursor: bytes | None) -> FoundJobs:
+    async def _by_id_here(self, query: JobQuery, group: int, digits: str, cursor: bytes | None) -> JobSearchPage:
         """Find the jobs in one group whose ids end with the hexadecimal `digits`.
 
         The ids are scanned in descending order, starting below `cursor`. If they are time-ordered, the newest jobs therefore come first.
         """
         prefix, tail = keys.group_prefix(group), bytes.fromhex(digits[len(digits) % 2 :])
         end = keys.prefix_end(prefix) if cursor is None else prefix + cursor
-        wanted, found = JobFilter(query.tenant, is_basic=True), FoundJobs()
+        wanted, found = JobFilter(query.tenant, is_basic=True), JobSearchPage()
         for scanned in count(0, _IDS_AT_ONCE):
             self._leaders.require(group)
             rows = self._store.scan_back(keys.STATE, prefix, end, _IDS_AT_ONCE)
@@ -119,7 +119,7 @@ class JobSearch:
             await asyncio.sleep(0)
         return found
 
-    async def _by_key_here(self, query: JobQuery, groups: Sequence[int]) -> FoundJobs:
+    async def _by_key_here(self, query: JobQuery, groups: Sequence[int]) -> JobSearchPage:
         self._leaders.require(*groups)
         jobs: list[JobRecord] = []
         is_exact = True
@@ -140,7 +140,7 @@ class JobSearch:
         self._leaders.require(*groups)
         return _newest(jobs, is_exact=is_exact)
 
-    async def _finished(self, query: JobQuery, queue: str, digest: bytes, status: Status, budget: int) -> FoundJobs:
+    async def _finished(self, query: JobQuery, queue: str, digest: bytes, status: Status, budget: int) -> JobSearchPage:
         """Find the finished jobs in `queue` that have this `status` and whose job key is `query.text`.
 
         `digest` is the key's hash, which determines the group to scan. The scan goes newest first and stops after about `budget` rows, a
@@ -148,7 +148,7 @@ class JobSearch:
         """
         wanted = JobFilter(query.tenant, queue, frozenset({status}), descending=True, is_basic=True)
         group, partition, key = group_of(digest, self._leaders.group_count), partition_of(digest), query.text.encode()
-        found = FoundJobs()
+        found = JobSearchPage()
         async with aclosing(self._jobs.listing.walk(wanted, [group], SortKeyRange.of(wanted))) as batches:
             async for rows in batches:
                 if budget < 0 or len(found.jobs) > MATCHES_MAX:
@@ -164,7 +164,7 @@ class JobSearch:
         return found
 
 
-def _newest(jobs: list[JobRecord], *, is_exact: bool) -> FoundJobs:
+def _newest(jobs: list[JobRecord], *, is_exact: bool) -> JobSearchPage:
     """Keep the `MATCHES_MAX` jobs that were due last."""
     jobs.sort(key=lambda job: place_of(job.state), reverse=True)
-    return FoundJobs(jobs[:MATCHES_MAX], None, is_exact and len(jobs) <= MATCHES_MAX)
+    return JobSearchPage(jobs[:MATCHES_MAX], None, is_exact and len(jobs) <= MATCHES_MAX)

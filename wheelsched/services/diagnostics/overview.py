@@ -63,7 +63,7 @@ CONDITION: Final[Rpc[_NodeHealth]] = Rpc("condition", tuple[()], _NodeHealth, is
 
 
 @dataclass(frozen=True, slots=True)
-class OverviewView:
+class TenantOverview:
     """A tenant's job counts, lateness, problems (`trouble`) and recent history, merged from all nodes.
 
     `jobs` has the numbers of scheduled, queued, running, retrying and dead jobs, in that order.
@@ -116,12 +116,12 @@ class OverviewService:
         leaders.serve(QUEUE_HISTORY, self._queue_history_here)
         leaders.serve(CONDITION, self._condition)
 
-    async def read(self, tenant: str) -> OverviewView:
+    async def read(self, tenant: str) -> TenantOverview:
         step = self._clock.wall_ms() // STEP_MS
         responses, trouble = await asyncio.gather(self._leaders.ask_everyone(OVERVIEW, tenant, step), self._cluster_trouble())
         parts = list(responses.values())
         trouble += await self._queues.find_trouble(tenant, [part.loads for part in parts])
-        return OverviewView(
+        return TenantOverview(
             self._clock.wall_ms(),
             min((load.due_at_ms for part in parts for load in part.loads), default=NEVER),
             [sum(counts) for counts in zip(*(part.jobs for part in parts), strict=True)],

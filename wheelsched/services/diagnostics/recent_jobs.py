@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import events, keys
@@ -31,7 +31,7 @@ _Part = tuple[list[tuple[bytes, JobRecord]], bytes | None]  # jobs with their so
 RECENT_JOBS: Final[Rpc[_Part]] = Rpc("recent_jobs", tuple[JobFilter, list[int], bytes | None, int], _Part, is_safe=True)
 
 
-class RecentJobs:
+class RecentJobLister:
     """Lists the jobs that changed most recently, by reading the event feed backwards.
 
     For one page, each leader reads at most `SCANNED_MAX` events.
@@ -52,7 +52,7 @@ class RecentJobs:
     async def _page_here(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, limit: int) -> _Part:
         self._leaders.require(*groups)
         found: list[tuple[bytes, JobRecord]] = []
-        budget = PageBudget()
+        budget = PageByteBudget()
         for scanned, (sort_key, state) in enumerate(self._events(wanted.tenant, groups, cursor)):
             if len(found) == limit or scanned == SCANNED_MAX:
                 return found, cursor

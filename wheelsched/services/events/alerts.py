@@ -16,7 +16,7 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.core.clock import Clock
 from wheelsched.model import events, keys
 from wheelsched.model.commands import ReportTrouble
-from wheelsched.model.events import TROUBLE, TroubleRow, key_of
+from wheelsched.model.events import TROUBLE, QueueTroubleRow, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.sinks import SinkService
 from wheelsched.services.trouble import Trouble
@@ -30,7 +30,7 @@ _AT_ONCE: Final = 200
 _Name = tuple[str, str, str]  # tenant, queue, code
 
 
-class TroubleMonitor:
+class QueueProblemMonitor:
     """Emits an event whenever a queue's problem, such as having no worker, begins or ends.
 
     It compares the current problems, which `trouble(tenant)` returns, with those that it has already reported.
@@ -74,7 +74,7 @@ class TroubleMonitor:
         for start in range(0, len(commands), _AT_ONCE):
             await self._propose_own(commands[start : start + _AT_ONCE])
 
-    async def _begun(self) -> dict[_Name, TroubleRow]:
+    async def _begun(self) -> dict[_Name, QueueTroubleRow]:
         found = {}
         for group in list(self._dispatcher.led):
             for rows in scan_slices(self._store, keys.META, key_of(group, TROUBLE), size=_AT_ONCE):
@@ -94,5 +94,5 @@ class TroubleMonitor:
         await (self._leaders.propose(own) if own else asyncio.sleep(0))
 
 
-def _row(trouble: Trouble) -> TroubleRow:
-    return TroubleRow(trouble.queue, trouble.code, trouble.severity, trouble.count, trouble.since_ms, trouble.detail)
+def _row(trouble: Trouble) -> QueueTroubleRow:
+    return QueueTroubleRow(trouble.queue, trouble.code, trouble.severity, trouble.count, trouble.since_ms, trouble.detail)

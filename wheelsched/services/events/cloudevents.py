@@ -12,7 +12,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.enums import StatusName
 from wheelsched.core.schemas.events import CloudEvent, JobEventData, TroubleEventData
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.events import EventFilter, FeedRow, Position, TroubleRow
+from wheelsched.model.events import EventFilter, EventFeedRow, Position, QueueTroubleRow
 from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
@@ -53,7 +53,7 @@ class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
     queue: str
     state: JobState | None = None
     record: AttemptRow | None = None
-    trouble: TroubleRow | None = None
+    trouble: QueueTroubleRow | None = None
 
     @property
     def id(self) -> str:
@@ -65,7 +65,7 @@ class FeedEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.at_ms, self.number - 1
 
 
-def events_in(row: FeedRow, group: int, end: Position, after: Position, wanted: EventFilter) -> Iterator[FeedEvent]:
+def events_in(row: EventFeedRow, group: int, end: Position, after: Position, wanted: EventFilter) -> Iterator[FeedEvent]:
     """Yield the events stored in one feed row that match `wanted` and come after the position `after`.
 
     A position is (time, event number) within a group's feed. `end` is the position of the row's last event.
@@ -135,7 +135,7 @@ def _add_run_fields(data: JobEventData, run: Run) -> None:
         data.scheduled_for = format_instant(run.scheduled_for_ms)
 
 
-def _trouble_data(trouble: TroubleRow, *, with_error: bool) -> TroubleEventData:
+def _trouble_data(trouble: QueueTroubleRow, *, with_error: bool) -> TroubleEventData:
     return TroubleEventData(
         queue=trouble.queue,
         code=trouble.code,

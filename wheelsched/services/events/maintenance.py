@@ -14,7 +14,7 @@ from wheelsched.model import events, keys
 from wheelsched.model.commands import TrimFeed
 from wheelsched.model.events import EVENTS, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.events.alerts import TroubleMonitor
+from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.store import Store
 
 _CHECK_EVERY_MS, _TRIM_EVERY_MS = 15_000, 60_000
@@ -24,7 +24,7 @@ _TRIMMED_AT_ONCE: Final = 50  # tenants
 _STOPS_MAX: Final = 240
 
 
-class FeedMaintenance:
+class EventFeedMaintenance:
     """Periodically emits events for queue problems and deletes expired events.
 
     With a real clock, run `run` as a task. With a virtual clock, ask `stops(to_ms)` for the times at which checks are due before `to_ms`,
@@ -32,7 +32,7 @@ class FeedMaintenance:
     """
 
     def __init__(
-        self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, alerts: TroubleMonitor, clock: Clock, *, keep_s: int
+        self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, alerts: QueueProblemMonitor, clock: Clock, *, keep_s: int
     ) -> None:
         self._store = store
         self._dispatcher = dispatcher

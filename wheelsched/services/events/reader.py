@@ -42,7 +42,7 @@ _HAND_OVER_S: Final = 0.2
 _SKEW_MS: Final = 1_000
 
 
-class FeedSlice(msgspec.Struct, array_like=True):
+class EventFeedPage(msgspec.Struct, array_like=True):
     """The result of one read of the event feed.
 
     `events` is sorted oldest first. `reached` has, for each group that was read, the position from which to continue.
@@ -54,11 +54,11 @@ class FeedSlice(msgspec.Struct, array_like=True):
     has_more: bool = False
 
 
-READ: Final[Rpc[FeedSlice]] = Rpc("feed_read", tuple[str, dict[int, Position], EventFilter, int], FeedSlice)
+READ: Final[Rpc[EventFeedPage]] = Rpc("feed_read", tuple[str, dict[int, Position], EventFilter, int], EventFeedPage)
 HEADS: Final[Rpc[dict[int, Position]]] = Rpc("feed_heads", tuple[list[int]], dict[int, Position])
 
 
-class FeedReader:
+class EventFeedReader:
     """Reads a tenant's event feed, either from the leaders of all groups or from this node's own rows.
 
     Each group has its own feed. A read starts from one position per group, which is a (time, event number) pair.
@@ -93,7 +93,7 @@ class FeedReader:
             await asyncio.sleep(pause_s)
         return [known.get(group, (self._clock.wall_ms() - _SKEW_MS, 0)) for group in self._groups]
 
-    async def read(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
+    async def read(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> EventFeedPage:
         """Return a tenant's next events that match `wanted`, starting after each group's position in `positions`.
 
         At most `limit` events are returned, and never more than `SLICE_EVENTS`.
@@ -131,7 +131,7 @@ class FeedReader:
     async def _heads_led(self, groups: Sequence[int]) -> dict[int, Position]:
         return {group: self._replicas.feed_head(group) for group in groups if self._replicas.leads(group)}
 
-    async def _read_led(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
+    async def _read_led(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> EventFeedPage:
         led = {group: self._checked(group, tenant, after) for group, after in positions.items() if self._replicas.leads(group)}
         return self.read_here(tenant, led, wanted, limit)
 
@@ -150,13 +150,13 @@ class FeedReader:
         row = self._store.get(keys.META, key_of(group, TRIMMED, tenant))
         return (0, 0) if row is None else events.position_in(row)
 
-    def read_here(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> FeedSlice:
+    def read_here(self, tenant: str, positions: Mapping[int, Position], wanted: EventFilter, limit: int) -> EventFeedPage:
         """Read up to `limit` matching events from this node's rows, starting after each group's position in `positions`.
 
         The caller must check with `trimmed` that no event after those positions has been deleted. This method never awaits, so no event can
         be deleted during the read.
         """
-        found, budget = FeedSlice([], dict(positions)), _SCANNED_MAX
+        found, budget = EventFeedPage([], dict(positions)), _SCANNED_MAX
         for at_ms, group, number, data in heapq.merge(*(self.rows(group, tenant, after) for group, after in positions.items())):
             if len(found.events) >= limit or budget <= 0:
                 found.has_more = True
@@ -187,7 +187,7 @@ class FeedReader:
             last, count = rows[-1][0], min(4 * count, 16)
 
 
-def _merged(parts: Sequence[FeedSlice], limit: int) -> FeedSlice:
+def _merged(parts: Sequence[EventFeedPage], limit: int) -> EventFeedPage:
     """Merge the results of several reads of the event feed, keeping only the oldest `limit` events.
 
     If some of a group's events are dropped, that group's position is moved back so that the next read returns them.
@@ -196,4 +196,4 @@ def _merged(parts: Sequence[FeedSlice], limit: int) -> FeedSlice:
     reached = {group: position for part in parts for group, position in part.reached.items()}
     for event in reversed(ordered[limit:]):
         reached[event.group] = event.position_before
-    return FeedSlice(ordered[:limit], reached, len(ordered) > limit or any(part.has_more for part in parts))
+    return EventFeedPage(ordered[:limit], reached, len(ordered) > limit or any(part.has_more for part in parts))

@@ -22,10 +22,10 @@ from wheelsched.core.schemas.callbacks import OutgoingCall, decode_target, origi
 from wheelsched.model.events import EventFilter, Position, SinkProgress, SinkRow
 from wheelsched.model.signing import host_secret
 from wheelsched.scheduler.callback_targets import CallbackTargetLimiter, Target
-from wheelsched.services.callbacks.signing import SigningKeys
+from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.batch_queue import SinkBatchQueue
 from wheelsched.services.events.cloudevents import render
-from wheelsched.services.events.reader import SLICE_EVENTS, FeedReader
+from wheelsched.services.events.reader import SLICE_EVENTS, EventFeedReader
 
 log = structlog.get_logger()
 
@@ -66,7 +66,7 @@ class SinkRetryThrottle:
 
 
 @dataclass(slots=True, eq=False)
-class Sink:
+class SinkState:
     """This node's in-memory state of one sink, which is a webhook that receives job events.
 
     `slots` counts the sink's requests in flight.
@@ -107,7 +107,7 @@ class SinkStream:
     `task` is the task that sends the batches, and is None while there is nothing to send.
     """
 
-    sink: Sink
+    sink: SinkState
     group: int
     progress: SinkProgress
     error: str = ""
@@ -116,7 +116,7 @@ class SinkStream:
 
 
 @dataclass(slots=True)
-class _Batch:
+class _EventBatch:
     end: Position
     events: list[bytes] = field(default_factory=list)
     is_full: bool = False
@@ -131,9 +131,9 @@ class SinkSender:
 
     def __init__(
         self,
-        feed: FeedReader,
+        feed: EventFeedReader,
         targets: CallbackTargetLimiter,
-        signing: SigningKeys,
+        signing: SigningKeyService,
         rng: Rng,
         cluster: str,
         on_moved: Callable[[SinkStream, bool], None],
@@ -200,7 +200,7 @@ class SinkSender:
         return batch.is_full
 
     @asynccontextmanager
-    async def _slot(self, sink: Sink) -> AsyncIterator[None]:
+    async def _slot(self, sink: SinkState) -> AsyncIterator[None]:
         """Hold a slot for one HTTP request to `sink`, waiting until one is free. Sinks and callbacks share a limited number of slots.
 
         A sink that is not known to be healthy might hang, and many hanging requests would use up the slots. So such a sink gets only one
@@ -224,9 +224,9 @@ class SinkSender:
         finally:
             self._targets.release_slot(target)
 
-    async def _read(self, stream: SinkStream, count: int) -> _Batch:
+    async def _read(self, stream: SinkStream, count: int) -> _EventBatch:
         sink, group = stream.sink, stream.group
-        batch, size = _Batch(stream.progress.position), 1
+        batch, size = _EventBatch(stream.progress.position), 1
         bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
         while True:
             async with self._reading:  # read one slice per event loop iteration, however many streams there are
@@ -247,7 +247,7 @@ class SinkSender:
             if not found.has_more or batch.is_full:
                 return batch
 
-    async def _post(self, sink: Sink, batch: _Batch) -> str | None:
+    async def _post(self, sink: SinkState, batch: _EventBatch) -> str | None:
         """Send a batch of events to a sink. Return an empty string if it was delivered, and otherwise the error.
 
         Return None if the sink rejected the batch as too large (413). The caller then sends the events again in smaller batches.
@@ -290,7 +290,7 @@ class SinkSender:
         return self._rng.getrandbits(32) / 2**32
 
 
-async def _wait_while_paused(sink: Sink) -> None:
+async def _wait_while_paused(sink: SinkState) -> None:
     while (left_s := sink.paused_until_s - asyncio.get_running_loop().time()) > 0:
         with suppress(TimeoutError):
             async with asyncio.timeout(left_s + 0.001):  # a timer may fire a fraction early

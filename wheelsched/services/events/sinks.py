@@ -19,9 +19,9 @@ from wheelsched.model.events import PROGRESS, SINKS, SinkProgress, SinkRow, key_
 from wheelsched.runtime.metrics import Samples
 from wheelsched.scheduler.callback_targets import Target
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.callbacks.signing import SigningKeys
-from wheelsched.services.events.reader import FeedReader
-from wheelsched.services.events.sender import GATHER_S, Sink, SinkRetryThrottle, SinkSender, SinkStream
+from wheelsched.services.callbacks.signing import SigningKeyService
+from wheelsched.services.events.reader import EventFeedReader
+from wheelsched.services.events.sender import GATHER_S, SinkState, SinkRetryThrottle, SinkSender, SinkStream
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -62,7 +62,7 @@ class SinkService:
     """
 
     def __init__(
-        self, store: Store, feed: FeedReader, dispatcher: Dispatcher, leaders: LeaderRouter, signing: SigningKeys, rng: Rng, *, cluster: str
+        self, store: Store, feed: EventFeedReader, dispatcher: Dispatcher, leaders: LeaderRouter, signing: SigningKeyService, rng: Rng, *, cluster: str
     ) -> None:
         self._store = store
         self._feed = feed
@@ -70,7 +70,7 @@ class SinkService:
         self._leaders = leaders
         self._sender = SinkSender(feed, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
         self.outbox = self._sender.outbox
-        self._sinks: dict[str, dict[str, Sink]] = {}  # by tenant and name
+        self._sinks: dict[str, dict[str, SinkState]] = {}  # by tenant and name
         self._pending: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
         self._unsaved: dict[SinkStream, float] = {}  # when each stream's progress is due to be saved
         self._are_there = asyncio.Event()
@@ -135,13 +135,13 @@ class SinkService:
         unproven_slots, probes = (
             (other.unproven_slots, other.probes) if other else (Target(tenant, "", 0, answers=True), SinkRetryThrottle())
         )
-        sinks[name] = Sink(tenant, name, row, Target(tenant, name, 0, answers=True), unproven_slots, probes)
+        sinks[name] = SinkState(tenant, name, row, Target(tenant, name, 0, answers=True), unproven_slots, probes)
         for group in self._dispatcher.led:
             self._on_events(tenant, group)
         self._are_there.set()
         self._dispatcher.callbacks.any_seen.set()  # starts the executor
 
-    def _remove(self, sink: Sink) -> None:
+    def _remove(self, sink: SinkState) -> None:
         del self._sinks[sink.tenant][sink.name]
         if not self._sinks[sink.tenant]:
             del self._sinks[sink.tenant]
@@ -211,7 +211,7 @@ class SinkService:
         else:
             stream.task = None
 
-    def _stream(self, sink: Sink, group: int) -> SinkStream:
+    def _stream(self, sink: SinkState, group: int) -> SinkStream:
         if group not in sink.streams:
             start = SinkProgress(sink.row.starts[group])
             row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))

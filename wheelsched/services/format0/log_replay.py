@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from wheelsched.engine import GroupMachine, Transaction
+from wheelsched.engine import GroupStateMachine, Transaction
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Create, EntryPayload, Purge, PutQueue, PutSchedule
 from wheelsched.model.formats import OLDEST_SERVED
@@ -17,7 +17,7 @@ from wheelsched.services.format0.rows import convert_definition, convert_queue, 
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 
-# The tags of the commands whose last field was an actor's name, and is an `Author` today.
+# The tags of the commands whose last field was an actor's name, and is an `AuditAuthor` today.
 _ENDS_IN_ACTOR: Final = frozenset("vwqzSDPBAH")
 _READ_AT_ONCE: Final = 100
 
@@ -30,7 +30,7 @@ def apply_tail(log: RaftLog, new: Store, group: int, state: GroupState, configur
     Entries that are not known to be committed are applied too. That is safe because only the replica with the most complete log is kept
     (`replica_selection.py`): Raft would have elected it, and committed the same entries.
     """
-    machine, last_index = GroupMachine(group), log.last_index(group)
+    machine, last_index = GroupStateMachine(group), log.last_index(group)
     for first in range(state.applied_index + 1, last_index + 1, _READ_AT_ONCE):
         for entry in log.read(group, first, min(first + _READ_AT_ONCE - 1, last_index)):
             if entry.kind == EntryKind.COMMANDS:

@@ -40,7 +40,7 @@ Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
 OnRequest = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
-class ConversionState(msgspec.Struct, array_like=True, frozen=True):
+class ReplicaSelectionState(msgspec.Struct, array_like=True, frozen=True):
     """One node's progress in agreeing on which replica of each group to keep after the conversion from format 0.
 
     `positions` has the (term, index) of the node's last log entry in each group in which it votes.
@@ -52,16 +52,16 @@ class ConversionState(msgspec.Struct, array_like=True, frozen=True):
 
 
 def add_positions(puts: Puts, positions: dict[int, Position]) -> None:
-    puts.setdefault(RAFT_META, {})[_KEY] = msgspec.msgpack.encode(ConversionState(positions))
+    puts.setdefault(RAFT_META, {})[_KEY] = msgspec.msgpack.encode(ReplicaSelectionState(positions))
 
 
 def answering_sources(store: Store, others: OnRequest) -> OnRequest:
-    """Return a request handler that answers peers' queries for this node's `ConversionState`, and passes all other requests to `others`."""
+    """Return a request handler that answers peers' queries for this node's `ReplicaSelectionState`, and passes all other requests to `others`."""
 
     async def on_request(sender: int, method: str, body: bytes) -> bytes:
         if method != _METHOD:
             return await others(sender, method, body)
-        return store.get(RAFT_META, _KEY) or msgspec.msgpack.encode(ConversionState())
+        return store.get(RAFT_META, _KEY) or msgspec.msgpack.encode(ReplicaSelectionState())
 
     return on_request
 
@@ -89,7 +89,7 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
     Do nothing if this node has no data converted from format 0, or already has the decision. `peers` maps raft ids to node names.
     """
     row = store.get(RAFT_META, _KEY)
-    if row is None or (own := msgspec.msgpack.decode(row, type=ConversionState)).sources is not None:
+    if row is None or (own := msgspec.msgpack.decode(row, type=ReplicaSelectionState)).sources is not None:
         return
     # A member that was added but never started has no data.
     never_started = {member.raft_id for member in MemberTable(store).live() if not member.incarnation}
@@ -100,7 +100,7 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
     if missing := [group for group in groups if group not in sources]:
         raise StoreRefused(f"no member has a complete copy of group {missing[0]}; restore the backup taken before the upgrade")
     raft_log = RaftLog(store, groups)
-    puts: Puts = {RAFT_META: {_KEY: msgspec.msgpack.encode(ConversionState(own.positions, sources))}}
+    puts: Puts = {RAFT_META: {_KEY: msgspec.msgpack.encode(ReplicaSelectionState(own.positions, sources))}}
     ranges: Ranges = []
     for group in groups:
         if sources[group] != own_id and raft_log.left(group) is None:
@@ -113,13 +113,13 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
     log.info("conversion_settled", kept=sum(source == own_id for source in sources.values()), groups=len(sources))
 
 
-async def _wait_for_sources(own_id: int, own: ConversionState, peers: Mapping[int, str], request: Request, clock: Clock) -> dict[int, int]:
+async def _wait_for_sources(own_id: int, own: ReplicaSelectionState, peers: Mapping[int, str], request: Request, clock: Clock) -> dict[int, int]:
     heard = {own_id: own}
     report_ms = clock.mono_ms() + _REPORT_MS
 
     async def ask(node: int) -> None:
         with suppress(WheelschedError):
-            heard[node] = msgspec.msgpack.decode(await request(node, _METHOD, b"", _ASK_MS), type=ConversionState)
+            heard[node] = msgspec.msgpack.decode(await request(node, _METHOD, b"", _ASK_MS), type=ReplicaSelectionState)
 
     while True:
         await asyncio.gather(*map(ask, peers))

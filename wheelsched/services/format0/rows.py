@@ -19,7 +19,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import Pause
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.rows import (
-    DoneRow,
+    FinishedJobRow,
     GroupState,
     JobState,
     QueueSettings,
@@ -178,10 +178,10 @@ def convert_job(row: bytes) -> tuple[bytes, int]:
     return b"".join((header, names, spec, payload)), len(spec) + len(payload)
 
 
-def convert_done(row: bytes) -> DoneRow:
+def convert_done(row: bytes) -> FinishedJobRow:
     fields, old_job, error, result = _fields(row)
     job, size = convert_job(old_job) if old_job else (b"", 0)  # a discarded job keeps only its state
-    return DoneRow(replace(convert_state(fields), stored_bytes=size + len(error) + len(result)), job, error, result)
+    return FinishedJobRow(replace(convert_state(fields), stored_bytes=size + len(error) + len(result)), job, error, result)
 
 
 def convert_queue(row: bytes, paused_at_ms: int) -> bytes:

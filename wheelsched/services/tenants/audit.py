@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import PageBudget, merged
+from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
-from wheelsched.model.audit import AuditRow, Author
+from wheelsched.model.audit import AuditRow, AuditAuthor
 from wheelsched.model.commands import RecordAudit
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
@@ -55,7 +55,7 @@ class AuditLog:
         self._leaders = leaders
         leaders.serve(LIST_AUDIT, self._page_here)
 
-    async def note(self, author: Author, tenant: str, thing: str) -> None:
+    async def note(self, author: AuditAuthor, tenant: str, thing: str) -> None:
         """Write an audit record that `author` acted on `thing`. Use this for an action that is carried out by many commands, or by none."""
         await self._leaders.propose_meta(RecordAudit(author, tenant, thing))
 
@@ -69,7 +69,7 @@ class AuditLog:
     async def _page_here(self, wanted: AuditFilter, groups: Sequence[int], after: bytes, limit: int) -> AuditPage:
         self._leaders.require(*groups)
         found: list[AuditRow] = []
-        budget = PageBudget()
+        budget = PageByteBudget()
         rows = heapq.merge(*(self._rows(group, wanted, after) for group in groups))
         for count, (sort_key, data) in enumerate(rows):
             if count == SCANNED_MAX:

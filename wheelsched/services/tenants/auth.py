@@ -54,7 +54,7 @@ _LOOPBACK_COOKIE: Final = "wheelsched"
 _NO_TOKEN: Final = "the token is missing or invalid; send a valid one as `Authorization: Bearer TOKEN`"
 
 
-class Level(Enum):
+class RouteAccessLevel(Enum):
     """Whether a route acts on one tenant or on the cluster, which decides the kind of token that it needs."""
 
     TENANT = 0
@@ -63,7 +63,7 @@ class Level(Enum):
     NODE = 3  # like CLUSTER, unless http.open_metrics opens it to everyone
 
 
-_OF_CLUSTER: Final = (Level.CLUSTER, Level.NODE)
+_OF_CLUSTER: Final = (RouteAccessLevel.CLUSTER, RouteAccessLevel.NODE)
 
 
 class AccessRequirement(Protocol):
@@ -81,7 +81,7 @@ class AccessRequirement(Protocol):
     @property
     def lesser_scope(self) -> Scope: ...
     @property
-    def level(self) -> Level: ...
+    def level(self) -> RouteAccessLevel: ...
     @property
     def heeds_queues(self) -> bool: ...
 
@@ -159,11 +159,11 @@ class AccessControl:
     async def admit(self, route: AccessRequirement, headers: Mapping[str, str]) -> tuple[Principal, str]:
         """Authorise a request, and return the caller and the tenant that it acts on.
 
-        For a `Level.EITHER` route, an empty tenant means all tenants. Raises `Unauthenticated`, `Forbidden` or `NotFound`, or
+        For a `RouteAccessLevel.EITHER` route, an empty tenant means all tenants. Raises `Unauthenticated`, `Forbidden` or `NotFound`, or
         `Unavailable` if an unknown token cannot be checked because the meta group is unreachable.
         """
         caller = ANYBODY
-        if not self.is_open and route.scope is not None and not (self._has_open_metrics and route.level is Level.NODE):
+        if not self.is_open and route.scope is not None and not (self._has_open_metrics and route.level is RouteAccessLevel.NODE):
             seen = self._seen.get(headers.get(_AUTHORIZATION, ""))
             caller = seen[0] if seen is not None and self._clock.wall_ms() < seen[1] else await self._identify(headers)
         named = headers.get(_TENANT)
@@ -221,7 +221,7 @@ class AccessControl:
         if route.level in _OF_CLUSTER or route.scope is None:
             return DEFAULT
         if named is None:
-            return DEFAULT if route.level is Level.TENANT else ""
+            return DEFAULT if route.level is RouteAccessLevel.TENANT else ""
         await self.require_tenant(named)
         if named == SYSTEM and route.method not in ("GET", "HEAD"):
             raise InvalidRequest(f"tenant {SYSTEM} is reserved and read-only")

@@ -40,7 +40,7 @@ RETRY_AFTER_S: Final = 60  # used if the real wait cannot be predicted
 TAKE_CREATES: Final[Rpc[list[float]]] = Rpc("take_creates", tuple[list[tuple[str, int]]], list[float], is_safe=True)
 
 
-class _Bucket:
+class _TokenBucket:
     """A token bucket that holds at most one second's worth of tokens. A negative level is a debt."""
 
     __slots__ = ("filled_at_s", "level")
@@ -63,7 +63,7 @@ class _Bucket:
         return 0.0
 
 
-class _TokenRequest:
+class _RateLimitRequest:
     """A request to create `count` jobs that is waiting for the rate limiter on the meta group's leader.
 
     `wait_s` is the answer: 0 if the jobs are admitted, and otherwise the seconds to wait. It is None until the response arrives.
@@ -88,7 +88,7 @@ class _CachedTotals:
         self.totals = TenantJobUsage()
 
 
-class Quotas:
+class QuotaEnforcer:
     """Checks new jobs, schedules and stored data against their tenant's limits."""
 
     def __init__(self, leaders: LeaderRouter, access: AccessControl, dispatcher: Dispatcher) -> None:
@@ -98,11 +98,11 @@ class Quotas:
         self._limits_of = access.settings_of
         self._dispatcher = dispatcher
         self._group_count = leaders.group_count
-        self._buckets: dict[str, _Bucket] = {}
+        self._buckets: dict[str, _TokenBucket] = {}
         # The local buckets of tenants that have just passed their other limits.
-        self._recently_admitted: TtlCache[_Bucket | None] = TtlCache()
+        self._recently_admitted: TtlCache[_TokenBucket | None] = TtlCache()
         self._counts: dict[str, _CachedTotals] = {}
-        self._asked: list[_TokenRequest] = []
+        self._asked: list[_RateLimitRequest] = []
         self._asking = asyncio.Lock()
         self._rpc_timeout_ms = RPC_TIMEOUT_MS
         self._tasks: asyncio.TaskGroup | None = None
@@ -237,7 +237,7 @@ class Quotas:
             wait_s = self._take_from(tenant, count)
             self._recently_admitted.keep(tenant, self._buckets.get(tenant))
             return wait_s
-        asked = _TokenRequest(tenant, count)
+        asked = _RateLimitRequest(tenant, count)
         self._asked.append(asked)
         async with self._asking:
             if asked.wait_s is None:
@@ -249,7 +249,7 @@ class Quotas:
         assert asked.wait_s is not None
         return asked.wait_s
 
-    async def _take_at(self, leader: int, asked: list[_TokenRequest]) -> list[float]:
+    async def _take_at(self, leader: int, asked: list[_RateLimitRequest]) -> list[float]:
         creates = [(each.tenant, each.count) for each in asked]
         began_s = _now_s()
         try:
@@ -277,7 +277,7 @@ class Quotas:
             return 0.0  # the requesting node and this one have not applied the same settings yet
         bucket = self._buckets.get(tenant)
         if bucket is None:
-            bucket = self._buckets[tenant] = _Bucket(row.creates_per_s, _now_s())
+            bucket = self._buckets[tenant] = _TokenBucket(row.creates_per_s, _now_s())
         return bucket.take(row.creates_per_s, count, _now_s())
 
 

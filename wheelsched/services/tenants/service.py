@@ -15,7 +15,7 @@ from wheelsched.core.errors import NotFound, QuotaExceeded, WheelschedError
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.core.tokens import new_token
 from wheelsched.model import keys, tenants
-from wheelsched.model.audit import NOBODY, Author
+from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, CreateToken, DropTenant, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
 from wheelsched.model.tenants import TenantRow, TokenRow
 from wheelsched.services.tenants.auth import AccessControl
@@ -69,14 +69,14 @@ class TenantService:
         ) > limit else None
 
     async def create_token(
-        self, tenant: str, name: str, scopes: int, queues: tuple[str, ...] | None, expires_at_ms: int, *, author: Author = NOBODY
+        self, tenant: str, name: str, scopes: int, queues: tuple[str, ...] | None, expires_at_ms: int, *, author: AuditAuthor = NOBODY
     ) -> tuple[str, Token]:
         """Create a token and return its secret and its stored record. If `expires_at_ms` is 0, it never expires."""
         text, digest = _new_token()
         return text, await self._propose_token(CreateToken(tenant, digest, name, scopes, queues, expires_at_ms, author))
 
     async def rotate_token(
-        self, tenant: str, token_id: str, overlap_ms: int, expires_at_ms: int | None, *, author: Author = NOBODY
+        self, tenant: str, token_id: str, overlap_ms: int, expires_at_ms: int | None, *, author: AuditAuthor = NOBODY
     ) -> tuple[str, Token]:
         """Replace a token and return the new secret and record. The old token stays valid for `overlap_ms`.
 
@@ -96,7 +96,7 @@ class TenantService:
             raise NotFound(f"token {tenants.format_token_id(command.digest)} was revoked immediately after it was created")
         return command.tenant, command.digest, tenants.decode_token(row)
 
-    async def revoke_token(self, tenant: str, token_id: str, *, author: Author = NOBODY) -> None:
+    async def revoke_token(self, tenant: str, token_id: str, *, author: AuditAuthor = NOBODY) -> None:
         await self._propose(RevokeToken(*await self._find(tenant, token_id), author))
 
     async def _find(self, tenant: str, token_id: str) -> tuple[str, bytes]:
@@ -117,13 +117,13 @@ class TenantService:
 
     # Tenants.
 
-    async def put(self, tenant: str, settings: TenantRow, *, author: Author = NOBODY) -> bool:
+    async def put(self, tenant: str, settings: TenantRow, *, author: AuditAuthor = NOBODY) -> bool:
         """Create or update a tenant, and return True if it was created."""
         reply = await self._propose(PutTenant(tenant, author, settings))
         await self.wait_known()
         return reply.count == 1
 
-    async def delete(self, tenant: str, *, author: Author = NOBODY) -> None:
+    async def delete(self, tenant: str, *, author: AuditAuthor = NOBODY) -> None:
         """Mark a tenant as deleted, which takes effect at once. `run` removes its data in the background."""
         await self._propose(DropTenant(tenant, author))
         await self.wait_known()
