@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.harness.virtual_loop import VirtualLoop
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.runtime.process import allow_open_files
+from wheelsched.runtime.system_calls import allow_open_files
 
 pytest_plugins = ["tests.support.fixtures"]
 

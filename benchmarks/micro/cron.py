@@ -56,7 +56,7 @@ Step = Callable[[], int]
 Make = Callable[[str, str], Step]
 
 
-def ours(text: str, zone: str, data: cron.TimeZoneDatabase, *, back: bool = False) -> Step:
+def ours(text: str, zone: str, data: cron.ZoneData, *, back: bool = False) -> Step:
     expression, of_zone, at_ms = cron.parse(text), data.zone(zone), BACK_FROM_MS if back else START_MS
     search = cron.last_before if back else cron.next_after
 
@@ -116,7 +116,7 @@ def peers(*, back: bool) -> Iterator[tuple[str, Make]]:
     yield "cronsim", with_cronsim_back if back else with_cronsim
 
 
-def measure(name: str, text: str, zone: str, count: int, data: cron.TimeZoneDatabase, *, back: bool = False) -> Iterator[Row]:
+def measure(name: str, text: str, zone: str, count: int, data: cron.ZoneData, *, back: bool = False) -> Iterator[Row]:
     our_ns, instants = chain(ours(text, zone, data, back=back), count)
     for baseline, make in peers(back=back):
         peer_ns, peer_instants = peer(make, text, zone, count)
@@ -133,7 +133,7 @@ def measure(name: str, text: str, zone: str, count: int, data: cron.TimeZoneData
         )
 
 
-def measure_count(name: str, text: str, zone: str, days: int, data: cron.TimeZoneDatabase) -> Row:
+def measure_count(name: str, text: str, zone: str, days: int, data: cron.ZoneData) -> Row:
     """Counting the runs of so many days, beside asking for each of them."""
     expression, of_zone, to_ms = cron.parse(text), data.zone(zone), START_MS + days * DAY_MS
     our_ns, counts = chain(lambda: cron.count_between(expression, of_zone, START_MS, to_ms), COUNT_CALLS)
@@ -166,7 +166,7 @@ def run(size: str = "small") -> list[Row]:
     """
     size = "large" if size == "scaling" else size
     count, days = SIZES[size], COUNT_DAYS[size]
-    data = cron.TimeZoneDatabase.of_package()
+    data = cron.ZoneData.of_package()
     for _, _, zone in TYPICAL + WORST:
         cron.next_after(cron.parse("* * * * *"), data.zone(zone), START_MS)  # read the zone's file
     rows: list[Row] = []

@@ -47,7 +47,7 @@ from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeProcess
 from wheelsched.core.tokens import new_token
-from wheelsched.runtime.process import allow_open_files
+from wheelsched.runtime.system_calls import allow_open_files
 
 BATCH: Final = 100
 SECONDS_MAX: Final = 900.0

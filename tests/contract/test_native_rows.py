@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.apply import LogEntryApplier, GroupApplyState, UnappliedEntry
+from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.core.ids import group_of, order_at
@@ -135,7 +135,9 @@ class Group:
         self.store = WrittenStore()
         self.log = RaftLog(self.store, (GROUP,))
         self._effects: list[Effect] = []
-        self.applier = LogEntryApplier(self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4)
+        self.applier = LogEntryApplier(
+            self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4
+        )
         self.member = GroupApplyState(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
         self._keeps_cache = keeps_cache
@@ -220,10 +222,10 @@ def a_create(number: int, fingerprint: bytes = b"") -> Create:
 
 def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The test above would pass if nothing were."""
-    from wheelsched.engine import machine
+    from wheelsched.engine import state_machine
 
     group = Group(one_by_one=False, keeps_cache=True)
-    monkeypatch.setattr(machine, "_HANDLERS", {Fire: machine._HANDLERS[Fire], Claim: machine._HANDLERS[Claim]})
+    monkeypatch.setattr(state_machine, "_HANDLERS", {Fire: state_machine._HANDLERS[Fire], Claim: state_machine._HANDLERS[Claim]})
     monkeypatch.setattr("wheelsched.engine.attempts._claim_one", None)
     made = [a_create(number) for number in range(5)]
     keyed = [a_create(number, b"f") for number in range(9, 12)]

@@ -14,7 +14,7 @@ from http_calls import Http
 
 from tests.harness.process import MakeNode, NodeFailed, cut_wal, size, synced_lengths, wal_lengths
 from tests.harness.seeds import fresh_seed
-from wheelsched.store.directory import DB_NAME
+from wheelsched.store.data_directory import DB_NAME
 
 ROUNDS = size("E2E_CRASH_ROUNDS", 6)
 

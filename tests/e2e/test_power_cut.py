@@ -12,7 +12,7 @@ import pytest
 
 from tests.harness.process import wal_lengths
 from wheelsched.core.settings import StoreSettings
-from wheelsched.store.directory import DB_NAME
+from wheelsched.store.data_directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
 
 SMALL = StoreSettings(write_buffer_mib=4)

@@ -23,7 +23,7 @@ from tests.harness.process import MakeNode
 from wheelsched.node.build import open_alone
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.config import load_settings
-from wheelsched.services.views import Readiness
+from wheelsched.services.result_types import Readiness
 
 pytestmark = pytest.mark.linux
 UNITS = sorted((Path(__file__).parents[2] / "conf/systemd").iterdir())

@@ -19,7 +19,7 @@ from tests.harness.process import NodeProcess, size
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_done, split_job
-from wheelsched.store.directory import DirectoryIdentity
+from wheelsched.store.data_directory import DirectoryIdentity
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.scanning import scan_rows
 

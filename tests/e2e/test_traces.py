@@ -133,7 +133,7 @@ def test_the_node_traces_sampled_calls_and_its_callbacks(make_node: MakeNode, co
 
 def test_nothing_is_imported_unasked_and_a_missing_extra_is_only_told() -> None:
     program = """
-import os, sys, wheelsched.api, wheelsched.executor.process, wheelsched.worker, wheelsched.tracing as tracing
+import os, sys, wheelsched.api, wheelsched.executor.process_setup, wheelsched.worker, wheelsched.tracing as tracing
 tracing.start_export("off")
 assert "opentelemetry" not in sys.modules
 sys.modules["opentelemetry"], os.environ["OTEL_TRACES_EXPORTER"] = None, "otlp"

@@ -22,7 +22,7 @@ from tests.harness.releases import ROOT, release_tree
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.store.directory import IDENTITY_KEY, DirectoryIdentity
+from wheelsched.store.data_directory import IDENTITY_KEY, DirectoryIdentity
 from wheelsched.store.raftlog import stored_groups
 from wheelsched.store.rocks import RocksStore
 
@@ -317,7 +317,7 @@ def test_a_directory_of_a_later_format_is_refused_and_left_as_it_is(tmp_path, mo
     unpack(1, "single", tmp_path)
     node = single_node(tmp_path)
     change_row(node.data_dir, keys.RAFT_META, lambda row: (row[0], row[1][:1] + b"\x63" + row[1][2:]) if row[0] == IDENTITY_KEY else row)
-    monkeypatch.setattr("wheelsched.store.directory.NEWEST_FORMAT", 99)
+    monkeypatch.setattr("wheelsched.store.data_directory.NEWEST_FORMAT", 99)
     before = rows_of(node.data_dir, cluster="wheelsched", group_count=8)
     assert f"has format 99, but this release reads formats up to {NEWEST_FORMAT}; start the release that wrote it" in refusal(node)
     assert rows_of(node.data_dir, cluster="wheelsched", group_count=8) == before

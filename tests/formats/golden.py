@@ -23,7 +23,7 @@ from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
-from wheelsched.model.events import EventFilter, SinkProgress, SinkRow, QueueTroubleRow
+from wheelsched.model.events import EventFilter, QueueTroubleRow, SinkProgress, SinkRow
 from wheelsched.model.flows import FlowTask, encode_graph
 from wheelsched.model.rows import (
     GroupState,

@@ -25,7 +25,7 @@ from wheelsched.node.build import open_alone
 from wheelsched.scheduler.callback_targets import Target
 from wheelsched.scheduler.circuit_breaker import CallHealthSignal
 from wheelsched.services.callbacks.executor_handoff import CallbackResult, CallbackService
-from wheelsched.services.views import JobRecord
+from wheelsched.services.result_types import JobRecord
 from wheelsched.store.memory import MemoryStore
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from tests.harness.virtual_loop import running_loop
 from tests.harness.world import Weather
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.transport.inbound_rpc import check_response
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.node.node import Node
 from wheelsched.raft import RaftConfig
 
@@ -38,7 +38,7 @@ class TestCluster(VirtualCluster):
         *,
         seed: int,
         settings: dict[str, Any],
-        read_zones: Callable[[], TimeZoneDatabase] = TimeZoneDatabase.of_package,
+        read_zones: Callable[[], ZoneData] = ZoneData.of_package,
         latency_ms: int = 0,
     ) -> None:
         weather = Weather(delay_ms=latency_ms, sync_ms=(2 * latency_ms,) * count, clock_rates=(1.0,) * count, noticed_ms=0)
@@ -100,7 +100,7 @@ class TestCluster(VirtualCluster):
 
 @asynccontextmanager
 async def open_test_cluster(
-    count: int = 3, *, seed: int = 0, read_zones: Callable[[], TimeZoneDatabase] = TimeZoneDatabase.of_package, latency_ms: int = 0, **settings: Any
+    count: int = 3, *, seed: int = 0, read_zones: Callable[[], ZoneData] = ZoneData.of_package, latency_ms: int = 0, **settings: Any
 ) -> AsyncIterator[TestCluster]:
     """A running cluster with every group led; closed at the end of the block.
 

@@ -32,7 +32,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.store.directory import DB_NAME
+from wheelsched.store.data_directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.wal_sync_marker import WalSyncMarker
 

@@ -27,7 +27,7 @@ from wheelsched.model.commands import AnyCommand, Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.node.status import node_status
-from wheelsched.services.views import Readiness
+from wheelsched.services.result_types import Readiness
 
 NOW_MS = 1_800_000_000_000
 

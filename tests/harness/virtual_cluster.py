@@ -34,7 +34,7 @@ from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.problem import from_problem
 from wheelsched.core.settings import Settings
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
@@ -222,7 +222,9 @@ class VirtualNode(Machine):
         self.offsets = ClockOffsets(len(cluster.nodes))
         settings: Settings = with_fields(cluster.settings, node=with_fields(cluster.settings.node, id=f"n{self.node_id}"))
         others = [node for node in cluster.nodes if node != self.node_id]
-        network = PeerNetwork(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockSkewMonitor(clock, self.offsets))
+        network = PeerNetwork(
+            partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockSkewMonitor(clock, self.offsets)
+        )
         make_replicas = partial(self._make_replicas, clock, rng)
         node = Node(
             settings,
@@ -402,7 +404,7 @@ class VirtualCluster(World[VirtualNode]):
     watcher: Watcher = field(default_factory=Watcher)
     replicas_type: type[MultiRaft] = MultiRaft
     configurations: Mapping[int, Configuration] = field(default_factory=dict)  # of groups in which not all nodes vote
-    read_zones: Callable[[], TimeZoneDatabase] | None = None  # in the place of each node's own `zones`
+    read_zones: Callable[[], ZoneData] | None = None  # in the place of each node's own `zones`
     nodes: dict[int, VirtualNode] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:

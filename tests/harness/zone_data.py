@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 
 _PACKAGE: Final = Path(str(files("tzdata"))) / "zoneinfo"
 _ZONES: Final = ("Europe/Berlin", "Europe/Paris", "Asia/Tokyo", "UTC")
@@ -19,7 +19,7 @@ def zone_data(folder: Path, version: str, **replaced: str) -> Path:
     """Write a tree with a version of its own, some of its zones being others: `Berlin="Asia/Tokyo"`. The index comes last, as it tells
     nodes that there is something new."""
     folder.mkdir(exist_ok=True)
-    installed = TimeZoneDatabase.of_package().version
+    installed = ZoneData.of_package().version
     index = (_PACKAGE / "tzdata.zi").read_text().replace(f"# version {installed}", f"# version {version}", 1)
     for name in _ZONES:
         (folder / name).parent.mkdir(exist_ok=True)

@@ -6,7 +6,7 @@ import importlib.resources
 from functools import lru_cache
 from typing import Any, cast
 
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 
 # What the Berlin of a newer version may be like: its clock shows other minutes, so hardly an instant of before is one of after.
 CLOCKS = ("Europe/Berlin", "Asia/Kathmandu", "Asia/Kolkata")
@@ -28,10 +28,10 @@ class ZoneFiles:
         """Install the next version."""
         self.number += 1
 
-    def read(self) -> TimeZoneDatabase:
-        return TimeZoneDatabase(cast(Any, self))
+    def read(self) -> ZoneData:
+        return ZoneData(cast(Any, self))
 
-    # As `TimeZoneDatabase` reads a folder.
+    # As `ZoneData` reads a folder.
 
     def joinpath(self, *path: str) -> _File:
         return _File(self, "/".join(path))

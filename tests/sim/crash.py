@@ -31,7 +31,7 @@ import aiohttp
 
 from tests.harness.history import Cancelling, ClaimCall, Creation, End, Handed, History, Known, SeenJob, Told, check, instant_ms
 from tests.harness.process import NodeFailed, NodeProcess, cut_wal
-from wheelsched.store.directory import DB_NAME
+from wheelsched.store.data_directory import DB_NAME
 
 CALL_S_MAX: Final = 20.0
 DRAIN_S_MAX: Final = 120.0

@@ -27,7 +27,7 @@ from zoneinfo import ZoneInfo
 
 from tests.harness.node import DirectNode, open_test_node
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 
 YEAR: Final = 2026
 SCHEDULES: Final = ("0 9 * * *", "30 2 * * *", "30 1 * * *", "*/15 * * * *", "0 0 29 2 *")
@@ -204,7 +204,7 @@ def table(lived: Sequence[Lived], days: int) -> Iterator[str]:
     wrong = sum(len(one.differences) for one in lived)
     of = f"the first {days} days of {YEAR}" if days < 365 else f"{YEAR}"
     found = "as many as the rules have, each at its minute" if not wrong else f"**{wrong} differences**"
-    yield f"All of {of} on a node, {len(SCHEDULES)} schedules in {len(lived)} zones (zone data {TimeZoneDatabase.of_package().version}):"
+    yield f"All of {of} on a node, {len(SCHEDULES)} schedules in {len(lived)} zones (zone data {ZoneData.of_package().version}):"
     yield f"{total:,} runs, {found}, compared minute by minute with the standard library's `zoneinfo`."
     yield ""
     yield "| zone | changes of its clock | " + " | ".join(f"`{expression}`" for expression in SCHEDULES) + " |"

@@ -25,10 +25,10 @@ import wheelsched.cluster.replication.multi_raft as replicas_module
 import wheelsched.cluster.replication.replica as raft_member_module
 import wheelsched.engine.attempts as attempts_module
 import wheelsched.engine.schedules as schedules_module
-import wheelsched.engine.schedules.common as schedule_lookups
 import wheelsched.engine.schedules.definitions as definitions_module
 import wheelsched.engine.schedules.occurrences as occurrences_module
 import wheelsched.engine.schedules.overlap as overlap_module
+import wheelsched.engine.schedules.row_lookups as schedule_lookups
 import wheelsched.raft.raft as raft_module
 from tests.harness.virtual_loop import OWNER
 from tests.harness.world import Machine
@@ -60,8 +60,8 @@ from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.services.attempts import AttemptService
+from wheelsched.services.result_types import ZonesReloaded
 from wheelsched.services.time_zones import TimeZoneService
-from wheelsched.services.views import ZonesReloaded
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, _meta_key
 
@@ -335,7 +335,9 @@ BUGS: Final = (
     Bug("lost wake-up of a waiter", ((Dispatcher, "_ready", wakes_nobody),), (("simulate", 5),)),
     # The simulation would see it at once, so it is told not to look: the nodes have to.
     Bug(
-        "rows that differ on one node", ((LogEntryApplier, "_run", writes_other_rows), (Machine, "digest", looks_the_same)), (("cluster_sim", 20),)
+        "rows that differ on one node",
+        ((LogEntryApplier, "_run", writes_other_rows), (Machine, "digest", looks_the_same)),
+        (("cluster_sim", 20),),
     ),
     Bug("room given out before all told what runs", ((_QueueLimitLedger, "is_blind", False),), (("simulate caps", 30),)),
     Bug("lease unknown until its row is read", ((Dispatcher, "find_lease", forgets_unread_leases),), (("plan new_leader", 12),)),

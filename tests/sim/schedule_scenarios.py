@@ -31,7 +31,7 @@ import aiohttp
 import msgspec
 
 from tests.harness.node import DirectNode
-from wheelsched.cron import ScheduleTiming, TimeZoneDatabase, parse
+from wheelsched.cron import ScheduleTiming, ZoneData, parse
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.schedules import REASONS, RunCause
 from wheelsched.model.states import Status
@@ -372,9 +372,9 @@ class Player:
         return job.cause if run.start_ms == offered_ms else "buffered"
 
 
-async def play(scenario: Scenario, *, http: bool = False, zones: TimeZoneDatabase | None = None, seed: int = 0) -> list[Entry]:
+async def play(scenario: Scenario, *, http: bool = False, zones: ZoneData | None = None, seed: int = 0) -> list[Entry]:
     """What becomes of each occurrence, in order, on a new node. Raises `ScenarioError` for what cannot be told in such entries."""
-    occurrences = occurrences_of(scenario, zones or TimeZoneDatabase.of_package())
+    occurrences = occurrences_of(scenario, zones or ZoneData.of_package())
     outages = merged([(instant_ms(start), instant_ms(end)) for start, end in scenario["down"]])
     first_ms = min([instant_ms(scenario["window"][0]), *(start_ms for start_ms, _ in outages)])
     node = DirectNode(seed=seed, start_ms=first_ms - 1_000, serve=http)
@@ -382,7 +382,7 @@ async def play(scenario: Scenario, *, http: bool = False, zones: TimeZoneDatabas
     return await Player(scenario, port, occurrences, outages).play()
 
 
-def occurrences_of(scenario: Scenario, zones: TimeZoneDatabase) -> list[int]:
+def occurrences_of(scenario: Scenario, zones: ZoneData) -> list[int]:
     """The instants of the schedule in the window."""
     schedule, (from_ms, to_ms) = scenario["schedule"], map(instant_ms, scenario["window"])
     if "cron" in schedule:
@@ -433,7 +433,7 @@ def differences(expected: Sequence[Entry], seen: Sequence[Entry]) -> list[str]:
 async def check_vectors(lines: Sequence[str], *, http: bool = False, only: Sequence[str] = ()) -> int:
     """Play each vector and tell a line of it; how many differ."""
     began, count, failed = time.monotonic(), 0, 0
-    zones = TimeZoneDatabase.of_package()
+    zones = ZoneData.of_package()
     for line in lines:
         vector = json.loads(line)
         if only and vector["id"] not in only:

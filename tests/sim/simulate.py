@@ -86,7 +86,7 @@ from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Stat
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
 from wheelsched.scheduler.timers import LANE_OF_RANK
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 
 STEPS_DEFAULT: Final = 100
 NODES: Final = (1, 2, 3)

@@ -31,7 +31,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, due_at_ms
 from wheelsched.model.states import FINAL, LEASED, Outcome, Status
-from wheelsched.services.views import JobRecord
+from wheelsched.services.result_types import JobRecord
 
 STEPS_DEFAULT: Final = 60
 JOBS_MAX: Final = 80

@@ -45,7 +45,7 @@ from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
 from wheelsched.model.schedules import REASONS, Course, Definition, RunCause, RunPhase, SkipReason, SkipRow
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.occurrences import RETRY_DELAY_MS
-from wheelsched.services.views import JobRecord
+from wheelsched.services.result_types import JobRecord
 from wheelsched.store.errors import StoreFailed
 
 STEPS_DEFAULT: Final = 60

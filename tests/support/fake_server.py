@@ -18,7 +18,7 @@ from typing import Any, Self
 import msgspec
 from aiohttp import web
 
-from wheelsched.core.json_surrogates import decode_with_halves
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 
 AT = "2026-01-03T04:05:06.250Z"
 WAIT_S = 60.0

@@ -8,10 +8,10 @@ from datetime import UTC, date, datetime, timedelta
 
 from tests.harness.node import DirectNode
 from wheelsched.client import AsyncClient
-from wheelsched.cron import TimeZoneDatabase, between, parse
-from wheelsched.cron.importers import ImportSettings, ImportPlan, PlannedSchedule
+from wheelsched.cron import ZoneData, between, parse
+from wheelsched.cron.importers import ImportPlan, ImportSettings, PlannedSchedule
 
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 # 2026-11-05T09:00:00Z, a Thursday.
 NOW_MS = 1_793_869_200_000
 # Short and long months, a leap day: 2027-12-01 to 2028-04-01.

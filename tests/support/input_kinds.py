@@ -26,8 +26,8 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import SettingsError
 from wheelsched.core.tokens import tokens_of
 from wheelsched.cron.importers import (
-    ImportSettings,
     ImportPlan,
+    ImportSettings,
     read_airflow,
     read_celery_beat,
     read_crontab,

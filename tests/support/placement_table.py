@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.membership.failure_domains import FailureDomain
 from wheelsched.cluster.membership.initial_placement import InitialCluster, InitialNode
 from wheelsched.cluster.membership.placement import plan_changes
+from wheelsched.cluster.membership.placement_risks import find_risks
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import first_rows
-from wheelsched.cluster.membership.risks import find_risks
 from wheelsched.cluster.membership.rpcs import NodeReport
-from wheelsched.cluster.membership.spread import FailureDomain
 from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 

@@ -11,10 +11,10 @@ import msgspec
 
 from tests.support.builders import EngineGroup
 from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor
 from wheelsched.cluster.membership.planner import CHANGES_MAX
 from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved
 from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupReport, MembershipStep, MembershipStepKind, NodeReport, ReplicaReport
-from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.transport import PeerNotConnected
 from wheelsched.core.errors import NotLeader, Unavailable

@@ -281,7 +281,9 @@ class HttpConnection(BaseProtocol):
         if self._upgrade_rest_bytes > 0:
             self._upgrade_rest_bytes -= len(data)
         if messages:
-            self._messages.extend([_ReceivedRequest(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages])
+            self._messages.extend(
+                [_ReceivedRequest(head.method, head.path, head.headers, b"", payload, head) for head, payload in messages]
+            )
             if upgraded:
                 # We support no upgrades, so respond as to a plain request (RFC 9110, 7.8) and then close.
                 self._closing = True

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.api.routes import ROUTES, RouteParameter, Route
+from wheelsched.api.routes import ROUTES, Route, RouteParameter
 from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
 from wheelsched.core.schemas.attempts import BatchCompletion, BatchHeartbeat

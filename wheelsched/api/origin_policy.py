@@ -4,8 +4,8 @@ A hostile page has two ways in (docs/api.md, "Cross-site requests"):
 
 - It can send a POST without a preflight (`fetch` with `mode: "no-cors"`). Browsers reveal the calling site in `Sec-Fetch-Site`, or at
   least in `Origin`, and a page cannot change either header.
-- It can point its own host name at this machine (DNS rebinding). The browser then treats the API as the same site, and only the `CallbackHost`
-  header gives it away.
+- It can point its own host name at this machine (DNS rebinding). The browser then treats the API as the same site, and only the
+  `Host` header gives it away.
 
 DNS rebinding achieves nothing if requests need a token: the page has none, and the browser has no cookie for that host name.
 
@@ -43,18 +43,18 @@ class OriginPolicy:
     """The cross-site and host name rules of one node, built from its HTTP settings."""
 
     def __init__(self, settings: HttpSettings, *, checks_host: bool = True) -> None:
-        """Build the policy. If `checks_host` is False, any `CallbackHost` header is accepted."""
+        """Build the policy. If `checks_host` is False, any `Host` header is accepted."""
         self._checks_host = checks_host
         self._names = {_name(_split(text)[0]) for text in settings.host_names}
         self._origins = {_origin(text) for text in settings.allowed_origins}
-        # Caches accepted `CallbackHost` values, since nearly every request repeats one.
+        # Caches accepted `Host` values, since nearly every request repeats one.
         self._good_hosts: set[str] = set()
 
     def check(self, method: str, target: str, headers: MultiMapping[str]) -> None:
         """Raise `Forbidden` if the request may come from a page on another site."""
         host = headers.get(_HOST, "")
         if target[:1] != "/":
-            # In an absolute-form target, the host overrides the `CallbackHost` header (RFC 9112, 3.2.2).
+            # In an absolute-form target, the host overrides the `Host` header (RFC 9112, 3.2.2).
             host = target.partition("://")[2].partition("/")[0]
         if self._checks_host and host not in self._good_hosts:
             self._check_host(host)
@@ -117,7 +117,7 @@ def _joined(headers: MultiMapping[str], name: str) -> str:
 
 
 def _split(host: str) -> tuple[str, str]:
-    """Split a `CallbackHost` value into its lower-case name and its port. The port is empty if there is none."""
+    """Split a `Host` value into its lower-case name and its port. The port is empty if there is none."""
     name, _, port = host.lower().rpartition(":")
     return (name, port) if port.isdigit() and name else (host.lower(), "")
 

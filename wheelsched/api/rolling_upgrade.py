@@ -53,7 +53,9 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
         node.upgrade.require(2, "skip_dates")
     stored = _StoredScheduleFields()
     if isinstance(model, SchedulePatch):
-        stored = msgspec.json.decode((await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")).body, type=_StoredScheduleFields)
+        stored = msgspec.json.decode(
+            (await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")).body, type=_StoredScheduleFields
+        )
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):
         with inside("/job_template"):

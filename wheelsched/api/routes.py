@@ -254,7 +254,9 @@ _PAGING: Final = (
 )
 _JOB_FILTER: Final = (
     RouteParameter("queue", _NAME, "Only jobs in this queue."),
-    RouteParameter("status", {"type": "array", "items": {"enum": list(get_args(StatusName))}}, "Only jobs with one of these statuses.", True),
+    RouteParameter(
+        "status", {"type": "array", "items": {"enum": list(get_args(StatusName))}}, "Only jobs with one of these statuses.", True
+    ),
     RouteParameter(
         "label",
         {"type": "array", "items": {"type": "string", "pattern": "^[^:]+:"}},
@@ -308,13 +310,17 @@ _QUEUE_ORDER: Final = RouteParameter(
 )
 _TARGET_STATE: Final = RouteParameter("state", {"enum": list(get_args(TargetStateName))}, "Only targets in this state.")
 _EVENTS: Final = (
-    RouteParameter("from", {"anyOf": [{"const": "now"}, _INSTANT]}, "Where to start if there is no cursor. The default is the oldest event."),
+    RouteParameter(
+        "from", {"anyOf": [{"const": "now"}, _INSTANT]}, "Where to start if there is no cursor. The default is the oldest event."
+    ),
     RouteParameter(
         "wait_s",
         {"type": "number", "minimum": 0, "maximum": limits.WAIT_S_MAX, "default": 0},
         "How long to wait for the first event, in seconds.",
     ),
-    RouteParameter("type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only events of these types.", repeats=True),
+    RouteParameter(
+        "type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only events of these types.", repeats=True
+    ),
     RouteParameter("queue", {"type": "array", "items": _NAME}, "Only events from these queues.", repeats=True),
 )
 _WAIT_FOR_END: Final = RouteParameter(
@@ -653,8 +659,8 @@ ROUTES: Final = (
     Route(method="POST", path="/v1/session", scope=None,
           handler=console.log_in, tag="session", operation_id="session_log_in", summary="Log in, exchanging a token for a session cookie.",
           body=Login, responses={200: SessionInfo}, errors=(401, 404, 413, 415), body_bytes_max=limits.HEADER_BYTES_MAX),
-    Route(method="DELETE", path="/v1/session", scope=Scope.ANY, level=RouteAccessLevel.EITHER, check_queue_scope=token_queue_scope.by_handler,
-          handler=console.log_out, tag="session", operation_id="session_log_out",
+    Route(method="DELETE", path="/v1/session", scope=Scope.ANY, level=RouteAccessLevel.EITHER,
+          check_queue_scope=token_queue_scope.by_handler, handler=console.log_out, tag="session", operation_id="session_log_out",
           summary="Log out, clearing the session cookie.", responses={204: None}),
     Route(method="GET", path="/v1/audit", scope=_ADMIN, level=RouteAccessLevel.EITHER,
           handler=audit.list_entries, tag="audit", operation_id="audit_list_entries",

@@ -54,7 +54,7 @@ def check(output: Output, file: Path) -> None:
 def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:
     """Yield (setting name, message) for each configured file or directory that cannot be used, and so would stop the node at startup."""
     from wheelsched.cluster.transport.setup import read_secret, read_tls  # slow to import
-    from wheelsched.cron import TimeZoneDatabase
+    from wheelsched.cron import ZoneData
 
     cluster = settings.cluster
     if cluster.nodes and cluster.secret_file:
@@ -69,7 +69,7 @@ def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:
             yield str(error).partition(" ")[0], str(error)
     if folder := settings.scheduler.time_zone_dir:
         try:
-            TimeZoneDatabase.of_folder(Path(folder)).zone("UTC")
+            ZoneData.of_folder(Path(folder)).zone("UTC")
         except (OSError, ValueError, InvalidSchedule) as error:
             yield "scheduler.time_zone_dir", f"scheduler.time_zone_dir {folder} cannot be used: {error}"
     if settings.store.kind != "memory" and os.path.isfile(data_dir(settings)):  # Path.is_file may raise

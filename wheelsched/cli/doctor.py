@@ -25,7 +25,7 @@ from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import data_dir, load_settings
-from wheelsched.runtime.process import allow_open_files
+from wheelsched.runtime.system_calls import allow_open_files
 
 _FSYNCS: Final = 30
 # A create waits for one fsync and a claim for another. Above 10 ms, the 5 ms goal for precise jobs is out of reach. Above 100 ms, even the

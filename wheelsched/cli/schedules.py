@@ -326,7 +326,7 @@ def preview(
 def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None, count: int) -> dict[str, Any]:
     """Compute the response of `POST /v1/schedules:preview` locally, with this machine's zone data. Raise the errors that a node would."""
     from wheelsched.core.instants import format_instant
-    from wheelsched.cron import ScheduleTiming, TimeZoneDatabase, parse, warnings
+    from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
     from wheelsched.cron.holidays import parse_day
 
     if spec.get("cron") is not None and spec.get("every_s") is not None:
@@ -346,7 +346,7 @@ def preview_here(spec: Mapping[str, Any], *, name: str | None, after: str | None
         runs = timing.skipping(skip_days).upcoming(after_ms, count)
         return {"next_runs": [format_instant(at_ms) for at_ms in runs], "next_runs_local": [], "warnings": []}
     expression = parse(spec["cron"], name=name)
-    zone = TimeZoneDatabase.of_package().zone(spec.get("time_zone") or "UTC")
+    zone = ZoneData.of_package().zone(spec.get("time_zone") or "UTC")
     runs = ScheduleTiming.of_cron(expression, zone, *bounds).skipping(skip_days).upcoming(after_ms, count)
     return {
         "next_runs": [format_instant(at_ms) for at_ms in runs],

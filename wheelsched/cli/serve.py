@@ -2,7 +2,7 @@
 
 The node starts first, then the HTTP server. Shutdown rejects new requests, finishes those in flight, applies the rest of the log, closes
 the store, and finally closes the sockets. SIGTERM or SIGINT starts a shutdown, and a second signal exits immediately. SIGHUP reloads
-settings (`node/reload.py`). With `cluster.processes`, `serve` runs a parent that starts several such processes (`cli/processes/`).
+settings (`node/config_reload.py`). With `cluster.processes`, `serve` runs a parent that starts several such processes (`cli/processes/`).
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
 from wheelsched.core.settings import Settings, own_address
-from wheelsched.node.reload import ConfigReloadHandler
+from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.config import ListSettingElement, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.runtime.process import allow_open_files
+from wheelsched.runtime.system_calls import allow_open_files
 
 if TYPE_CHECKING:
     from wheelsched.api import ExecutorProcessPool

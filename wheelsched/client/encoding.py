@@ -16,7 +16,7 @@ from wheelsched.client.durations import in_seconds
 from wheelsched.client.values import json_default, to_plain
 from wheelsched.core import instants
 from wheelsched.core.json_depth import is_deeper
-from wheelsched.core.json_surrogates import decode_with_halves
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.limits import DEPTH_MAX
 
 T = TypeVar("T")

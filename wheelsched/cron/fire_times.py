@@ -9,7 +9,7 @@ search, however many transitions lie between. Going backwards, the last match be
 - Interval: between two transitions, local time is UTC plus a constant, so one calendar search covers a whole segment. Readings already
 known not to match are remembered, so a segment with no new readings costs one comparison.
 
-These searches and `counting.py` all agree on one set of instants since 1970. The set may be empty or finite: in New York, `*/15 2 * 3
+These searches and `run_counts.py` all agree on one set of instants since 1970. The set may be empty or finite: in New York, `*/15 2 * 3
 SUN#2` has matched only skipped times since 2007.
 """
 
@@ -21,7 +21,7 @@ from typing import Final
 
 from wheelsched.cron.calendar import YEARS_MAX, text_of
 from wheelsched.cron.expression import CronExpression, DstPolicy
-from wheelsched.cron.matching import next_reading, previous_reading
+from wheelsched.cron.local_time_matching import next_reading, previous_reading
 from wheelsched.cron.zones import CYCLE_S, Zone
 
 # The most runs that one call lists, which is also the most that an API response shows.

@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 
 from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fire_times import reading_beyond
-from wheelsched.cron.matching import count_readings
+from wheelsched.cron.local_time_matching import count_readings
 from wheelsched.cron.zones import CYCLE_S, Zone
 
 

@@ -10,7 +10,7 @@ from wheelsched.cron.calendar import text_of
 from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.fire_times import next_after
-from wheelsched.cron.matching import next_reading
+from wheelsched.cron.local_time_matching import next_reading
 from wheelsched.cron.zones import UtcOffsetTransition, Zone
 
 AHEAD_MS: Final = 366 * 86_400_000

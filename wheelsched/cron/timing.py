@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from wheelsched.cron.calendar import text_of
-from wheelsched.cron.counting import count_between
 from wheelsched.cron.expression import CronExpression
 from wheelsched.cron.fire_times import LIST_MAX, jumped_reading, last_before, next_after
 from wheelsched.cron.holidays import DAY_MS, day_of, spans_of
 from wheelsched.cron.intervals import count_every, last_every, next_every
+from wheelsched.cron.run_counts import count_between
 from wheelsched.cron.zones import Zone
 
 _JITTER_PERSON = b"ws-cron-jitter"  # changing this would move the runs of existing schedules

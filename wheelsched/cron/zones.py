@@ -1,10 +1,10 @@
 """Load time zones by IANA name from one pinned copy of the zone database.
 
-`TimeZoneDatabase.of_package()` reads only the tzdata package. `PYTHONTZPATH` or the operating system's copy, which is often years old, could make
-two nodes disagree.
+`ZoneData.of_package()` reads only the tzdata package. `PYTHONTZPATH` or the operating system's copy, which is often years old,
+could make two nodes disagree.
 
-A `TimeZoneDatabase` represents one version. To follow updates, poll `is_current()`. After a change, create new ones until `fingerprint()` is
-stable, because an installer writes file by file. `changed_zones` then lists the zones whose schedules must be recomputed.
+A `ZoneData` represents one version. To follow updates, poll `is_current()`. After a change, create new ones until `fingerprint()`
+is stable, because an installer writes file by file. `changed_zones` then lists the zones whose schedules must be recomputed.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Zone:
         return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=at_s)).astimezone(offset).isoformat()
 
 
-class TimeZoneDatabase:
+class ZoneData:
     """One version of the time zone database. Zones are loaded on first use and cached."""
 
     def __init__(self, root: Traversable) -> None:
@@ -110,12 +110,12 @@ class TimeZoneDatabase:
         self._fingerprint = _fingerprint(self.version, index)
 
     @classmethod
-    def of_package(cls) -> TimeZoneDatabase:
+    def of_package(cls) -> ZoneData:
         """Open the database of the installed tzdata package."""
         return cls(importlib.resources.files("tzdata").joinpath("zoneinfo"))
 
     @classmethod
-    def of_folder(cls, folder: Path) -> TimeZoneDatabase:
+    def of_folder(cls, folder: Path) -> ZoneData:
         """Open the database in a directory, for example to test patched data."""
         return cls(folder)
 
@@ -172,7 +172,7 @@ def build_zone(name: str, data: bytes) -> Zone:
     return Zone(name, digest, starts_s, ends_s, offsets_s, shown_s, days_before_year(cycle_from_year) * 86_400)
 
 
-def changed_zones(old: TimeZoneDatabase, new: TimeZoneDatabase, names: Iterable[str]) -> list[str]:
+def changed_zones(old: ZoneData, new: ZoneData, names: Iterable[str]) -> list[str]:
     """Return the zones in `names`, in order, whose files differ between the databases `old` and `new`.
 
     A zone that exists in only one database counts as changed. A zone also counts as changed if its old file was overwritten before `old`
@@ -184,7 +184,7 @@ def changed_zones(old: TimeZoneDatabase, new: TimeZoneDatabase, names: Iterable[
     return [name for name in names if _has_changed(old, new, name, old_is_there=old_is_there)]
 
 
-def _has_changed(old: TimeZoneDatabase, new: TimeZoneDatabase, name: str, *, old_is_there: bool) -> bool:
+def _has_changed(old: ZoneData, new: ZoneData, name: str, *, old_is_there: bool) -> bool:
     if name not in old.names or name not in new.names:
         return (name in old.names) != (name in new.names)
     if not (old_is_there or name in old._zones):

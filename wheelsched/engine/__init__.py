@@ -5,8 +5,8 @@ The package is pure, so the same log entries produce the same bytes on every rep
 `never_early` and `one_job_per_occurrence`. A command that no longer applies changes nothing and says so in its reply. Only an unknown kind
 of command is an error.
 
-Read `machine.py` first, which maps each command to its handler. Then read `context.py`, which has the operations that change a job and the
-one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
+Read `state_machine.py` first, which maps each command to its handler. Then read `context.py`, which has the operations that change a job
+and the one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
 
 - `jobs.py`, `attempts.py`: what clients request, and what workers report.
 - `schedules/`, `flows.py`, `job_keys.py`: recurring jobs, jobs that consist of tasks, and jobs that have a key.
@@ -16,8 +16,8 @@ one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
 `job_cache.py` and `fast_path.py` only add speed: the first saves reads, and the second applies common commands in compiled code.
 """
 
-from wheelsched.engine.entry_writes import StateReader, Transaction
 from wheelsched.engine.job_cache import JobCache
-from wheelsched.engine.machine import GroupStateMachine
+from wheelsched.engine.state_machine import GroupStateMachine
+from wheelsched.engine.transaction import StateReader, Transaction
 
 __all__ = ["GroupStateMachine", "JobCache", "StateReader", "Transaction"]

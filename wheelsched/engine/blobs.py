@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from wheelsched.engine.entry_writes import Transaction
+from wheelsched.engine.transaction import Transaction
 from wheelsched.model import keys
 from wheelsched.model.blobs import NAMED_WITHIN_MS, cannot_be_named, named_by, naming_key, uploaded_at_ms
 from wheelsched.model.commands import Reply

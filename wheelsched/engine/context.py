@@ -11,10 +11,10 @@ from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
 from wheelsched.engine.blobs import free_blobs, keep_blobs
-from wheelsched.engine.entry_writes import Transaction
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
+from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
-from wheelsched.model.audit import AuditRow, AuditAuthor
+from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.flows import flow_key, is_flow

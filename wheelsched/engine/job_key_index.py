@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from wheelsched.core.ids import key_digest
-from wheelsched.engine.entry_writes import Transaction
+from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import UNFINISHED, JobKeyLinks, JobKeySummary, entries_of
 from wheelsched.model.rows import JobState

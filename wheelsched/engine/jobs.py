@@ -105,7 +105,8 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
     """Start a new flow if it is due, and return the reply with the states of its tasks."""
     state = flows.begin_if_due(context, state)
     return Reply(
-        state=state, states=tuple(context.txn.state(task.job_id) if task.job_id else None for task in flows.FlowUpdater(context, state).tasks)
+        state=state,
+        states=tuple(context.txn.state(task.job_id) if task.job_id else None for task in flows.FlowUpdater(context, state).tasks),
     )
 
 

@@ -26,8 +26,8 @@ from wheelsched.engine import (
     tenants,
 )
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.entry_writes import Transaction
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock
+from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
 from wheelsched.model.command_traits import ONE_JOB
 from wheelsched.model.commands import EntryPayload, Reply

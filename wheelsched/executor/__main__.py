@@ -15,7 +15,7 @@ def main() -> None:
     # Watch the node before the imports, which take a second. Otherwise the next node on this machine, which uses the same socket, could
     # give jobs to an orphaned executor. The watcher is a thread, because the event loop may be busy.
     threading.Thread(target=_end_with_node, name="node", daemon=True).start()
-    from wheelsched.executor.process import run
+    from wheelsched.executor.process_setup import run
 
     run(line)
 

@@ -79,7 +79,9 @@ class CallbackOutcomeReport(Completion, frozen=True):
         return fields
 
 
-def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float) -> CallbackOutcomeReport:
+def end_of(
+    token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float
+) -> CallbackOutcomeReport:
     """Decide from the HTTP response, or the lack of one, whether a callback succeeded, may be retried or failed for good.
 
     `token` is the attempt's lease token, which goes into the returned report.
@@ -104,7 +106,9 @@ def end_of(token: str, response: HttpResponse | NoResponse, *, retry_on: Collect
         asked_s = requested_wait_s(response, now_s=now_s)
         # Never retry earlier than requested. Jitter keeps jobs that were throttled together from returning together.
         retry_after_s = None if asked_s is None else min(asked_s * (1 + jitter / 10), BACKOFF_S_MAX)
-        return CallbackOutcomeReport(token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure")
+        return CallbackOutcomeReport(
+            token, "retryable_failure", error=error, retry_after_s=retry_after_s, http_status=status, endpoint="failure"
+        )
     outcome: Final = "retryable_failure" if status in retry_on else "fatal_failure"
     return CallbackOutcomeReport(token, outcome, error=error, http_status=status, endpoint="alive")
 

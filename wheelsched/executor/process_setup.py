@@ -24,7 +24,7 @@ from wheelsched.executor.node_client import NodeTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.logs import setup_logs
-from wheelsched.runtime.process import allow_open_files
+from wheelsched.runtime.system_calls import allow_open_files
 
 log = structlog.get_logger("wheelsched.executor")
 

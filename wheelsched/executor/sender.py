@@ -27,7 +27,7 @@ from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
 from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
-from wheelsched.executor.connections import HEADER_BYTES_MAX, BoundedConnector
+from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedConnector
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import HostSecrets, HostSecretStore, SecretMissing, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpResponse, NoResponse, Trouble

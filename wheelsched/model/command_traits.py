@@ -1,6 +1,6 @@
 """The table of how each kind of command is routed, queued and batched. Every command in `commands.py` needs a row in `TRAITS`.
 
-The code that applies a command is listed separately, in `engine/machine.py`. Hot paths test membership in the sets at the end of this
+The code that applies a command is listed separately, in `engine/state_machine.py`. Hot paths test membership in the sets at the end of this
 module, which are derived from the table.
 """
 
@@ -40,8 +40,8 @@ class CommandTraits:
     `new_work`: the command adds jobs or schedules. An overloaded node rejects such commands first.
     `constant_work`: the command touches only a few rows, whatever the state is.
 
-    `scheduler/entry_budget.py` estimates the work of every command without `constant_work`. It handles `one_job` commands automatically,
-    but any other must be added there.
+    `scheduler/log_entry_budget.py` estimates the work of every command without `constant_work`. It handles `one_job` commands
+    automatically, but any other must be added there.
     """
 
     repeat: RepeatSafety

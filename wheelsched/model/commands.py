@@ -11,7 +11,7 @@ import msgspec
 
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
-from wheelsched.model.events import SinkProgress, SinkRow, QueueTroubleRow
+from wheelsched.model.events import QueueTroubleRow, SinkProgress, SinkRow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NextOccurrence, SuccessorOccurrence
 from wheelsched.model.tenants import TenantRow

@@ -2,7 +2,7 @@
 
 All rows are in the `meta` family. After the group prefix, any group may have these keys:
 
-- `e tenant position`: a `EventFeedRow` with all or some of the tenant's events of one log entry. The position is that of its last event.
+- `e tenant position`: an `EventFeedRow` with all or some of the tenant's events of one log entry. The position is that of its last event.
 - `E tenant`: the position of the last event that was trimmed.
 - `K tenant sink`: a `SinkProgress`.
 - `u tenant queue code`: a `QueueTroubleRow` for trouble whose start has been reported and whose end has not.

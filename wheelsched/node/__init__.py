@@ -8,7 +8,7 @@ lifecycle. The other modules:
 - `peer_handler.py` receives messages from peers, even before the node exists.
 - `health_checks.py` and `clock_skew_check.py` make an unhealthy node give up its leaderships.
 - `status.py`, `gauges.py`, `canaries.py` and `systemd.py` report the node's health.
-- `reload.py` handles SIGHUP, `format_upgrade.py` raises the data format, and `virtual_time.py` advances a virtual clock.
+- `config_reload.py` handles SIGHUP, `format_upgrade.py` raises the data format, and `virtual_time.py` advances a virtual clock.
 """
 
 from wheelsched.node.build import open_node

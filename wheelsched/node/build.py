@@ -17,9 +17,9 @@ from wheelsched import __version__
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
+from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.membership.service import MembershipService, use_members
 from wheelsched.cluster.membership.standby import StandbyRoster
-from wheelsched.cluster.membership.table import MemberTable
 from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
 from wheelsched.cluster.promotion.participant import PromotionParticipant
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -30,7 +30,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.settings import Settings
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import CanaryRunner
@@ -45,7 +45,7 @@ from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, V
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
-from wheelsched.store.directory import DirectoryIdentity
+from wheelsched.store.data_directory import DirectoryIdentity
 from wheelsched.store.format import directory_format
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
@@ -86,7 +86,7 @@ async def open_alone(
     store: Store | None = None,
     clock: Clock | None = None,
     rng: Rng | None = None,
-    read_zones: Callable[[], TimeZoneDatabase] | None = None,
+    read_zones: Callable[[], ZoneData] | None = None,
     archive_line: ArchiveLine | None = None,
 ) -> Node:
     """Open a single node. Tests can pass their own store, clock, random generator and time-zone data."""
@@ -204,7 +204,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             lag_max_ms=lambda: membership.standby_lag_max_ms,
         )
         node.join(
-            membership, ForcedPromotionCoordinator(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock)
+            membership,
+            ForcedPromotionCoordinator(identity.raft_id, participant, membership.table, membership.changes, transport.request, clock),
         )
         identity.check_not_superseded()
         peer_handler.node = node
@@ -324,9 +325,9 @@ def open_store(settings: Settings, metrics: Metrics) -> Store:
     return store
 
 
-def read_zone_data(settings: Settings) -> TimeZoneDatabase:
+def read_zone_data(settings: Settings) -> ZoneData:
     folder = settings.scheduler.time_zone_dir
-    return TimeZoneDatabase.of_folder(Path(folder)) if folder else TimeZoneDatabase.of_package()
+    return ZoneData.of_folder(Path(folder)) if folder else ZoneData.of_package()
 
 
 def _open_clock(settings: Settings, store: Store) -> Clock:

@@ -15,7 +15,7 @@ from wheelsched.cluster.routing.router import LeaderRouter, Request, nobody
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.settings import Settings
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.effects import Effect
 from wheelsched.model.formats import offered_format
@@ -111,7 +111,7 @@ class NodeComponents:
     clock: Clock
     rng: Rng
     metrics: Metrics
-    read_zones: Callable[[], TimeZoneDatabase]
+    read_zones: Callable[[], ZoneData]
     make_replicas: Callable[[NodeComponents], MultiRaft]
     network: PeerNetwork | None = None
     archive_line: ArchiveLine | None = None

@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.membership.table import MemberTable
+from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc

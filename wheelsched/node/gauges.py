@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from wheelsched.cluster.membership.spread import FailureDomain
+from wheelsched.cluster.membership.failure_domains import FailureDomain
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_definition

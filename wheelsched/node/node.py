@@ -30,7 +30,7 @@ from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
 from wheelsched.services.diagnostics.overview import HELD
-from wheelsched.services.views import Readiness
+from wheelsched.services.result_types import Readiness
 
 # A dispatcher that has not checked its timers for this long is stuck, even if the API still responds.
 STUCK_MS: Final = 5_000

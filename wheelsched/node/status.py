@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from wheelsched import __version__
-from wheelsched.cluster.membership.table import group_name
+from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.cluster.transport.stats import PeerStatistics
 from wheelsched.model.rows import GroupState
 from wheelsched.node.node import Node

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final
 
-from wheelsched.runtime.process import notify_systemd
+from wheelsched.runtime.system_calls import notify_systemd
 
 if TYPE_CHECKING:
     from wheelsched.node import Node

@@ -9,7 +9,16 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from wheelsched.raft.config import RaftConfig, ReadMode
-from wheelsched.raft.configuration import LEAVE_JOINT, Change, ConfChangeRefused, ConfChange, ConfChangeMode, Configuration, encode_change, plan
+from wheelsched.raft.configuration import (
+    LEAVE_JOINT,
+    Change,
+    ConfChange,
+    ConfChangeMode,
+    ConfChangeRefused,
+    Configuration,
+    encode_change,
+    plan,
+)
 from wheelsched.raft.errors import fault
 from wheelsched.raft.log import Log
 from wheelsched.raft.messages import (

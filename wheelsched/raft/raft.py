@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig
-from wheelsched.raft.configuration import Change, ConfChangeRefused, ConfChange, ConfChangeMode, Configuration
+from wheelsched.raft.configuration import Change, ConfChange, ConfChangeMode, ConfChangeRefused, Configuration
 from wheelsched.raft.errors import fault
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log, LogReader

@@ -518,7 +518,9 @@ def _read_path(key: SettingDefinition, text: str) -> str | _InvalidSettingValue:
     if os.path.exists(re.sub(r"(~[^/]*|\$[^/]*).*", r"\1", text)):  # Path.exists raises for a long name
         return text
     if found := re.search(r"\$\{[^}]*\}|^\$\w+", text):
-        return _InvalidSettingValue(f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}")
+        return _InvalidSettingValue(
+            f"{key.name} contains {found[0]}, but variables are not expanded; write the path out, or set {key.environment}"
+        )
     path = os.path.expanduser(text)  # unlike Path.expanduser, it leaves the rest as it is
     if path.startswith("~"):
         return _InvalidSettingValue(f"{key.name} {text!r} starts with a home directory that is unknown; write the path out")

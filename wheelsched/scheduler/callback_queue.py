@@ -30,9 +30,9 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.callback_targets import PACE_MS, CallbackSlot, CallbackTargetLimiter, CallbackHost, Target
+from wheelsched.scheduler.callback_targets import PACE_MS, CallbackHost, CallbackSlot, CallbackTargetLimiter, Target
 from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
-from wheelsched.scheduler.parked import ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, ReadyJobReservation
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityRoundRobin

@@ -1,9 +1,9 @@
 """Limits the concurrent calls to each callback target, and *parks* the jobs that must wait: keeps them out of their ready queues.
 
-A `CallbackHost` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a circuit
-breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a broken URL, and the host's spares a host
-that is down. So that a broken route does not hold up the others, a route that has not failed may make one trial call regardless of the
-host's breaker.
+A `CallbackHost` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a
+circuit breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a broken URL, and the host's
+spares a host that is down. So that a broken route does not hold up the others, a route that has not failed may make one trial call
+regardless of the host's breaker.
 
 Each call also needs one of the node's *slots*. A call begins only while its tenant holds fewer slots than are free, and its host holds
 fewer than the free slots minus its tenant's. So a single tenant gets at most half of the slots and a single host a third, and slots remain
@@ -31,7 +31,7 @@ from wheelsched.core.schemas.callbacks import Origin
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import Lane
 from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CallHealthSignal, CircuitBreaker
-from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityRoundRobin
 

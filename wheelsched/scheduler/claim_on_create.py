@@ -22,7 +22,7 @@ from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec
 from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import UNLIMITED, QueueState, ClaimWaiter
+from wheelsched.scheduler.queues import UNLIMITED, ClaimWaiter, QueueState
 from wheelsched.scheduler.timer_loader import TimerLoader
 
 # With more commands than this waiting for the log, jobs take the usual path, whose compiled code costs less per job. The limit also leaves

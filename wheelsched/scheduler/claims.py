@@ -1,8 +1,8 @@
 """Matches ready jobs with workers: reserves them, claims them through the log, hands them over, and releases any that were not delivered.
 
 Records are reserved in the same loop iteration in which they are examined, so two claims never see the same record. The log has the final
-say, by comparing job versions. A long poll is a `ClaimWaiter` in each queue that it names. Newly ready jobs go to waiters at once, and a new
-claim gets ready jobs at once. Jobs with no local waiter are offered to other nodes through `RemoteClaimHook`.
+say, by comparing job versions. A long poll is a `ClaimWaiter` in each queue that it names. Newly ready jobs go to waiters at once, and a
+new claim gets ready jobs at once. Jobs with no local waiter are offered to other nodes through `RemoteClaimHook`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
-from wheelsched.scheduler.concurrency_caps import JobConcurrencyLimit, ConcurrencyLimitRegistry
+from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.fast_path import find, hand_over
-from wheelsched.scheduler.queues import QueueState, ReadyJobReservation, TenantConcurrencyLimit, ClaimWaiter
+from wheelsched.scheduler.queues import ClaimWaiter, QueueState, ReadyJobReservation, TenantConcurrencyLimit
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store import Store
 
@@ -71,7 +71,7 @@ class RemoteClaimHook(Protocol):
 
 
 class CallbackAdmissionHook(Protocol):
-    """The interface through which `ClaimBroker` asks the `CallbackQueue` whether an HTTP call may be made, and reports the claim's outcome."""
+    """The interface through which `ClaimBroker` asks the `CallbackQueue` whether a callback may be sent, and reports the claim's outcome."""
 
     def on_capacity(self, queue: QueueState) -> None:
         """Note that a queue has newly ready callbacks, or has capacity for them again."""
@@ -313,7 +313,9 @@ class ClaimBroker:
             self.arm_rate(queue)
         return reservation
 
-    async def claim_reserved(self, queue: QueueState, reservation: ReadyJobReservation, *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def claim_reserved(
+        self, queue: QueueState, reservation: ReadyJobReservation, *, lease_ms: int | None, worker: str
+    ) -> list[ClaimedJob]:
         """Claim reserved jobs, and return those that had not changed meanwhile. This raises the same errors as `claim`."""
         return await self._claim([(queue, reservation)], lease_ms=lease_ms, worker=worker)
 
@@ -375,7 +377,9 @@ class ClaimBroker:
 
     # From reserved to leased.
 
-    async def _claim(self, reserved: list[tuple[QueueState, ReadyJobReservation]], *, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def _claim(
+        self, reserved: list[tuple[QueueState, ReadyJobReservation]], *, lease_ms: int | None, worker: str
+    ) -> list[ClaimedJob]:
         """Propose a `Claim` for each queue and group in `reserved`, and return the jobs that were leased."""
         commands: list[tuple[int, AnyCommand]] = []
         parts: list[_ClaimPart] = []
@@ -532,7 +536,12 @@ class ClaimBroker:
         return by_group
 
     def _filter(
-        self, queue: QueueState, reservation: ReadyJobReservation, by_group: dict[int, list[ReservedJob]], runs: list[ReservedJob], stale: int
+        self,
+        queue: QueueState,
+        reservation: ReadyJobReservation,
+        by_group: dict[int, list[ReservedJob]],
+        runs: list[ReservedJob],
+        stale: int,
     ) -> dict[int, list[ReservedJob]]:
         """Return the reserved jobs that may be claimed now, by Raft group.
 

@@ -2,8 +2,8 @@
 
 A job is checked against its cap between leaving a ready queue and being claimed. If the cap is full, the job is parked and returns when a
 lease ends, so a full cap costs one check per waiting job, not one per claim. The two kinds of cap differ only in where parked jobs wait: a
-schedule's runs in memory (`ScheduleConcurrencyLimit`), and a key's jobs in the key's index on disk (`job_key_concurrency.py`). A cap is in memory only
-while it has jobs that are reserved or parked.
+schedule's runs in memory (`ScheduleConcurrencyLimit`), and a key's jobs in the key's index on disk (`job_key_concurrency.py`). A cap is in
+memory only while it has jobs that are reserved or parked.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
 from wheelsched.model.rows import JobState, ready_index_of
-from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 

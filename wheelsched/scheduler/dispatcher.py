@@ -16,7 +16,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import PARTITION_COUNT, group_of, schedule_partition
 from wheelsched.core.settings import SchedulerSettings
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand
 from wheelsched.model.effects import (
@@ -61,7 +61,6 @@ from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
 from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceLoop
-from wheelsched.scheduler.entry_budget import LogEntryWorkBudget
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_changes import Ready
@@ -69,6 +68,7 @@ from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter, JobKey
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.leases import Lease, LeaseTracker
+from wheelsched.scheduler.log_entry_budget import LogEntryWorkBudget
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -112,7 +112,7 @@ class Dispatcher:
         rng: Rng,
         settings: SchedulerSettings,
         metrics: Metrics,
-        zones: TimeZoneDatabase,
+        zones: ZoneData,
         *,
         group_count: int,
         callback_slots: int,

@@ -1,8 +1,8 @@
 """Enforces `max_concurrency_per_key`, and keeps the backlog of a job key with many jobs out of the ready queues.
 
 The key's index (`model/job_keys.py`) says how many of its jobs are leased and which are next. So a key's limit and order hold from the
-moment that a node leads its group, and parking a job just drops its ready record: `JobKeyConcurrencyLimit.unpark` makes new records from the index. A job
-may then have two records, and the second is stale by the time that it is taken.
+moment that a node leads its group, and parking a job just drops its ready record: `JobKeyConcurrencyLimit.unpark` makes new records from
+the index. A job may then have two records, and the second is stale by the time that it is taken.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from wheelsched.model import job_keys, keys
 from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
-from wheelsched.scheduler.concurrency_caps import JobConcurrencyLimit, ConcurrencyLimitRegistry, cap_name
+from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit, cap_name
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers import pack
@@ -196,7 +196,9 @@ class JobKeyBacklogFilter:
     up in the background.
     """
 
-    def __init__(self, store: Store, job_cache: JobCache, caps: ConcurrencyLimitRegistry, reader: JobKeyIndexReader, *, group_count: int) -> None:
+    def __init__(
+        self, store: Store, job_cache: JobCache, caps: ConcurrencyLimitRegistry, reader: JobKeyIndexReader, *, group_count: int
+    ) -> None:
         self._store = store
         self._job_cache = job_cache
         self._caps = caps

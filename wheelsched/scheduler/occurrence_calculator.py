@@ -7,7 +7,7 @@ from typing import Final
 
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
-from wheelsched.cron import CronExpression, ScheduleTiming, Zone, TimeZoneDatabase, parse, warnings
+from wheelsched.cron import CronExpression, ScheduleTiming, Zone, ZoneData, parse, warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
@@ -46,7 +46,7 @@ class OccurrenceCalculator:
     It uses one version of the time-zone data at a time.
     """
 
-    def __init__(self, store: Store, zones: TimeZoneDatabase, *, group_count: int) -> None:
+    def __init__(self, store: Store, zones: ZoneData, *, group_count: int) -> None:
         self._store = store
         self._group_count = group_count
         self._timings: dict[_Key, ScheduleTiming] = {}
@@ -56,10 +56,10 @@ class OccurrenceCalculator:
         self._advice_hour = 0
 
     @property
-    def zones(self) -> TimeZoneDatabase:
+    def zones(self) -> ZoneData:
         return self._zones
 
-    def use(self, zones: TimeZoneDatabase) -> None:
+    def use(self, zones: ZoneData) -> None:
         """Switch to different time-zone data, and clear the caches."""
         self._zones = zones
         self._timings.clear()
@@ -67,7 +67,8 @@ class OccurrenceCalculator:
         self._advice.clear()
 
     def timing(self, definition: Definition) -> ScheduleTiming:
-        """Return a schedule's `ScheduleTiming`, the object that computes its occurrences from its cron expression or interval. Results are cached.
+        """Return a schedule's `ScheduleTiming`, the object that computes its occurrences from its cron expression or interval. Results are
+        cached.
 
         Raise `InvalidSchedule` for an invalid expression or zone, and `Unavailable` if the zone's file cannot be read.
         """

@@ -712,7 +712,9 @@ class ClaimWaiter:
         self.is_promised = False  # another node or `ClaimOnCreate` is claiming jobs for it
         self.is_late = False  # it timed out while `is_promised` was set
         self.is_enqueued = False
-        self.future: asyncio.Future[tuple[QueueState, ReadyJobReservation] | list[ClaimedJob] | None] = asyncio.get_running_loop().create_future()
+        self.future: asyncio.Future[tuple[QueueState, ReadyJobReservation] | list[ClaimedJob] | None] = (
+            asyncio.get_running_loop().create_future()
+        )
         self._join()
 
     def _join(self) -> None:

@@ -3,12 +3,12 @@
 A service reads the groups that this node leads from the store and the dispatcher's memory, and uses RPCs to merge the results of all
 leaders. A method whose name ends in `_here` uses only this node's data. Replicated state changes only through the Raft log.
 
-Read `views.py` (the result types) and `jobs.py` first.
+Read `result_types.py` (the result types) and `jobs.py` first.
 
 - Jobs: `job_listing.py` finds them, `bulk_selection.py` selects them for bulk changes, `result_waiter.py` waits for them to finish, and
   `error_summary.py` summarises their errors.
 - Workers: `attempts.py` handles claims, heartbeats and completions, and `workers.py` lists the workers.
-- Queues: `queues.py` reads and configures them, and `trouble.py` diagnoses them.
+- Queues: `queues.py` reads and configures them, and `queue_problems.py` diagnoses them.
 - Schedules: `schedules.py` manages them, `time_zones.py` applies new time-zone data, and `forecast.py` counts upcoming jobs.
 
 Each larger feature has a subpackage. Keep this file free of imports, so that importing one service does not load the whole server.

@@ -19,7 +19,7 @@ from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
 from wheelsched.model.states import FINAL, Status
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Store
 
 COUNT_MAX: Final = 100_000

@@ -25,7 +25,7 @@ from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
 from wheelsched.model.states import Lane
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
-from wheelsched.services.views import MinuteForecast
+from wheelsched.services.result_types import MinuteForecast
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows, scan_slices
 

@@ -41,7 +41,7 @@ from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
 from wheelsched.services.job_listing import JobScanner, SortKeyRange
-from wheelsched.services.views import JobFilter, JobPage, JobRecord
+from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 

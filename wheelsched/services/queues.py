@@ -25,8 +25,8 @@ from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.jobs import JobService
-from wheelsched.services.trouble import LIMIT_GRACE_MS, QueueLoad, Trouble, trouble_of
-from wheelsched.services.views import QueueView
+from wheelsched.services.queue_problems import LIMIT_GRACE_MS, QueueLoad, Trouble, trouble_of
+from wheelsched.services.result_types import QueueView
 from wheelsched.store import Store
 
 Result = TypeVar("Result")

@@ -11,7 +11,7 @@ from wheelsched.model.rows import JobSpec, JobState, QueueSettings
 from wheelsched.model.schedules import Course, Definition, SkipRow
 from wheelsched.model.states import Status
 from wheelsched.scheduler.queue_stats import Quantiles
-from wheelsched.services.trouble import QueueLoad, age_s
+from wheelsched.services.queue_problems import QueueLoad, age_s
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):

@@ -38,7 +38,7 @@ from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
 from wheelsched.services.jobs import TRIES_MAX, schedule_busy
-from wheelsched.services.views import BackfillCounts, JobRecord, Preview, RecentRun, RunPage, ScheduleRecord
+from wheelsched.services.result_types import BackfillCounts, JobRecord, Preview, RecentRun, RunPage, ScheduleRecord
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 

@@ -15,13 +15,13 @@ import structlog
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model import keys
 from wheelsched.model.commands import ApplyZoneUpdate
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.views import ZonesReloaded
+from wheelsched.services.result_types import ZonesReloaded
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -43,7 +43,7 @@ class TimeZoneService:
     """
 
     def __init__(
-        self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, read: Callable[[], TimeZoneDatabase], *, interval_s: float
+        self, store: Store, dispatcher: Dispatcher, leaders: LeaderRouter, read: Callable[[], ZoneData], *, interval_s: float
     ) -> None:
         """Create the service. `read` loads the installed time-zone data, and `interval_s` is how often to check for an update."""
         self._store = store
@@ -112,7 +112,7 @@ class TimeZoneService:
             async with self._lock:
                 self._use(fresh)
 
-    def _use(self, zones: TimeZoneDatabase) -> None:
+    def _use(self, zones: ZoneData) -> None:
         self._timetable.use(zones)
         self._unseen = dict.fromkeys(self._led, True)
         log.info("zones_loaded", version=zones.version)

@@ -13,7 +13,7 @@ import msgspec
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import RAFT_META
 from wheelsched.store import Store
-from wheelsched.store.directory import IDENTITY_KEY
+from wheelsched.store.data_directory import IDENTITY_KEY
 from wheelsched.store.raftlog import Puts
 
 

@@ -23,7 +23,7 @@ import structlog
 
 from wheelsched.core.errors import Unavailable
 from wheelsched.store.daemon_pool import DaemonThreadPool
-from wheelsched.store.object_errors import ObjectStoreError, describe, environment_problem
+from wheelsched.store.object_store_errors import ObjectStoreError, describe, environment_problem
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore as Backend

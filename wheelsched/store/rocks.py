@@ -30,7 +30,7 @@ import rocksdict
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import Rows, StoreStatistics, wal_check
-from wheelsched.store.directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
+from wheelsched.store.data_directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
 from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now

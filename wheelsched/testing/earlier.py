@@ -17,7 +17,7 @@ import msgspec
 
 from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
 from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
-from wheelsched.cron import TimeZoneDatabase, jitter_of
+from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
@@ -26,7 +26,7 @@ from wheelsched.model.states import Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.leases import HeartbeatReply
-from wheelsched.services.views import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
+from wheelsched.services.result_types import BackfillCounts, JobFilter, JobRecord, QueueView, ScheduleRecord
 
 START_MS = 1_767_413_106_007  # 2026-01-03T04:05:06.007Z: every field of a date differs
 TENANT = "default"
@@ -38,7 +38,7 @@ class EarlierNodeOptions(TypedDict, total=False):
     """`start_ms` is `start` in Unix milliseconds. `read_zones` supplies other time zone data, and is called at each start."""
 
     start_ms: int
-    read_zones: Callable[[], TimeZoneDatabase] | None
+    read_zones: Callable[[], ZoneData] | None
 
 
 class EarlierStepOptions(TypedDict, total=False):

@@ -22,7 +22,7 @@ from wheelsched._native import compiled
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.core.placed_keys import format_place
-from wheelsched.engine import fast_path, machine
+from wheelsched.engine import fast_path, state_machine
 from wheelsched.testing import open_test_node
 
 BATCH: Final = 100
@@ -117,7 +117,7 @@ async def test_a_job_with_a_placed_key_of_the_sdk_costs_much_less() -> None:
     assert (create <= PLACED_CREATE_MAX, pair <= PLACED_PAIR_MAX) == (True, True), f"{create:.0f} and {pair:.0f} instructions a job"
 
 
-def one_more_object(commands: Any, cached_jobs: Any, unread: Any = machine._unread) -> Any:
+def one_more_object(commands: Any, cached_jobs: Any, unread: Any = state_machine._unread) -> Any:
     return unread([replace(command) for command in commands], cached_jobs)
 
 
@@ -128,7 +128,7 @@ def review_all(replicas: MultiRaft, _member: object) -> None:
 
 @pytest.mark.parametrize(
     ("owner", "name", "waste"),
-    [(fast_path, "COMPILED_RULES", None), (MultiRaft, "_review", review_all), (machine, "_unread", one_more_object)],
+    [(fast_path, "COMPILED_RULES", None), (MultiRaft, "_review", review_all), (state_machine, "_unread", one_more_object)],
     ids=["each job by itself", "all groups reviewed for each entry", "one more object a job"],
 )
 async def test_a_waste_breaks_the_bound(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, waste: object) -> None:

@@ -24,7 +24,7 @@ from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import callback_targets, circuit_breaker
 from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
-from wheelsched.scheduler.parked import ParkedJobs, ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.callbacks.executor_handoff import CallbackResult
 

@@ -22,7 +22,7 @@ from wheelsched.model.schedules import Definition, Overlap
 from wheelsched.model.states import Status
 from wheelsched.node import Node
 from wheelsched.services import attempts
-from wheelsched.services.views import JobFilter, JobRecord
+from wheelsched.services.result_types import JobFilter, JobRecord
 
 pytestmark = pytest.mark.virtual_time
 

@@ -16,7 +16,7 @@ from tests.harness.serving import Serving, serving
 from tests.support.played_cluster import GROUPS, PlayedCluster, PlayedNode
 from wheelsched.cli.cluster import _has_joined
 from wheelsched.cluster.membership.admin import ClusterAdmin
-from wheelsched.cluster.membership.table import raft_id_of_generation
+from wheelsched.cluster.membership.member_table import raft_id_of_generation
 from wheelsched.core.schemas.cluster import ClusterGroup, ClusterInfo, ClusterMember, GroupReplica
 from wheelsched.core.settings import raft_id_of
 

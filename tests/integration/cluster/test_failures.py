@@ -42,7 +42,7 @@ from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node, build
 from wheelsched.raft import Append, EntryKind, make_entry
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 from wheelsched.store.memory import MemoryStore
 
 pytestmark = pytest.mark.virtual_time

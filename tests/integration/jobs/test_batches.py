@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from tests.harness.node import DirectNode
 from tests.harness.serving import NOW_MS
 from wheelsched.api.app import Api
-from wheelsched.api.codec import fast_path, new_jobs
+from wheelsched.api.codec import create_requests, fast_path
 from wheelsched.api.codec.fast_path import BATCHES
 from wheelsched.api.codec.job_spec import PendingCreate
 from wheelsched.api.context.request import Request
@@ -257,7 +257,7 @@ async def ends_scanned(node: Any, request: Request) -> Any:
 
 
 async def lone_scanned(node: Any, request: Request) -> Any:
-    return [await new_jobs.parse_job(node, request)]
+    return [await create_requests.parse_job(node, request)]
 
 
 def uncompiled(way: Way) -> Way:
@@ -286,7 +286,7 @@ def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str =
 @given(body=bodies("jobs", JOB), traceparent=st.sampled_from(["", "", TRACEPARENT]))
 @example(body=b'{"jobs":[{"queue":"a","payload":' + deep(125).encode() + b'}],"spread_s":1}', traceparent="")
 def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, traceparent: str) -> None:
-    check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body, traceparent)
+    check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body, traceparent)
 
 
 @settings(max_examples=300, deadline=None)
@@ -302,7 +302,10 @@ def test_a_job_with_one_member_more(name: str) -> None:
     for value in [*JOB_VALUES[name], *VALUES]:
         for extra in ("", f',"{name}":{value}'):
             check(
-                new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode()
+                create_requests._scan_batch,
+                create_requests._decode_batch,
+                "/v1/jobs:batch",
+                f'{{"jobs":[{{{queue}"{name}":{value}{extra}}}]}}'.encode(),
             )
             check(lone_scanned, uncompiled(lone_scanned), "/v1/jobs", f'{{{queue}"{name}":{value}{extra}}}'.encode())
 
@@ -330,8 +333,8 @@ def test_any_payload_is_kept_byte_for_byte(payload: Any, ascii_only: bool, inden
     if "\\ud" in text or not ascii_only:
         text = text.encode("utf-8", "ignore").decode()
     body = f'{{"jobs":[{{"queue":"mail","payload":{text}}}]}}'.encode()
-    if check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body):
-        ((command, _),) = outcome(new_jobs._scan_batch, "/v1/jobs:batch", body, "")
+    if check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body):
+        ((command, _),) = outcome(create_requests._scan_batch, "/v1/jobs:batch", body, "")
         assert command.payload == text.encode()
 
 
@@ -341,8 +344,8 @@ def test_what_is_usual_is_read_in_one_pass() -> None:
         b'{"queue":"mail","run_at":"2027-01-15T08:00:00+01:00","priority":"bulk","labels":{"first":"seen"},"payload":{"a":[1,"\xc3\xa9"]}}'
     )
     body = b'{"jobs":[' + usual + b"," + usual + b'],"spread_s":60}'
-    assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body)
-    items, spread_ms = BATCHES.scan_jobs(body, 65_536, 2**52, new_jobs._specs)
+    assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body)
+    items, spread_ms = BATCHES.scan_jobs(body, 65_536, 2**52, create_requests._specs)
     assert spread_ms == 60_000 and all(len(item) == 6 for item in items)
     end = f'{{"token":"{TOKEN}","outcome":"fatal_failure","error":{{"code":"x"}},"retry_after_s":1.5}}'
     (item,), _ = BATCHES.scan_completions(f'{{"completions":[{end}]}}'.encode(), 100, 100, (2, 3, 4, 5))
@@ -353,27 +356,27 @@ def test_a_spec_is_known_by_its_bytes_alone_once_it_was_found_right() -> None:
     """A wrong one is refused each time, and is not remembered."""
     wrong = b'{"jobs":[{"queue":"mail","labels":{"never":"right","never":"right"}}]}'
     for _ in range(2):
-        assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", wrong)
-    assert b'"labels":{"never":"right","never":"right"}' not in new_jobs._specs
+        assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", wrong)
+    assert b'"labels":{"never":"right","never":"right"}' not in create_requests._specs
 
 
 def test_specs_that_are_remembered_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(new_jobs, "_SPECS_MAX", 3)
+    monkeypatch.setattr(create_requests, "_SPECS_MAX", 3)
     for number in range(10):
         body = b'{"jobs":[{"queue":"mail","labels":{"bound":"%d"}},{"queue":"mail"}]}' % number
-        assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body)
-        assert len(new_jobs._specs) <= 4_099
-    assert b"" in new_jobs._specs
+        assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body)
+        assert len(create_requests._specs) <= 4_099
+    assert b"" in create_requests._specs
 
 
 def test_a_job_with_a_key_is_read_in_one_pass() -> None:
     """As the SDK sends all of them."""
     body = b'{"jobs":[{"queue":"mail","payload":{"to":"ada"},"idempotency_key":"8b5d"}]}'
-    assert check(new_jobs._scan_batch, new_jobs._decode_batch, "/v1/jobs:batch", body)
-    (item,), _ = BATCHES.scan_jobs(body, 65_536, 2**52, new_jobs._specs)
+    assert check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body)
+    (item,), _ = BATCHES.scan_jobs(body, 65_536, 2**52, create_requests._specs)
     assert item[6:] == ("8b5d", b'{"payload":{"to":"ada"},"queue":"mail"}')
 
 
 def test_a_delay_as_a_program_computes_it_is_read_in_one_pass() -> None:
-    items, _ = BATCHES.scan_jobs(b'{"jobs":[{"queue":"mail","delay_s":50004.97147703216}]}', 65_536, 2**52, new_jobs._specs)
+    items, _ = BATCHES.scan_jobs(b'{"jobs":[{"queue":"mail","delay_s":50004.97147703216}]}', 65_536, 2**52, create_requests._specs)
     assert items[0][3] == 50_004_972

@@ -13,7 +13,7 @@ from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.ids import keyed_call_id
 from wheelsched.model.commands import StoreBulkResponse
 from wheelsched.model.states import Status
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 
 
 @pytest.mark.parametrize("limit", [1, 7, 100])

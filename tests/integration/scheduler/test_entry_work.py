@@ -15,7 +15,7 @@ from wheelsched.model.commands import AnyCommand, Claim
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.rows import decode_course
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.entry_budget import WEIGHED, WORK_MAX
+from wheelsched.scheduler.log_entry_budget import WEIGHED, WORK_MAX
 
 ONE_GROUP = {"cluster": {"group_count": 1}}
 

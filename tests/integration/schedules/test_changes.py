@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.scheduling import TEMPLATE, scheduling
 from wheelsched.core.instants import parse_instant
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 
 
 def at(*times: str, day: str) -> list[str]:
@@ -80,7 +80,7 @@ async def test_a_frequent_schedule_goes_on_through_the_repeated_hour(cron: str, 
 async def test_every_previewed_instant_survives_the_way_to_the_zones_clock_and_back() -> None:
     """The local rendering is a real reading of that instant, in zones from everywhere."""
     async with scheduling() as api:
-        for index, zone in enumerate(sorted(TimeZoneDatabase.of_package().names)[::7]):
+        for index, zone in enumerate(sorted(ZoneData.of_package().names)[::7]):
             after = f"{2024 + index % 12}-0{3 + index % 2}-20T00:00:00Z"
             spec = {"cron": "30 2 * * *", "time_zone": zone, "after": after, "count": 20}
             found = await api.good("POST", "/v1/schedules:preview", spec)
@@ -91,7 +91,7 @@ async def test_every_previewed_instant_survives_the_way_to_the_zones_clock_and_b
 
 def test_the_local_rendering_is_what_the_standard_library_shows() -> None:
     """Against another reader of zone files, where its copy is as new."""
-    data = TimeZoneDatabase.of_package()
+    data = ZoneData.of_package()
     for name in ("America/New_York", "Europe/London", "Asia/Kolkata", "Australia/Lord_Howe"):
         for instant in ("2026-03-08T10:00:00Z", "2026-10-25T01:30:00Z", "2026-04-04T15:00:00Z"):
             ms = parse_instant(instant)

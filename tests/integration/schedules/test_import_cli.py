@@ -14,7 +14,7 @@ from tests.harness.commands import Call, ScriptedNode, problem
 from wheelsched.cli import node_client
 from wheelsched.cli.importing.commands import next_runs_text
 from wheelsched.client import Backoff
-from wheelsched.cron.importers.times import parse_instant
+from wheelsched.cron.importers.local_time_conversion import parse_instant
 
 CRONTAB = """\
 CRON_TZ=UTC

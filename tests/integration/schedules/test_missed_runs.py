@@ -20,11 +20,11 @@ from tests.harness.checks import check_audit, check_rows
 from tests.harness.node import DirectNode, open_test_node
 from tests.harness.zone_data import zone_data
 from wheelsched.core.errors import ConcurrencyLimit, InvalidSchedule, Unavailable
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model.schedules import SkipReason
 from wheelsched.model.states import Status
 from wheelsched.node.status import node_status
-from wheelsched.services.views import JobRecord
+from wheelsched.services.result_types import JobRecord
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
@@ -303,7 +303,7 @@ async def test_new_zone_data_moves_what_waits_in_the_zones_that_changed_alone(tm
     """Berlin gets Tokyo's clock overnight. Its runs move, those of Paris and one-off jobs do not; the version is told."""
     old, new = zone_data(tmp_path / "old", "2098a"), zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")
     in_use = [old]
-    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: TimeZoneDatabase.of_folder(in_use[0])) as node:
+    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: ZoneData.of_folder(in_use[0])) as node:
         for name, zone in (("berlin", "Europe/Berlin"), ("paris", "Europe/Paris")):
             await node.put_schedule(name, cron="0 9 * * *", zone=zone)
         one_off = await node.create(run_at_ms=ms("2026-01-06T08:00:00"))
@@ -328,7 +328,7 @@ async def test_new_zone_data_moves_what_waits_in_the_zones_that_changed_alone(tm
 async def test_zone_data_that_cannot_be_read_changes_nothing(tmp_path: Path) -> None:
     """Half an upgrade: asked for, it is told, and schedules go on by what is in memory."""
     folder = zone_data(tmp_path / "zones", "2098a")
-    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: TimeZoneDatabase.of_folder(folder)) as node:
+    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: ZoneData.of_folder(folder)) as node:
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin")
         (folder / "tzdata.zi").write_text("")
         with pytest.raises(Unavailable, match="the previous data stays in use"):
@@ -343,7 +343,7 @@ async def test_zone_data_that_cannot_be_read_changes_nothing(tmp_path: Path) -> 
 async def test_zone_data_that_changed_while_the_node_was_away_moves_what_waits_at_its_start(tmp_path: Path) -> None:
     old, new = zone_data(tmp_path / "old", "2098a"), zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")
     in_use = [old]
-    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: TimeZoneDatabase.of_folder(in_use[0])) as node:
+    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: ZoneData.of_folder(in_use[0])) as node:
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin")
         in_use[0] = new
         await restarted_with(node)
@@ -357,7 +357,7 @@ async def test_an_occurrence_that_new_zone_data_moves_into_the_past_runs_at_once
     """Today's nine o'clock has not run, and by the new data it is over: the run is not lost."""
     old, new = zone_data(tmp_path / "old", "2098a"), zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")
     in_use = [old]
-    async with open_test_node(start_ms=ms("2026-01-05T06:00:00"), read_zones=lambda: TimeZoneDatabase.of_folder(in_use[0])) as node:
+    async with open_test_node(start_ms=ms("2026-01-05T06:00:00"), read_zones=lambda: ZoneData.of_folder(in_use[0])) as node:
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin")
         await node.advance(to=ms("2026-01-06T03:00:00"))
         in_use[0] = new
@@ -375,7 +375,7 @@ async def test_ten_changes_of_leader_between_two_versions_compute_each_occurrenc
     the one and the other data, and the versions that the waiting job went through."""
     trees = [zone_data(tmp_path / "old", "2098a"), zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")]
     in_use = [trees[0]]
-    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: TimeZoneDatabase.of_folder(in_use[0])) as node:
+    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: ZoneData.of_folder(in_use[0])) as node:
         for number in range(5):
             await node.put_schedule(f"s{number}", cron=f"{number} 9 * * *", zone="Europe/Berlin")
         waiting: dict[str, list[int]] = {f"s{number}": [] for number in range(5)}
@@ -398,7 +398,7 @@ async def test_ten_changes_of_leader_between_two_versions_compute_each_occurrenc
 async def test_missed_runs_are_caught_up_under_new_zone_data(tmp_path: Path) -> None:
     """By the new data nine o'clock was at another instant, and the one that had come is none. The node ended there, start after start."""
     in_use = [zone_data(tmp_path / "old", "2098a")]
-    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: TimeZoneDatabase.of_folder(in_use[0])) as node:
+    async with open_test_node(start_ms=ms("2026-01-05T20:00:00"), read_zones=lambda: ZoneData.of_folder(in_use[0])) as node:
         await node.put_schedule(cron="0 9 * * *", zone="Europe/Berlin", missed="run_all")
         await node.crash()
         in_use[0] = zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")
@@ -410,7 +410,7 @@ async def test_missed_runs_are_caught_up_under_new_zone_data(tmp_path: Path) -> 
 async def test_one_schedule_that_cannot_be_computed_stops_no_other(tmp_path: Path) -> None:
     """An upgrade removes the zone's file before it writes the new one."""
     folder = zone_data(tmp_path / "zones", "2098a")
-    async with open_test_node(start_ms=START_MS, read_zones=lambda: TimeZoneDatabase.of_folder(folder)) as node:
+    async with open_test_node(start_ms=START_MS, read_zones=lambda: ZoneData.of_folder(folder)) as node:
         await node.put_schedule("berlin", cron="0 * * * *", zone="Europe/Berlin")
         await node.put_schedule("other", every_s=3_600)
         await node.graceful_restart()  # nothing has asked for Berlin's clock since
@@ -427,7 +427,7 @@ async def test_one_schedule_that_cannot_be_computed_stops_no_other(tmp_path: Pat
 
 async def test_a_missing_zone_file_is_invalid_for_a_new_schedule_and_temporary_for_an_existing_one(tmp_path: Path) -> None:
     folder = zone_data(tmp_path / "zones", "2098a")
-    async with open_test_node(start_ms=START_MS, read_zones=lambda: TimeZoneDatabase.of_folder(folder)) as node:
+    async with open_test_node(start_ms=START_MS, read_zones=lambda: ZoneData.of_folder(folder)) as node:
         await node.put_schedule("berlin", cron="0 9 * * *", zone="Europe/Berlin")
         existing = (await node.schedule("berlin")).definition
         berlin = folder / "Europe" / "Berlin"

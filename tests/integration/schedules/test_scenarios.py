@@ -17,11 +17,11 @@ from tests.harness.process import share
 from tests.sim.schedule_scenarios import ScenarioError, check_vectors, differences, play
 from tests.sim.simulate_node import quiet_logs
 from tests.support.schedule_model import Model, text
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 
 LINES = (Path(__file__).parents[2] / "vectors" / "missed.jsonl").read_text(encoding="ascii").splitlines()
 VECTORS = [pytest.param(json.loads(line), id=json.loads(line)["id"]) for line in LINES]
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 START = int(datetime(2026, 1, 1, tzinfo=UTC).timestamp())
 
 

@@ -15,11 +15,11 @@ from tests.support.scheduling import scheduling
 from wheelsched.cli.schedules import preview_here
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.core.instants import parse_instant
-from wheelsched.cron import ScheduleTiming, TimeZoneDatabase, parse
+from wheelsched.cron import ScheduleTiming, ZoneData, parse
 from wheelsched.cron.holidays import DAY_MS, parse_day
 
 DAILY = {"cron": "0 8 * * *", "time_zone": "Asia/Tokyo"}  # at 23:00 UTC on the day before
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,11 @@ ZONES = TimeZoneDatabase.of_package()
 def test_a_timing_has_exactly_the_runs_that_are_on_other_local_dates(zone: str, around: str, pattern: str | int) -> None:
     rng, middle = random.Random(1), date.fromisoformat(around)
     first_ms = (parse_day(around) - 8) * DAY_MS
-    whole = ScheduleTiming.of_interval(pattern, first_ms) if isinstance(pattern, int) else ScheduleTiming.of_cron(parse(pattern), ZONES.zone(zone))
+    whole = (
+        ScheduleTiming.of_interval(pattern, first_ms)
+        if isinstance(pattern, int)
+        else ScheduleTiming.of_cron(parse(pattern), ZONES.zone(zone))
+    )
     with files("tzdata").joinpath("zoneinfo", "UTC" if isinstance(pattern, int) else zone).open("rb") as file:
         local = ZoneInfo.from_file(file)  # the system's copy may be of another version
     every = whole.upcoming(first_ms - 1, whole.count(first_ms, first_ms + 16 * DAY_MS))

@@ -11,7 +11,7 @@ import pytest
 from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.zone_data import zone_data
 from wheelsched.core.errors import OutcomeUnknown
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.model.commands import AnyCommand, ApplyZoneUpdate, Reply
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
@@ -51,7 +51,7 @@ async def wait_until(is_so: Callable[[], bool]) -> None:
 async def test_a_cluster_outlives_new_zone_data_and_follows_it(tmp_path: Path) -> None:
     """`pip install --upgrade tzdata` on all machines at once."""
     folder = zone_data(tmp_path / "zones", "2098a")
-    async with open_test_cluster(read_zones=lambda: TimeZoneDatabase.of_folder(folder), scheduler=SOON) as cluster:
+    async with open_test_cluster(read_zones=lambda: ZoneData.of_folder(folder), scheduler=SOON) as cluster:
         await put_schedules(cluster)
         zone_data(folder, "2099a", Berlin="Asia/Tokyo")
         faces = [cluster.face(node) for node in cluster.nodes]
@@ -64,7 +64,7 @@ async def test_who_comes_to_lead_a_group_with_newer_data_moves_what_waits_there(
     """One node has the new data, the others do not: what it leads follows, and nobody takes it back."""
     old, new = zone_data(tmp_path / "old", "2098a"), zone_data(tmp_path / "new", "2099a", Berlin="Asia/Tokyo")
     installed = [old]
-    async with open_test_cluster(read_zones=lambda: TimeZoneDatabase.of_folder(installed[0]), scheduler=SOON) as cluster:
+    async with open_test_cluster(read_zones=lambda: ZoneData.of_folder(installed[0]), scheduler=SOON) as cluster:
         await put_schedules(cluster)
         upgraded = cluster.face(3)
         installed[0] = new
@@ -85,7 +85,7 @@ async def test_who_comes_to_lead_a_group_with_newer_data_moves_what_waits_there(
 
 async def test_a_cluster_asked_to_reload_its_zone_data_moves_each_schedule_once(tmp_path: Path) -> None:
     folder = zone_data(tmp_path / "zones", "2098a")
-    async with open_test_cluster(read_zones=lambda: TimeZoneDatabase.of_folder(folder)) as cluster:
+    async with open_test_cluster(read_zones=lambda: ZoneData.of_folder(folder)) as cluster:
         await put_schedules(cluster)
         zone_data(folder, "2098a", Berlin="Asia/Tokyo")  # patched, under the same version
         told = await cluster.face(2).zones.reload_everywhere()
@@ -96,7 +96,7 @@ async def test_a_cluster_asked_to_reload_its_zone_data_moves_each_schedule_once(
 async def test_a_move_that_came_to_nothing_is_tried_again(tmp_path: Path) -> None:
     """The outcome of one is not known; the group is looked through anew, by the rules of a patched copy as well."""
     folder = zone_data(tmp_path / "zones", "2098a")
-    async with open_test_cluster(1, read_zones=lambda: TimeZoneDatabase.of_folder(folder), scheduler=SOON) as cluster:
+    async with open_test_cluster(1, read_zones=lambda: ZoneData.of_folder(folder), scheduler=SOON) as cluster:
         await put_schedules(cluster)
         local = cluster.face(1)
         propose = local.zones._propose

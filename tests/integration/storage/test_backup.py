@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavai
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
 from wheelsched.model.tenants import Scope, TenantRow
-from wheelsched.services.backup import BackupUnusable, BackupSnapshotReader, SnapshotPage, capture, verify
+from wheelsched.services.backup import BackupSnapshotReader, BackupUnusable, SnapshotPage, capture, verify
 from wheelsched.services.backup.backup_requests import BackupService
 from wheelsched.services.backup.format import MANIFEST, file_name, read_manifest
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node

@@ -34,7 +34,7 @@ from wheelsched.node import Node, open_node
 from wheelsched.services.backup import BackupUnusable, verify
 from wheelsched.services.backup import restore_data_dirs as restoring
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node, restore
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 from wheelsched.store import StoreError, StoreRefused
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, read_group_state

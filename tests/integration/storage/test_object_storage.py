@@ -23,8 +23,8 @@ from wheelsched.runtime.error_boundary import ErrorBoundary
 from wheelsched.services.backup import verify
 from wheelsched.services.backup.object_store import fetch
 from wheelsched.store import object_store
-from wheelsched.store.object_errors import describe
 from wheelsched.store.object_store import PIECE_BYTES, ObjectStore
+from wheelsched.store.object_store_errors import describe
 
 URL = "s3://bucket/nightly"
 DAY_S = 86_400

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.certificates import Authority
 from wheelsched.cli.doctor import examine
-from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, PeerTlsSettings
+from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, PeerTlsSettings, Settings
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 import structlog
 
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
-from wheelsched.cluster.membership.bootstrap import BootstrapRequest, BootstrapResponse, BootstrapRefused
+from wheelsched.cluster.membership.bootstrap import BootstrapRefused, BootstrapRequest, BootstrapResponse
 from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
@@ -285,7 +285,7 @@ async def test_the_answer_names_what_a_blank_node_would_make() -> None:
 
 def test_the_identity_row_is_read_by_the_store_as_well() -> None:
     """RocksDB's directory reads the first fields of the same row."""
-    from wheelsched.store.directory import DirectoryIdentity as Basic
+    from wheelsched.store.data_directory import DirectoryIdentity as Basic
 
     node = MeetingNode("n1")
     row = node.store.get(RAFT_META, b"I")

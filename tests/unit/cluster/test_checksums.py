@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.apply import LogEntryApplier, GroupApplyState, UnappliedEntry
+from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicasDiffer, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings

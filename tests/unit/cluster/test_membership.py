@@ -9,8 +9,8 @@ import pytest
 from tests.harness.process import share
 from tests.support.played_cluster import GROUPS, PlayedCluster
 from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.member_table import raft_id_of_generation
 from wheelsched.cluster.membership.planner import YOUNG_MS
-from wheelsched.cluster.membership.table import raft_id_of_generation
 from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, Unavailable
 from wheelsched.core.settings import raft_id_of
 from wheelsched.model.cluster import MemberState

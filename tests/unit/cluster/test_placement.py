@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import astuple
 
 from tests.support.placement_table import PlacementTable
+from wheelsched.cluster.membership.failure_domains import FailureDomain, FailureDomainSpread
 from wheelsched.cluster.membership.placement import STANDBY_CHANGES_MAX, plan_changes
+from wheelsched.cluster.membership.placement_risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
-from wheelsched.cluster.membership.risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.rpcs import GroupReport, NodeReport
-from wheelsched.cluster.membership.spread import FailureDomain, FailureDomainSpread
 from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.keys import META_GROUP
 

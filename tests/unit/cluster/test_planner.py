@@ -18,7 +18,12 @@ from wheelsched.raft import Change, ChangeKind, Configuration
 
 
 def a_picture(
-    groups: dict[int, GroupPlacementRow], leaders: dict[int, int], *, draining: tuple[int, ...] = (), off: tuple[int, ...] = (), nodes: int = 4
+    groups: dict[int, GroupPlacementRow],
+    leaders: dict[int, int],
+    *,
+    draining: tuple[int, ...] = (),
+    off: tuple[int, ...] = (),
+    nodes: int = 4,
 ) -> MembershipPlanInput:
     """`off`: nodes whose clock is."""
     members = {
@@ -54,7 +59,8 @@ def test_no_group_is_moved_to_a_node_with_a_broken_link() -> None:
     def taker(unreached: dict[int, tuple[int, ...]]) -> int | None:
         picture = a_picture(groups, dict.fromkeys(groups, 3), nodes=3)
         picture.reports = {
-            node: replace(report, health=NodeHealthReport((), 0, 0, "", unreached.get(node, ()))) for node, report in picture.reports.items()
+            node: replace(report, health=NodeHealthReport((), 0, 0, "", unreached.get(node, ())))
+            for node, report in picture.reports.items()
         }
         return order.node if (order := plan_transfer(picture)) else None
 

@@ -17,8 +17,8 @@ from tests.harness.world import SlowStore
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.recovery import load_replica
-from wheelsched.cluster.replication.removal import ASK_MS, is_removal_notice
 from wheelsched.cluster.replication.replica import RemovalRecord
+from wheelsched.cluster.replication.replica_removal import ASK_MS, is_removal_notice
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.settings import StoreSettings

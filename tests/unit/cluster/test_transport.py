@@ -19,10 +19,10 @@ import structlog
 from tests.harness.certificates import Authority
 from wheelsched.cluster.replication.peer_outbox import PeerSender
 from wheelsched.cluster.transport import (
-    PeerBusy,
     HandshakeIdentity,
-    PeerNotConnected,
     PeerAddress,
+    PeerBusy,
+    PeerNotConnected,
     PeerTlsContexts,
     Transport,
     TransportCallbacks,
@@ -37,8 +37,8 @@ from wheelsched.cluster.transport.frames import (
     FrameReader,
     HandshakeConfirm,
     HandshakeHello,
-    Ping,
     HandshakeRefusal,
+    Ping,
     RequestFrame,
     ResponseFrame,
     ResponseStatus,
@@ -55,7 +55,7 @@ from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SE
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.invariants import InvariantBroken, invariant
-from wheelsched.core.settings import NodeAddress, Settings, PeerTlsSettings, raft_id_of
+from wheelsched.core.settings import NodeAddress, PeerTlsSettings, Settings, raft_id_of
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -69,7 +69,13 @@ class Node:
     """A transport, and everything that came in, each in a queue of its own to wait for."""
 
     def __init__(
-        self, number: int, *, clock: Clock | None = None, options: TransportOptions = QUICK, tls: PeerTlsContexts | None = None, **identity: Any
+        self,
+        number: int,
+        *,
+        clock: Clock | None = None,
+        options: TransportOptions = QUICK,
+        tls: PeerTlsContexts | None = None,
+        **identity: Any,
     ) -> None:
         self.number = number
         self.name = f"n{number}"
@@ -690,7 +696,9 @@ async def test_a_caller_without_the_secret_cannot_change_what_a_node_does(refusa
 
 
 @pytest.mark.parametrize(("refusal", "cluster_id"), [(STOPS_A_MEMBER, CLUSTER_ID), (RENAMES_A_BLANK_NODE, b"")])
-async def test_who_answers_at_the_address_of_a_node_that_is_down_cannot_change_what_others_do(refusal: HandshakeRefusal, cluster_id: bytes) -> None:
+async def test_who_answers_at_the_address_of_a_node_that_is_down_cannot_change_what_others_do(
+    refusal: HandshakeRefusal, cluster_id: bytes
+) -> None:
     one, two = Node(1, secret=b"s" * 16, cluster_id=cluster_id), Node(2)
 
     async def impostor(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -1559,4 +1567,6 @@ def test_all_of_it_works_on_the_loop_of_production() -> None:
 
 
 def test_refusals_are_bodies_like_others() -> None:
-    assert decode_body(FrameKind.REFUSAL, encode_body(HandshakeRefusal("code", "reason")), HandshakeRefusal) == HandshakeRefusal("code", "reason")
+    assert decode_body(FrameKind.REFUSAL, encode_body(HandshakeRefusal("code", "reason")), HandshakeRefusal) == HandshakeRefusal(
+        "code", "reason"
+    )

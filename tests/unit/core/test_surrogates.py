@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Raw
 
-from wheelsched.core.json_surrogates import decode_with_halves, hide_halves
+from wheelsched.core.json_lone_surrogates import decode_with_halves, hide_halves
 
 
 class Item(msgspec.Struct, frozen=True):

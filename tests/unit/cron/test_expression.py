@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from tests.harness.process import share
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron import DstPolicy, TimeZoneDatabase, parse, upcoming
+from wheelsched.cron import DstPolicy, ZoneData, parse, upcoming
 from wheelsched.cron.expression import EXPRESSION_LENGTH_MAX, MACROS
 
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 NAMES = 4_000
 GOLDEN = {
     "nightly": "57 10 23 3 5",

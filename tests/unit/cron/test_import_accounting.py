@@ -13,7 +13,7 @@ from tests.harness.commands import Call
 from tests.support.imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers import ImportPlan, PlannedSchedule, read_crontab, read_kubernetes, read_log
-from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 
 # The collector
 

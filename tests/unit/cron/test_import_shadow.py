@@ -14,10 +14,10 @@ from tests.support.imports_reference import NOW_MS, ZONES, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron.importers import (
-    RunLogComparison,
     ImportSettings,
     LoggedRun,
     PlannedRuns,
+    RunLogComparison,
     compare,
     planned_runs,
     read_celery_beat,
@@ -26,7 +26,7 @@ from wheelsched.cron.importers import (
     read_log,
     read_plan,
 )
-from wheelsched.cron.importers.times import instants_of_reading, parse_instant
+from wheelsched.cron.importers.local_time_conversion import instants_of_reading, parse_instant
 
 UTC_ZONE, BERLIN = ZONES.zone("UTC"), ZONES.zone("Europe/Berlin")
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000

@@ -23,7 +23,7 @@ from wheelsched.cron import (
     CronExpression,
     DstPolicy,
     Zone,
-    TimeZoneDatabase,
+    ZoneData,
     between,
     count_between,
     last_before,
@@ -36,7 +36,7 @@ from wheelsched.cron import (
 )
 from wheelsched.cron.zones import build_zone
 
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 ZONE_NAMES = sorted(ZONES.names)
 MINUTE_MS, DAY_MS = 60_000, 86_400_000
 CYCLE_MS = 146_097 * DAY_MS

@@ -13,9 +13,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.harness.process import share
-from wheelsched.cron import LIST_MAX, ScheduleTiming, TimeZoneDatabase, between, count_every, jitter_of, last_every, next_every, nominal_reading, parse
+from wheelsched.cron import (
+    LIST_MAX,
+    ScheduleTiming,
+    ZoneData,
+    between,
+    count_every,
+    jitter_of,
+    last_every,
+    next_every,
+    nominal_reading,
+    parse,
+)
 
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 ZONE_NAMES = sorted(ZONES.names)
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 FAR_MS = 4_102_444_800_000  # 2100

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron import TimeZoneDatabase, count_between, last_before, last_few, next_after, parse, upcoming
+from wheelsched.cron import ZoneData, count_between, last_before, last_few, next_after, parse, upcoming
 
 VECTORS = Path(__file__).parents[2] / "vectors"
 HEADER = json.loads((VECTORS / "header.json").read_text(encoding="ascii"))
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 
 
 def cases(*, refused: bool) -> list[Any]:

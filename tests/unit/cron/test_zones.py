@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 
 from tests.support.cron_reference import tzif, zone_info, zone_info_of
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron import Zone, TimeZoneDatabase, changed_zones, next_after, parse
+from wheelsched.cron import Zone, ZoneData, changed_zones, next_after, parse
 from wheelsched.cron.zones import build_zone
 
-ZONES = TimeZoneDatabase.of_package()
+ZONES = ZoneData.of_package()
 ZONE_NAMES = sorted(ZONES.names)
 PACKAGE = Path(str(importlib.resources.files("tzdata")))
 LAST_MS = 4_102_444_800_000  # 2100
@@ -127,7 +127,7 @@ def test_neither_the_search_path_nor_the_system_is_asked(tmp_path: Path, monkeyp
     zoneinfo.reset_tzpath()
     try:
         assert offset_by_zoneinfo(zoneinfo.ZoneInfo.no_cache("Europe/Berlin"), 1_767_225_600) == 9 * 3_600
-        assert TimeZoneDatabase.of_package().zone("Europe/Berlin").offset_s(1_767_225_600) == 3_600
+        assert ZoneData.of_package().zone("Europe/Berlin").offset_s(1_767_225_600) == 3_600
     finally:
         monkeypatch.undo()
         zoneinfo.reset_tzpath()
@@ -150,7 +150,7 @@ def test_a_patched_tree_shows_by_its_digests_which_zones_changed(tmp_path: Path)
     """What a reload compares."""
     copy_of_the_data(tmp_path, "Europe/Berlin", "Asia/Tokyo")
     patch(tmp_path)
-    patched = TimeZoneDatabase.of_folder(tmp_path)
+    patched = ZoneData.of_folder(tmp_path)
     assert patched.version == "2099z"
     assert patched.zone("Asia/Tokyo").digest == ZONES.zone("Asia/Tokyo").digest
     assert patched.zone("Europe/Berlin").digest != ZONES.zone("Europe/Berlin").digest
@@ -162,13 +162,13 @@ def test_a_patched_tree_shows_by_its_digests_which_zones_changed(tmp_path: Path)
 def test_an_update_in_place_is_noticed_and_what_was_never_read_counts_as_changed(tmp_path: Path) -> None:
     names = ["Asia/Tokyo", "Asia/Kolkata", "Europe/Berlin"]
     copy_of_the_data(tmp_path, *names)
-    before = TimeZoneDatabase.of_folder(tmp_path)
+    before = ZoneData.of_folder(tmp_path)
     assert before.is_current() and before.fingerprint() == ZONES.fingerprint()
     for name in ("Europe/Berlin", "Asia/Tokyo"):
         before.zone(name)
     patch(tmp_path)
     assert not before.is_current()
-    after = TimeZoneDatabase.of_folder(tmp_path)
+    after = ZoneData.of_folder(tmp_path)
     assert after.is_current() and after.fingerprint() != before.fingerprint()
     assert after.fingerprint().startswith("2099z-")
     assert changed_zones(before, after, names) == ["Asia/Kolkata", "Europe/Berlin"]
@@ -180,10 +180,10 @@ def test_the_fingerprint_of_a_patched_copy_of_one_version_differs(tmp_path: Path
     copy_of_the_data(tmp_path)
     with (tmp_path / "tzdata.zi").open("a") as file:
         file.write("L Europe/Berlin Europe/Bonn\n")
-    patched = TimeZoneDatabase.of_folder(tmp_path)
+    patched = ZoneData.of_folder(tmp_path)
     assert patched.version == ZONES.version and patched.fingerprint() != ZONES.fingerprint()
     assert changed_zones(ZONES, patched, ["Europe/Bonn", "Europe/Atlantis"]) == ["Europe/Bonn"]
-    assert changed_zones(ZONES, TimeZoneDatabase.of_package(), ["Europe/Berlin"]) == []
+    assert changed_zones(ZONES, ZoneData.of_package(), ["Europe/Berlin"]) == []
 
 
 def zone_with_rule(footer: str) -> Zone:
@@ -234,7 +234,7 @@ def test_a_link_without_a_file_uses_its_target_and_a_zone_without_one_is_rejecte
     (tmp_path / "America").mkdir()
     for name in ("tzdata.zi", "America/Los_Angeles"):
         shutil.copy(PACKAGE / "zoneinfo" / name, tmp_path / name)
-    zones = TimeZoneDatabase.of_folder(tmp_path)
+    zones = ZoneData.of_folder(tmp_path)
     assert zones.zone("US/Pacific").offsets_s == ZONES.zone("US/Pacific").offsets_s
     for name in ("US/Eastern", "America/New_York"):
         with pytest.raises(InvalidSchedule, match="not installed"):

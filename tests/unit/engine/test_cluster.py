@@ -94,7 +94,11 @@ def test_a_removed_member_stays_removed(meta: EngineGroup) -> None:
 
 @pytest.mark.parametrize(
     "row",
-    [GroupPlacementRow(0, (1, 2, 3)), GroupPlacementRow(0, (1, 2), learners=(3,)), GroupPlacementRow(0, (1, 2), change=GroupChange(enter=3))],
+    [
+        GroupPlacementRow(0, (1, 2, 3)),
+        GroupPlacementRow(0, (1, 2), learners=(3,)),
+        GroupPlacementRow(0, (1, 2), change=GroupChange(enter=3)),
+    ],
     ids=["voter", "learner", "on its way in"],
 )
 def test_nobody_is_removed_while_a_group_counts_on_it(meta: EngineGroup, row: GroupPlacementRow) -> None:

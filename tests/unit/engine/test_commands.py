@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import get_args
 
-from wheelsched.engine.machine import _HANDLERS
+from wheelsched.engine.state_machine import _HANDLERS
 from wheelsched.model.commands import AnyCommand, Command, Create, CreateFlow
 
 

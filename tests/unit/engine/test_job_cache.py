@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.builders import GROUP, NOW_MS, a_create, an_id
 from tests.support.engine_model import merged, random_stories
-from wheelsched.cluster.replication.apply import LogEntryApplier, GroupApplyState, UnappliedEntry
+from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
 from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.engine import job_cache

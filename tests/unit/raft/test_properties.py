@@ -47,7 +47,7 @@ from wheelsched.raft import (
     make_configuration,
     make_entry,
 )
-from wheelsched.raft.configuration import ConfChangeRefused, ConfChange, ConfChangeType, enter_joint, leave_joint, simple
+from wheelsched.raft.configuration import ConfChange, ConfChangeRefused, ConfChangeType, enter_joint, leave_joint, simple
 from wheelsched.raft.log import Log
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 

@@ -8,7 +8,16 @@ from pathlib import Path
 import pytest
 
 from tests.harness.certificates import Authority
-from wheelsched.core.settings import NodeAddress, Settings, SettingsError, PeerTlsSettings, raft_id_of, raft_ids, shared_settings, split_address
+from wheelsched.core.settings import (
+    NodeAddress,
+    PeerTlsSettings,
+    Settings,
+    SettingsError,
+    raft_id_of,
+    raft_ids,
+    shared_settings,
+    split_address,
+)
 from wheelsched.core.tokens import new_token
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, is_loopback, load_settings, reference_yaml
 

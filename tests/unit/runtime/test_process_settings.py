@@ -10,9 +10,9 @@ import pytest
 
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.placement import plan_changes
+from wheelsched.cluster.membership.placement_risks import outgrown_groups
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import first_rows
-from wheelsched.cluster.membership.risks import outgrown_groups
 from wheelsched.cluster.membership.rpcs import NodeReport
 from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.cluster.transport.handshake import certificate_refusal

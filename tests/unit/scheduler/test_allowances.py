@@ -24,10 +24,10 @@ from wheelsched.scheduler.remote.limit_coordinator import (
     TURN_MS,
     AllowanceResponse,
     LimitCoordinator,
-    QueueLimitUsage,
     LimitUsageReport,
-    _QueueLimitLedger,
+    QueueLimitUsage,
     _NodeLimitShare,
+    _QueueLimitLedger,
 )
 
 GROUPS = 4
@@ -284,7 +284,13 @@ def test_never_do_more_run_than_the_cap_and_all_run_in_the_end(seed: int, cap: i
 
 
 def forgets_what_was_lost(
-    ledger: _QueueLimitLedger, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, before: _NodeLimitShare | None
+    ledger: _QueueLimitLedger,
+    node: int,
+    run_id: int,
+    epoch: int,
+    led: dict[int, int],
+    entry: QueueLimitUsage,
+    before: _NodeLimitShare | None,
 ) -> _NodeLimitShare | None:
     ledger.allotments.pop(node, None)
     return begin(ledger, node, run_id, epoch, led, entry, None)
@@ -302,8 +308,12 @@ def goes_on(node: Node) -> None:
     [
         pytest.param(World, "change_epoch", staticmethod(goes_on), id="a node goes on under its allowance when it won or lost a group"),
         pytest.param(_QueueLimitLedger, "is_blind", False, id="a new coordinator gives out room before every group was told of"),
-        pytest.param(_QueueLimitLedger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"),
-        pytest.param(_NodeLimitShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"),
+        pytest.param(
+            _QueueLimitLedger, "_begin", forgets_what_was_lost, id="what ran in a group that moves is forgotten until it is told of"
+        ),
+        pytest.param(
+            _NodeLimitShare, "bound", property(lambda allotment: allotment.used), id="only what runs counts, and not what may start"
+        ),
     ],
 )
 def test_what_breaks_the_cap_is_seen(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, broken: object) -> None:
@@ -333,7 +343,9 @@ def report(
     return LimitUsageReport(coordinator.token, run_id, number, epoch, led, list(entries))
 
 
-def entry(allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int = 0, tokens: int = 0, returned: int = 0) -> QueueLimitUsage:
+def entry(
+    allowance: int = 0, running: int = 0, *, reserved: int = 0, ready: int = 0, tokens: int = 0, returned: int = 0
+) -> QueueLimitUsage:
     return QueueLimitUsage("t", "q", allowance, running, reserved, ready, tokens, returned)
 
 

@@ -17,7 +17,7 @@ from wheelsched.node import build
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services.format0.directory import convert_store
 from wheelsched.services.format0.replica_selection import choose_sources
-from wheelsched.store.directory import DirectoryIdentity
+from wheelsched.store.data_directory import DirectoryIdentity
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, stored_groups
 from wheelsched.store.rocks import RocksStore

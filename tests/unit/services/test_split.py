@@ -17,8 +17,8 @@ from wheelsched.model.blobs import naming_key
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.promotion import promotion_key
 from wheelsched.services.backup import BackupUnusable
+from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
-from wheelsched.services.backup.split import BackupGroupSplitter, groups_from
 from wheelsched.services.events.cloudevents import events_in
 from wheelsched.store.memory import MemoryStore
 

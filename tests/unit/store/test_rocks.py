@@ -19,7 +19,7 @@ import pytest
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import INDEX, JOBS, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import StoreCorrupt, StoreError, StoreFailed, StoreRefused
-from wheelsched.store.directory import CREATING_NAME, DB_NAME, IDENTITY_KEY, PID_NAME, DirectoryIdentity
+from wheelsched.store.data_directory import CREATING_NAME, DB_NAME, IDENTITY_KEY, PID_NAME, DirectoryIdentity
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.wal_sync_marker import MARK_NAME

@@ -11,7 +11,7 @@ import pytest
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import JOBS, STATE
 from wheelsched.store import StoreCorrupt
-from wheelsched.store.directory import DB_NAME
+from wheelsched.store.data_directory import DB_NAME
 from wheelsched.store.rocks import RocksStore
 from wheelsched.store.wal_sync_marker import MARK_NAME
 

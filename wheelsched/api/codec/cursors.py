@@ -12,7 +12,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.limits import PAGE_DEFAULT, PAGE_MAX, WAIT_S_MAX
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import shown
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 
 Query = dict[str, list[str]]
 

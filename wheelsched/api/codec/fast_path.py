@@ -1,7 +1,7 @@
 """Chooses between the compiled JSON codec (`native/batches.pyx`) and plain Python. Its callers work the same with either.
 
-The Python code in `new_jobs.py`, `responses.py` and `handlers/attempts.py` is the specification: the compiled code must produce the same
-commands and the same bytes. It handles a whole batch in one pass, and leaves anything unusual to Python, such as an error, an escaped
+The Python code in `create_requests.py`, `responses.py` and `handlers/attempts.py` is the specification: the compiled code must produce the
+same commands and the same bytes. It handles a whole batch in one pass, and leaves anything unusual to Python, such as an error, an escaped
 name or a number with an exponent. If a function here returns None, the caller takes the item-by-item path.
 """
 

@@ -17,7 +17,7 @@ from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import SCHEDULER, AttemptRow, JobState, idempotency_instant_ms
 from wheelsched.model.states import LEASED, Outcome, Status
 from wheelsched.services.jobs import JobService
-from wheelsched.services.views import JobRecord
+from wheelsched.services.result_types import JobRecord
 
 _NULL: Final = Raw(b"null")
 

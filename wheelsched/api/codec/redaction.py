@@ -20,7 +20,7 @@ from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
 from wheelsched.services.error_summary import error_summary
 from wheelsched.services.events.cloudevents import FeedEvent
-from wheelsched.services.views import JobRecord, ScheduleRecord
+from wheelsched.services.result_types import JobRecord, ScheduleRecord
 
 _OPERATE = int(Scope.OPERATE)
 

@@ -29,8 +29,8 @@ from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, id
 from wheelsched.model.schedules import REASONS, Definition, MissedRunPolicy, Overlap, RunCause, RunPhase, SkipRow
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.queue_stats import Quantiles
-from wheelsched.services.trouble import trouble_of
-from wheelsched.services.views import JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
+from wheelsched.services.queue_problems import trouble_of
+from wheelsched.services.result_types import JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))

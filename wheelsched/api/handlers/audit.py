@@ -13,7 +13,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.strict_json import shown
 from wheelsched.core.schemas.tenants import AuditActor, AuditEntry, AuditPage
-from wheelsched.model.audit import AuditRow, AuditAuthor
+from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.node import Node
 from wheelsched.services.tenants.audit import AuditFilter
 

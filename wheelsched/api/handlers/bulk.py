@@ -28,8 +28,8 @@ from wheelsched.model.states import FINAL, Status
 from wheelsched.model.tenants import Scope
 from wheelsched.node import Node
 from wheelsched.services.bulk_selection import Mark
+from wheelsched.services.result_types import JobFilter
 from wheelsched.services.tenants.auth import check_scope
-from wheelsched.services.views import JobFilter
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.membership.admin import GroupView, MemberView
-from wheelsched.cluster.membership.table import group_name
+from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json

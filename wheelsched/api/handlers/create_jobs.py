@@ -1,6 +1,6 @@
 """Handlers that create jobs, singly or in batches: they check quotas, propose the commands and render the results.
 
-`codec/new_jobs.py` parses the request bodies.
+`codec/create_requests.py` parses the request bodies.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from msgspec.structs import replace
 
 from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
+from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job
 from wheelsched.api.codec.job_spec import ParsedJobSpec, PendingCreate, with_default_retry
-from wheelsched.api.codec.new_jobs import ITEMS_AT_ONCE, parse_batch, parse_job
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded, Unavailable, WheelschedError
-from wheelsched.core.json_surrogates import decode_with_halves
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.jobs import JobResult
 from wheelsched.core.schemas.problem import refusal

@@ -30,8 +30,8 @@ from wheelsched.services.diagnostics.dead_letters import ErrorGroup
 from wheelsched.services.diagnostics.job_search import JobQuery
 from wheelsched.services.error_summary import error_group
 from wheelsched.services.forecast import iterate_yielding
-from wheelsched.services.trouble import Trouble, age_s
-from wheelsched.services.views import JobRecord, MinuteForecast
+from wheelsched.services.queue_problems import Trouble, age_s
+from wheelsched.services.result_types import JobRecord, MinuteForecast
 
 _DEAD_LETTERS_TTL_S: Final = 10.0
 _TTL_S_MIN, _TTL_S_MAX = 2.0, 10.0

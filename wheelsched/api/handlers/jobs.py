@@ -36,7 +36,7 @@ from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec, status_of
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.services.views import JobFilter, JobPage, JobRecord
+from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 
 # The number of jobs to render before yielding to the event loop.
 _RENDERED_AT_ONCE: Final = 100

@@ -41,7 +41,7 @@ from wheelsched.model.commands import Discard, Redrive, StoreBulkResponse
 from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
 from wheelsched.node import Node
-from wheelsched.services.views import JobFilter, JobRecord, QueueView
+from wheelsched.services.result_types import JobFilter, JobRecord, QueueView
 
 _DEAD: Final = frozenset({Status.DEAD})
 # Dead letters are read and proposed in slices of this size. Each slice costs one wait for the disk, and the work can be cancelled between

@@ -24,7 +24,7 @@ from wheelsched.core.schemas.schedules import BackfillInfo, BackfillRequest, Run
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import decode_spec
 from wheelsched.node import Node
-from wheelsched.services.views import ScheduleRecord
+from wheelsched.services.result_types import ScheduleRecord
 
 
 async def start_run(node: Node, request: Request) -> Response:

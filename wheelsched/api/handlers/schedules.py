@@ -59,7 +59,7 @@ from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron import parse
 from wheelsched.model.schedules import Definition
 from wheelsched.node import Node
-from wheelsched.services.views import ScheduleRecord
+from wheelsched.services.result_types import ScheduleRecord
 
 _BATCH_OPAQUE: Final = frozenset({"schedules"})
 

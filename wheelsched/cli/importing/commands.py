@@ -21,7 +21,7 @@ from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import Output
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import ImportSettings, ImportPlan, PlannedSchedule
+    from wheelsched.cron.importers import ImportPlan, ImportSettings, PlannedSchedule
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -211,10 +211,10 @@ def airflow(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
 
 
 def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[ImportSettings], ImportPlan]) -> int:
-    from wheelsched.cron import TimeZoneDatabase
+    from wheelsched.cron import ZoneData
     from wheelsched.cron.importers import ImportSettings
 
-    plan = read(ImportSettings(TimeZoneDatabase.of_package(), common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
+    plan = read(ImportSettings(ZoneData.of_package(), common.now_ms(), wanted.queue, wanted.prefix, wanted.zone, wanted.source))
     stopped: CommandFailed | None = None
     _tell_plan(session.output, plan)
     document = plan.document(shadow=wanted.shadow)

@@ -27,11 +27,11 @@ def read_file(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:
 
 
 def check_zone(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    from wheelsched.cron import TimeZoneDatabase
+    from wheelsched.cron import ZoneData
 
     if value is not None:
         try:
-            TimeZoneDatabase.of_package().zone(value)
+            ZoneData.of_package().zone(value)
         except WheelschedError as error:
             raise click.BadParameter(error.detail) from error
     return value

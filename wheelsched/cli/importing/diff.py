@@ -18,7 +18,7 @@ from wheelsched.core.instants import parse_instant, parse_timestamp
 from wheelsched.core.text_files import MIB
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import RunLogComparison, LogFormat, PlannedSchedule, RecordedRunRange
+    from wheelsched.cron.importers import LogFormat, PlannedSchedule, RecordedRunRange, RunLogComparison
 
 _MINUTE_MS: Final = 60_000
 _LOG_BYTES_MAX: Final = 2_048 * MIB
@@ -69,10 +69,10 @@ def diff(
       wheelsched import diff --log runs.csv --from 2026-11-01T00:00:00Z --to 2026-11-08T00:00:00Z plan.json
       wheelsched import diff --log runs.csv --recorded plan.json
     """
-    from wheelsched.cron import TimeZoneDatabase
+    from wheelsched.cron import ZoneData
     from wheelsched.cron.importers import LoggedRun, compare, planned_runs, read_log, read_plan, recorded_runs
 
-    zones = TimeZoneDatabase.of_package()
+    zones = ZoneData.of_package()
     from_ms, to_ms = _instant("--from", from_text), _instant("--to", to_text)
     schedules = [schedule for plan in plans for schedule in read_plan(read_file(plan), str(plan))]
     try:

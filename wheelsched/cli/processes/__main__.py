@@ -26,7 +26,7 @@ def main() -> int:
     from wheelsched.cli.processes.child import REMOVED
     from wheelsched.cli.serve import run_node
     from wheelsched.core.settings import Settings
-    from wheelsched.runtime.process import notify_systemd
+    from wheelsched.runtime.system_calls import notify_systemd
 
     def load() -> Settings:
         return msgspec.json.decode(lines[-1], type=Settings)

@@ -14,7 +14,7 @@ from wheelsched.core.node_process_layout import PROCESSES_NAME, own_http_port, p
 from wheelsched.core.settings import Settings, peer_listener, split_address
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.process_settings import generated_secret_file, process_settings
-from wheelsched.store.directory import DB_NAME
+from wheelsched.store.data_directory import DB_NAME
 
 
 def check_no_data_left_out(machine: Settings) -> None:

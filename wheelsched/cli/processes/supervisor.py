@@ -16,10 +16,10 @@ from wheelsched.cli.errors import FAILURE, USAGE, CommandFailed
 from wheelsched.cli.processes.child import CHECK_S, REMOVED, ChildProcess
 from wheelsched.core.node_process_layout import process_names
 from wheelsched.core.settings import Settings
-from wheelsched.node.reload import reload_settings
+from wheelsched.node.config_reload import reload_settings
 from wheelsched.node.systemd import SystemdNotifier
-from wheelsched.runtime.process import notify_systemd
 from wheelsched.runtime.process_settings import process_settings
+from wheelsched.runtime.system_calls import notify_systemd
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
 
 # The first and the longest delay before a restart. The delay is reset once a process has run for `STABLE_AFTER_S`.

@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
+from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.membership.placement import plan_changes
+from wheelsched.cluster.membership.placement_risks import find_risks, outgrown_groups, unnamed_places
 from wheelsched.cluster.membership.planned_promotion import find_obstacles
 from wheelsched.cluster.membership.planner import MembershipPlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.risks import find_risks, outgrown_groups, unnamed_places
 from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeHealthReport
-from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, group_name, state_name
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
@@ -313,7 +313,14 @@ class SingleNodeAdmin:
     """The counterpart of `ClusterAdmin` for a single node with no peer address. It provides the view and rejects all changes."""
 
     def __init__(
-        self, settings: Settings, replicas: MultiRaft, groups: Sequence[int], clock: Clock, *, release: str, health: Callable[[], NodeHealthReport]
+        self,
+        settings: Settings,
+        replicas: MultiRaft,
+        groups: Sequence[int],
+        clock: Clock,
+        *,
+        release: str,
+        health: Callable[[], NodeHealthReport],
     ) -> None:
         self._settings = settings
         self._replicas = replicas

@@ -28,7 +28,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import Settings, split_address
 from wheelsched.model.cluster import MemberRow
-from wheelsched.runtime.process import notify_systemd
+from wheelsched.runtime.system_calls import notify_systemd
 from wheelsched.store import StoreRefused
 
 log = structlog.get_logger(__name__)
@@ -301,8 +301,8 @@ class _Bootstrap:
     async def _join(self, node: int, response: BootstrapResponse) -> bool:
         """Join the cluster of `node`, which sent `response`. An operator must have added this node to that cluster.
 
-        Always return False, which tells the caller that this node is not one of the cluster's initial members. Raise `BootstrapRefused` if this
-        node may not join, or `Unavailable` if `node` has no cluster yet.
+        Always return False, which tells the caller that this node is not one of the cluster's initial members. Raise `BootstrapRefused` if
+        this node may not join, or `Unavailable` if `node` has no cluster yet.
         """
         identity = self._identity
         if identity.restored is not None and response.cluster_id:

@@ -22,7 +22,7 @@ from wheelsched.model.keys import RAFT_META
 from wheelsched.model.promotion import Seal
 from wheelsched.raft import Configuration
 from wheelsched.store import Store, StoreCorrupt, StoreRefused
-from wheelsched.store.directory import IDENTITY_KEY, DirectoryIdentity
+from wheelsched.store.data_directory import IDENTITY_KEY, DirectoryIdentity
 from wheelsched.store.format import directory_format
 
 INCARNATION_BYTES: Final = 16

@@ -1,7 +1,7 @@
 """Chooses which groups should add, remove or move a replica next. These are pure functions of the table and the reports.
 
 A data group has `replication_factor` voters among the active nodes, and as many learners among the standby nodes if there are any. The
-same rule places both: spread the replicas over zones and machines (`spread.py`), and let the nodes' load break ties.
+same rule places both: spread the replicas over zones and machines (`failure_domains.py`), and let the nodes' load break ties.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.membership.failure_domains import UNCROWDED, FailureDomain, FailureDomainSpread
 from wheelsched.cluster.membership.initial_placement import META_VOTERS, meta_voter_count
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
-from wheelsched.cluster.membership.spread import UNCROWDED, FailureDomain, FailureDomainSpread
 from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberState
 from wheelsched.model.keys import META_GROUP
 

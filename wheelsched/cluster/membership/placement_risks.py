@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from wheelsched.cluster.membership.failure_domains import FailureDomain, FailureDomainSpread
 from wheelsched.cluster.membership.placement import meta_voters_wanted
-from wheelsched.cluster.membership.spread import FailureDomain, FailureDomainSpread
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState
 
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from wheelsched.cluster.membership.member_table import group_name, state_name
 from wheelsched.cluster.membership.planner import MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import FAR_MS
 from wheelsched.cluster.membership.standby import STANDBY
-from wheelsched.cluster.membership.table import group_name, state_name
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
 from wheelsched.cluster.transport.clock_offsets import OFF_MS
 from wheelsched.model.cluster import MemberState

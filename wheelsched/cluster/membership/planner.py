@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from wheelsched.cluster.membership.failure_domains import FailureDomainSpread
 from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeReport
-from wheelsched.cluster.membership.spread import FailureDomainSpread
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
 from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
@@ -44,7 +44,9 @@ class MembershipPlanInput:
     def __post_init__(self) -> None:
         # A new cluster can record its machines only once it has switched formats, and must not crowd one by rebalancing before that.
         reported = {node: report.machine for node, report in self.reports.items() if report.machine}
-        self.spread = FailureDomainSpread(replace(row, machine=reported[node]) if node in reported else row for node, row in self.members.items())
+        self.spread = FailureDomainSpread(
+            replace(row, machine=reported[node]) if node in reported else row for node, row in self.members.items()
+        )
         self.is_switching = is_switching(self.members, self.groups)
         for node, report in sorted(self.reports.items()):
             for group in report.led:

@@ -16,6 +16,7 @@ import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
 from wheelsched.cluster.membership.initial_placement import InitialCluster
+from wheelsched.cluster.membership.member_table import MemberTable, Propose
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planner import (
     CHANGES_MAX,
@@ -27,9 +28,8 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipStep, MembershipRpcHandler, NodeReport
+from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipRpcHandler, MembershipStep, NodeReport
 from wheelsched.cluster.membership.standby import is_switching
-from wheelsched.cluster.membership.table import MemberTable, Propose
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState

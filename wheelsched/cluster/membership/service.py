@@ -8,12 +8,12 @@ from typing import Final
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, Propose
+from wheelsched.cluster.membership.placement_risks import PlacementRisk, find_risks
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.risks import PlacementRisk, find_risks
-from wheelsched.cluster.membership.rpcs import NodeHealthReport, MembershipRpcHandler
+from wheelsched.cluster.membership.rpcs import MembershipRpcHandler, NodeHealthReport
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.standby_lag import StandbyLagMonitor
-from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.transport.handshake import PromotionFence
 from wheelsched.cluster.transport.transport import Transport

@@ -15,17 +15,17 @@ from typing import Final
 import msgspec
 import structlog
 
+from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor
 from wheelsched.cluster.membership.reconciler import Ask
 from wheelsched.cluster.membership.standby import is_switching
-from wheelsched.cluster.membership.table import MemberTable, MemberTableEditor
 from wheelsched.cluster.promotion.participant import (
     APPEND,
     INSPECT,
     LISTEN_MS,
     SEAL,
-    PromotionParticipantReport,
     PromoteReplicasRequest,
     PromotionParticipant,
+    PromotionParticipantReport,
 )
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, group_rows, plan_group
 from wheelsched.core.clock import Clock

@@ -9,7 +9,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.membership.table import MemberTable, group_name
+from wheelsched.cluster.membership.member_table import MemberTable, group_name
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, promotion_entries
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import Replica

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.membership.table import group_name
+from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.cluster import GroupPlacementRow
 from wheelsched.model.commands import AnyCommand, EntryPayload, Promote, RaiseFormat, encode_entry

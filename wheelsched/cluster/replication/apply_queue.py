@@ -12,8 +12,8 @@ from wheelsched.cluster.replication.apply import LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, compare, note_of, read_note
 from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
-from wheelsched.cluster.replication.removal import ReplicaRemoval
 from wheelsched.cluster.replication.replica import Replica
+from wheelsched.cluster.replication.replica_removal import ReplicaRemoval
 from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown

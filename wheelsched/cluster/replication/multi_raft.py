@@ -23,7 +23,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import suppress
 from functools import cached_property
 
-from wheelsched.cluster.replication.apply import LogEntryApplier, EffectSink
+from wheelsched.cluster.replication.apply import EffectSink, LogEntryApplier
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.conf_change_checks import check_change
@@ -34,12 +34,12 @@ from wheelsched.cluster.replication.peer_outbox import PeerOutbox, PeerSender
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, Proposal, ReplyBatch, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
-from wheelsched.cluster.replication.removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
+from wheelsched.cluster.replication.replica_removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
 from wheelsched.cluster.replication.sealing import SealedReplicas
 from wheelsched.cluster.replication.settings_and_status import GroupStatus, PeerProgress, ReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
-from wheelsched.cluster.replication.standby_guard import StandbyLagGuard
+from wheelsched.cluster.replication.standby_lag_guard import StandbyLagGuard
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX

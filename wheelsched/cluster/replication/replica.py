@@ -151,7 +151,7 @@ class Replica(GroupApplyState):
         self.led_term = 0  # the term in which this node was last seen to be the Raft leader; 0 if it is not
         self.leading = False  # whether `on_lead` was called more recently than `on_follow`
         self.lease_until_ms = 0
-        self.works_until_ms: int | None = None  # None unless `cluster.standby_lag_max_s` applies; see `standby_guard.py`
+        self.works_until_ms: int | None = None  # None unless `cluster.standby_lag_max_s` applies; see `standby_lag_guard.py`
         self.acts_from_index = 0  # must be applied before this node acts for the group again in the same term
         self.transferring = 0  # the target of the leadership transfer in progress; 0 for none
         self.reads: list[asyncio.Future[None]] = []  # reads that wait for a round to start
@@ -161,7 +161,7 @@ class Replica(GroupApplyState):
         self.installed: asyncio.Future[bool] | None = None
         self.installation: SnapshotInstallation | None = None
         self.change: ConfigurationChange | None = None
-        self.left: RemovalRecord | None = None  # set once this node was removed and has deleted its data; see `removal.py`
+        self.left: RemovalRecord | None = None  # set once this node was removed and has deleted its data; see `replica_removal.py`
         self.removal_notice: RemovalRecord | None = None  # a peer's claim that this node was removed
         self.leaves_at_ms = 0  # when to delete the data; 0 unless the removal is proven
         self.asks_at_ms = 0  # the earliest time to ask peers again whether this node is still a member

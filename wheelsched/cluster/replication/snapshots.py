@@ -112,7 +112,8 @@ class SnapshotView:
 
         Call this only once. The view's cursors keep old row versions alive, so each cursor is released as soon as it has been read.
 
-        A chunk larger than `bytes_max` is split into `SnapshotChunkPart` chunks. A release that only knows storage format 1 cannot read those.
+        A chunk larger than `bytes_max` is split into `SnapshotChunkPart` chunks. A release that only knows storage format 1 cannot read
+        those.
         Nothing is lost by that, because it would also reject the oversized chunk.
         """
         yield _encode_chunk(self._header)

@@ -9,8 +9,8 @@ Guarantees:
 - No traffic is accepted before the handshake has shown that both nodes have the same cluster, the same group and partition counts and a
   common protocol version, and, if configured, a valid certificate or the shared secret.
 - A frame is delivered only if its checksum matches and every field has the right type. The first invalid frame closes the connection.
-- A request ends with a response, with `PeerNotConnected` or `PeerBusy` (it was not executed), or with `OutcomeUnknown`. It overruns its deadline by
-  at most one sweep interval.
+- A request ends with a response, with `PeerNotConnected` or `PeerBusy` (it was not executed), or with `OutcomeUnknown`. It overruns its
+  deadline by at most one sweep interval.
 - Each snapshot chunk is delivered once, in order, and is acknowledged only after the handler has processed it.
 - Every queue is bounded. When one is full, Raft messages are dropped and counted, requests are rejected, and snapshots wait.
 
@@ -40,11 +40,11 @@ from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatisti
 from wheelsched.cluster.transport.transport import Transport
 
 __all__ = [
-    "PeerBusy",
     "ClockOffsets",
     "HandshakeIdentity",
-    "PeerNotConnected",
     "PeerAddress",
+    "PeerBusy",
+    "PeerNotConnected",
     "PeerStatistics",
     "PeerTlsContexts",
     "Transport",

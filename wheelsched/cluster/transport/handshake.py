@@ -236,7 +236,9 @@ def is_proof(given: bytes, expected: bytes) -> bool:
 
 
 def secret_refusal(theirs: HandshakeHello) -> HandshakeRefusal:
-    return HandshakeRefusal("secret", f"{theirs.name} failed to authenticate with the cluster secret; give all nodes the same cluster.secret_file")
+    return HandshakeRefusal(
+        "secret", f"{theirs.name} failed to authenticate with the cluster secret; give all nodes the same cluster.secret_file"
+    )
 
 
 def certificate_refusal(theirs: HandshakeHello, certificate: Mapping[str, Any] | None) -> HandshakeRefusal | None:

@@ -10,7 +10,15 @@ import structlog
 
 from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnection
 from wheelsched.cluster.transport.connection_state import PeerConnectionState
-from wheelsched.cluster.transport.frames import FrameError, FrameKind, HandshakeConfirm, HandshakeHello, HandshakeRefusal, decode_body, encode_body
+from wheelsched.cluster.transport.frames import (
+    FrameError,
+    FrameKind,
+    HandshakeConfirm,
+    HandshakeHello,
+    HandshakeRefusal,
+    decode_body,
+    encode_body,
+)
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     HandshakeIdentity,

@@ -12,12 +12,12 @@ from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.errors import PeerBusy
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
-    RpcErrorBody,
     FrameError,
     FrameKind,
     RequestFrame,
     ResponseFrame,
     ResponseStatus,
+    RpcErrorBody,
     decode_problem,
     encode_body,
 )

@@ -99,7 +99,9 @@ class Listener:
         if len(unfinished) >= self._options.handshakes_max:
             # A real peer finishes its handshake in milliseconds, so evict the oldest. Idle connections must not lock peers out.
             unfinished[0].abort("too many connections have not completed the handshake")
-        link = self._links[connection] = PeerConnectionState(connection, is_caller=False, address=str((connection.extra("peername") or ("unknown",))[0]))
+        link = self._links[connection] = PeerConnectionState(
+            connection, is_caller=False, address=str((connection.extra("peername") or ("unknown",))[0])
+        )
         return link
 
     async def run_handshake(self, link: PeerConnectionState) -> None:

@@ -16,7 +16,7 @@ from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.core.settings import Settings, PeerTlsSettings, peer_listener, raft_ids, shared_settings, split_address
+from wheelsched.core.settings import PeerTlsSettings, Settings, peer_listener, raft_ids, shared_settings, split_address
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, read_bytes
 from wheelsched.core.tokens import secret_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED

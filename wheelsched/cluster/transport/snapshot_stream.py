@@ -18,11 +18,11 @@ from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import (
     CHUNK_BYTES_MAX,
     AbandonSnapshot,
-    SnapshotChunkFrame,
     ChunkAck,
-    SnapshotChunkResult,
     FrameError,
     FrameKind,
+    SnapshotChunkFrame,
+    SnapshotChunkResult,
     chunk_crc,
     decode_body,
     encode_body,
@@ -304,7 +304,10 @@ class SnapshotStreamReceiver:
             raise FrameError(f"expected snapshot chunk {incoming.expected}, but received {chunk.sequence}")
         if chunk.crc != chunk_crc(chunk.group, chunk.snapshot_id, chunk.sequence, chunk.data):
             self._respond(
-                connection, chunk, SnapshotChunkResult.REFUSED, f"chunk {chunk.sequence} does not match its checksum; send the snapshot again"
+                connection,
+                chunk,
+                SnapshotChunkResult.REFUSED,
+                f"chunk {chunk.sequence} does not match its checksum; send the snapshot again",
             )
             self._forget(incoming, "a chunk does not match its checksum")
             return

@@ -44,7 +44,7 @@ from wheelsched.cluster.transport.listener import Listener
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
 from wheelsched.cluster.transport.peer import Peer, PeerAddress
-from wheelsched.cluster.transport.snapshot_stream import SnapshotStreamReceiver, OutgoingSnapshot, SnapshotRateLimiter
+from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot, SnapshotRateLimiter, SnapshotStreamReceiver
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics, peer_statistics
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.raft import AnyMessage, Append, is_sound
@@ -307,8 +307,8 @@ class Transport:
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
         """Send a request to a node and return the body of its response. Cancelling the call also cancels the remote handler.
 
-        Raise `PeerNotConnected` or `PeerBusy` if the request was not executed, and `OutcomeUnknown` if it was sent but no response arrived. An
-        error from the remote handler is raised here.
+        Raise `PeerNotConnected` or `PeerBusy` if the request was not executed, and `OutcomeUnknown` if it was sent but no response arrived.
+        An error from the remote handler is raised here.
         """
         return await self._outbound_rpcs.request(node, method, body, timeout_ms)
 

@@ -26,7 +26,7 @@ from msgspec.structs import astuple, replace
 
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge
 from wheelsched.core.json_depth import is_deeper
-from wheelsched.core.json_surrogates import decode_with_halves
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.limits import BATCH_ITEMS_MAX, DEPTH_MAX, REQUEST_BYTES_MAX
 from wheelsched.core.schemas.problem import Fault, refuse
 

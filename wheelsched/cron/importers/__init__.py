@@ -1,4 +1,4 @@
-"""Convert the schedules of other schedulers into a `ImportPlan` of wheelsched schedules.
+"""Convert the schedules of other schedulers into an `ImportPlan` of wheelsched schedules.
 
 There are five readers: crontab, Kubernetes, Celery beat, Airflow and EventBridge. Each turns an export into `PlannedSchedule`s, and reports
 whatever it cannot import as an `ImportProblem` with a location and a remedy. `compare` checks the runs that a plan would have fired against
@@ -24,11 +24,11 @@ from wheelsched.cron.importers.celery_beat import read_celery_beat
 from wheelsched.cron.importers.crontab import first_of, read_crontab
 from wheelsched.cron.importers.eventbridge import read_eventbridge
 from wheelsched.cron.importers.kubernetes import read_kubernetes
-from wheelsched.cron.importers.plan import MARK, ImportProblem, ImportSettings, ImportPlan, PlannedSchedule, read_plan
+from wheelsched.cron.importers.plan import MARK, ImportPlan, ImportProblem, ImportSettings, PlannedSchedule, read_plan
 from wheelsched.cron.importers.run_comparison import (
-    RunLogComparison,
     PlannedRuns,
     RecordedRunRange,
+    RunLogComparison,
     ScheduleComparison,
     compare,
     planned_runs,
@@ -38,15 +38,15 @@ from wheelsched.cron.importers.run_logs import LogFormat, LoggedRun, read_log
 
 __all__ = [
     "MARK",
-    "RunLogComparison",
+    "ImportPlan",
     "ImportProblem",
     "ImportSettings",
     "LogFormat",
     "LoggedRun",
-    "ImportPlan",
     "PlannedRuns",
     "PlannedSchedule",
     "RecordedRunRange",
+    "RunLogComparison",
     "ScheduleComparison",
     "compare",
     "first_of",

@@ -18,9 +18,17 @@ from wheelsched.core.text_files import normalise
 from wheelsched.cron import dialect_translation
 from wheelsched.cron.importers.airflow_python import EXPORT, SCHEDULE_ARGUMENTS, DagCall, read_dag_file
 from wheelsched.cron.importers.cron_fields import DAY, REWRITE, WEEKDAY
-from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, timing_of, whole
+from wheelsched.cron.importers.local_time_conversion import parse_instant
+from wheelsched.cron.importers.plan import (
+    ImportEntryRejected,
+    ImportPlan,
+    ImportPlanBuilder,
+    ImportSettings,
+    PlannedSchedule,
+    timing_of,
+    whole,
+)
 from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, UnknownPythonValue, ZoneName, first_unknown
-from wheelsched.cron.importers.times import parse_instant
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
 
 DEFAULT_QUEUE: Final = "airflow"
@@ -135,7 +143,9 @@ def _exported(collector: ImportPlanBuilder, name: str, timetable: str, dag: Type
 
 def _exported_timetable(dag: TypedFieldReader) -> str:
     if not dag.value.keys() & {"timetable_summary", "schedule_interval"}:
-        raise ImportEntryRejected("it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`")
+        raise ImportEntryRejected(
+            "it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`"
+        )
     match dag.get("timetable_summary") or dag.get("schedule_interval") or "None":
         case str(text) | {"value": str(text)}:
             return text.strip()
@@ -205,7 +215,9 @@ def _written_timetable(dag: DagCall, version: int | None) -> tuple[str, str | No
         raise ImportEntryRejected(f"it has both {names[0]} and {names[1]}", "keep one")
     if not names:
         if version is None:
-            raise ImportEntryRejected("it has no schedule argument, which means daily in Airflow 2 and never in Airflow 3", f"add one, or {EXPORT}")
+            raise ImportEntryRejected(
+                "it has no schedule argument, which means daily in Airflow 2 and never in Airflow 3", f"add one, or {EXPORT}"
+            )
         return (str(timedelta(days=1)) if version == 2 else "None"), None
     value = dag.arguments[names[0]]
     if isinstance(value, list | tuple) or (isinstance(value, LibraryCall) and _ASSETS.fullmatch(value.name)):
@@ -227,7 +239,9 @@ def _summary(name: str, value: Any) -> tuple[str, str | None]:
     if value.name == "MultipleCronTriggerTimetable" and all(isinstance(one, str) for one in value.args):
         raise _several(", ".join(value.args))
     if value.name.endswith("TimeSchedule"):
-        raise ImportEntryRejected(f"{value!r} depends on assets as well as on times", "create a schedule for the times, and jobs for the assets")
+        raise ImportEntryRejected(
+            f"{value!r} depends on assets as well as on times", "create a schedule for the times, and jobs for the assets"
+        )
     if value.name == "relativedelta":
         return repr(value), None
     raise ImportEntryRejected(f"its timetable {value!r} is not a plain cron or delta timetable", _MANUALLY)
@@ -244,7 +258,9 @@ def _written(collector: ImportPlanBuilder, place: str, dag: DagCall, timetable: 
     if zone is None and start is not None:
         zone, other = start.zone, dag.default_dates["start_date"]
         if zone is None and isinstance(other, StaticDatetime) and other.zone not in (None, "UTC"):
-            raise ImportEntryRejected("only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone")
+            raise ImportEntryRejected(
+                "only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone"
+            )
     default_zone = collector.settings.zone or "UTC"
     if zone is None and _every_s(timetable) is None:
         zone = collector.zone_or_default(
@@ -334,8 +350,8 @@ def _add(collector: ImportPlanBuilder, dag: _Dag) -> None:
 def _agreeing(collector: ImportPlanBuilder, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
     """Make a schedule agree with `run_ms`, the time of the next run according to Airflow's export, and return the schedule.
 
-    An interval schedule gets its anchor moved to `run_ms` if necessary. A cron schedule cannot be adjusted, so raise `ImportEntryRejected` unless it
-    already runs at `run_ms`.
+    An interval schedule gets its anchor moved to `run_ms` if necessary. A cron schedule cannot be adjusted, so raise `ImportEntryRejected`
+    unless it already runs at `run_ms`.
     """
     timing = timing_of(replace(schedule, start_at_ms=None, end_at_ms=None), collector.settings.zones, anchor_ms=run_ms)
     if schedule.cron is None:
@@ -351,12 +367,16 @@ def _check_is_cron(timetable: str) -> None:
         what = f"it runs on asset updates {found[1]} at {found[2]}, and a schedule has only times"
         raise ImportEntryRejected(what, "create a schedule for the times, and jobs for the assets")
     if timetable.startswith("relativedelta("):
-        raise ImportEntryRejected(f"{timetable} is a calendar interval, which depends on the last run", "write a cron expression, such as @monthly")
+        raise ImportEntryRejected(
+            f"{timetable} is a calendar interval, which depends on the last run", "write a cron expression, such as @monthly"
+        )
     parts = timetable.split(", ")
     if len(parts) > 1 and all(part.startswith("@") or len(part.split()) in (5, 6) for part in parts):
         raise _several(timetable)
     if timetable.startswith(("@every", "TZ=", "CRON_TZ=")):
-        raise ImportEntryRejected(f"Airflow does not accept {quoted(timetable)}", "use a timedelta for an interval, and start_date for the zone")
+        raise ImportEntryRejected(
+            f"Airflow does not accept {quoted(timetable)}", "use a timedelta for an interval, and start_date for the zone"
+        )
     if not timetable.startswith("@") and not dialect_translation.looks_like_field(timetable.partition(" ")[0]):
         raise ImportEntryRejected(f"its timetable {quoted(timetable)} is neither a cron expression nor a timedelta", _MANUALLY)
 

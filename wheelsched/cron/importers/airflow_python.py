@@ -10,7 +10,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.python_reader import StaticModuleReader, parse_module
 from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, source_of
-from wheelsched.cron.importers.python_values import StaticDict, LibraryCall, UnknownPythonValue
+from wheelsched.cron.importers.python_values import LibraryCall, StaticDict, UnknownPythonValue
 
 EXPORT: Final = "import the output of `airflow dags details DAG -o json`, or of the REST API's /dags/DAG/details, which has the value"
 SCHEDULE_ARGUMENTS: Final = ("schedule", "schedule_interval", "timetable")

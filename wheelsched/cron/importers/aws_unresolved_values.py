@@ -1,6 +1,7 @@
 """Placeholders for the values that an AWS template leaves open until deployment.
 
-Resolving a template never fails on such a value. It becomes an `UnresolvedTemplateValue`, which is a problem only if a schedule depends on it.
+Resolving a template never fails on such a value. It becomes an `UnresolvedTemplateValue`, which is a problem only if a schedule depends on
+it.
 """
 
 from __future__ import annotations
@@ -87,7 +88,8 @@ def walk(value: Any) -> Iterator[Any]:
 
 
 def mark_repeated_keys(document: Any) -> None:
-    """Find the keys in `document` that appear twice with different values, and replace each one's value with an `UnresolvedTemplateValue` placeholder.
+    """Find the keys in `document` that appear twice with different values, and replace each one's value with an `UnresolvedTemplateValue`
+    placeholder.
 
     The repetition is then reported only if the importer uses that value.
     """
@@ -133,7 +135,9 @@ def joined(parts: Sequence[Any]) -> str | UnresolvedTemplateValue:
 
 
 def _ambiguous(text: str) -> UnresolvedTemplateValue:
-    return UnresolvedTemplateValue(f"has the unquoted value {text[:60]}, which YAML parsers read in different ways", "quote it, or write a plain number")
+    return UnresolvedTemplateValue(
+        f"has the unquoted value {text[:60]}, which YAML parsers read in different ways", "quote it, or write a plain number"
+    )
 
 
 def require_value(value: Any, path: str, export: str) -> Any:
@@ -149,8 +153,9 @@ def require_value(value: Any, path: str, export: str) -> Any:
 def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True) -> Any:
     """Return a template value after checking that it and everything nested in it is known.
 
-    Raise `ImportEntryRejected` if any part is `UnresolvedTemplateValue`, or is an unquoted number that YAML parsers read in different ways. Unquoted dates are
-    rejected too if `allow_dates` is false. `path` names the value in the message, and `export` is advice on how to get its deployed value.
+    Raise `ImportEntryRejected` if any part is `UnresolvedTemplateValue`, or is an unquoted number that YAML parsers read in different ways.
+    Unquoted dates are rejected too if `allow_dates` is false. `path` names the value in the message, and `export` is advice on how to get
+    its deployed value.
     """
     for one in walk(value):
         is_ambiguous = isinstance(one, AmbiguousNumber) or (isinstance(one, UnquotedDate) and not allow_dates)
@@ -169,7 +174,9 @@ def require_object(value: Any, path: str, export: str) -> TypedFieldReader:
 
 
 def check_members(item: TypedFieldReader, *known: str) -> None:
-    """Raise `ImportEntryRejected` if the object has a property that is not in `known`. It may be a typo, and ignoring it would change the schedule."""
+    """Raise `ImportEntryRejected` if the object has a property that is not in `known`. It may be a typo, and ignoring it would change the
+    schedule.
+    """
     for name in item.others(*known):
         spellings = {one.lower(): one for one in known}
         close = difflib.get_close_matches(name[:60].lower(), spellings, 1, 0.8)
@@ -181,8 +188,7 @@ def check_members(item: TypedFieldReader, *known: str) -> None:
 
 
 def mentions_schedule(value: Any) -> bool:
-    """Return whether anything nested in a template value looks like a schedule. Free-form data, such as environment variables, is ignored.
-    """
+    """Return whether anything in a template value looks like a schedule. Free-form data, such as environment variables, is ignored."""
     pending = [value]
     for one in pending:
         if isinstance(one, dict):

@@ -21,23 +21,23 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.core.text_files import InputError
-from wheelsched.cron import TimeZoneDatabase
+from wheelsched.cron import ZoneData
 from wheelsched.cron.importers.celery_python import read_module
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
 from wheelsched.cron.importers.cron_fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, CronFieldKind, spread, written
+from wheelsched.cron.importers.local_time_conversion import parse_instant
 from wheelsched.cron.importers.plan import (
     NAME,
-    ImportSettings,
+    ImportEntryRejected,
     ImportPlan,
     ImportPlanBuilder,
+    ImportSettings,
     PlannedSchedule,
-    ImportEntryRejected,
     capped_timeout,
     valid_name,
     whole,
 )
 from wheelsched.cron.importers.python_values import LibraryCall, contents, first_unknown
-from wheelsched.cron.importers.times import parse_instant
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
 
 _LITERAL: Final = "use a literal value there, or export the schedule as JSON"
@@ -251,7 +251,9 @@ def _key(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _add_row(collector: ImportPlanBuilder, place: str, task: TypedFieldReader, tables: Mapping[str, Mapping[Any, TypedFieldReader]]) -> None:
+def _add_row(
+    collector: ImportPlanBuilder, place: str, task: TypedFieldReader, tables: Mapping[str, Mapping[Any, TypedFieldReader]]
+) -> None:
     name = task.needed_text("name")
     collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
@@ -321,7 +323,7 @@ def _embedded(task: TypedFieldReader, name: str, empty: str) -> Any:
     return value
 
 
-def _instant(task: TypedFieldReader, name: str, zones: TimeZoneDatabase) -> int | None:
+def _instant(task: TypedFieldReader, name: str, zones: ZoneData) -> int | None:
     text = task.text(name)
     if text is None:
         return None
@@ -388,7 +390,9 @@ def _template(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CeleryS
         warnings.append(f"{queue!r} is not a valid queue name, so it becomes {named}")
     for value in contents((entry.args, entry.kwargs)):
         if not (value is None or isinstance(value, str | int | float | Decimal | list | tuple | dict)):
-            raise ImportEntryRejected(f"the arguments contain {quoted(value)}, which JSON cannot represent", "pass a string or a number instead")
+            raise ImportEntryRejected(
+                f"the arguments contain {quoted(value)}, which JSON cannot represent", "pass a string or a number instead"
+            )
     payload = {"task": entry.task, "args": _plain(entry.args), "kwargs": _plain(entry.kwargs)}
     # Celery has no time limit of its own.
     limits = {"retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
@@ -432,7 +436,9 @@ def _queue(options: TypedFieldReader) -> str | None:
 
 
 def translate(fields: Mapping[str, Any]) -> str:
-    """Translate the fields of a `crontab` into our grammar. Raise `ImportEntryRejected` if Celery would reject them or we cannot express the dates."""
+    """Translate the fields of a `crontab` into our grammar. Raise `ImportEntryRejected` if Celery would reject them or we cannot express
+    the dates.
+    """
     unknown = sorted(fields.keys() - _FIELDS.keys())
     if unknown:
         raise ImportEntryRejected(f"crontab(...) has {', '.join(unknown)}", f"only {', '.join(_FIELDS)} can be imported")
@@ -514,7 +520,9 @@ def _part(kind: CronFieldKind, part: str, text: str) -> list[int]:
         return list(range(kind.low, kind.high + 1))[:: _step(kind, star["step"], part)]
     match = _RANGE.fullmatch(part)
     if match is None:
-        raise ImportEntryRejected(f"{kind.name} {text!r}: {part!r} is not Celery syntax, which allows *, a, a-b, */step and a-b/step", REWRITE)
+        raise ImportEntryRejected(
+            f"{kind.name} {text!r}: {part!r} is not Celery syntax, which allows *, a, a-b, */step and a-b/step", REWRITE
+        )
     first = _number(kind, match["first"])
     if match["last"] is None:
         if match["step"] is not None:

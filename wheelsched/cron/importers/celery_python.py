@@ -13,7 +13,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
 from wheelsched.cron.importers.python_reader import StaticModuleReader, parse_module
 from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, source_of
-from wheelsched.cron.importers.python_values import StaticDict, LibraryCall, UnknownPythonValue
+from wheelsched.cron.importers.python_values import LibraryCall, StaticDict, UnknownPythonValue
 
 _SCHEDULE: Final = "beat_schedule"
 _TIMINGS: Final = {"crontab", "schedule", "solar", "clocked"}
@@ -58,7 +58,9 @@ def read_module(text: str) -> BeatModule:
         why = f"the file has several configurations (schedules on line {lines}), and which one is used is only known at run time"
         found.problems.append(UnknownPythonValue(line, why))
     elif len(reader.app_lines) > 1:
-        found.problems.append(UnknownPythonValue(max(reader.app_lines), "the file creates several Celery apps, whose settings cannot be told apart"))
+        found.problems.append(
+            UnknownPythonValue(max(reader.app_lines), "the file creates several Celery apps, whose settings cannot be told apart")
+        )
     elif isinstance(schedule, StaticDict):
         found.entries = schedule
         found.problems += schedule.gaps
@@ -68,7 +70,9 @@ def read_module(text: str) -> BeatModule:
                 why = f"{key} has entries that are not in the schedule set on line {line}, so they are left out"
                 found.notes.append(UnknownPythonValue(reader.module.lines[key], why))
     else:
-        found.problems.append(schedule if isinstance(schedule, UnknownPythonValue) else UnknownPythonValue(line, "the beat schedule is not a dict"))
+        found.problems.append(
+            schedule if isinstance(schedule, UnknownPythonValue) else UnknownPythonValue(line, "the beat schedule is not a dict")
+        )
     return found
 
 
@@ -203,7 +207,9 @@ class _CeleryReader(StaticModuleReader):
         elif _schedule_keys(keywords) and last not in ("update", "dict", "OrderedDict"):
             self.problems[line] = UnknownPythonValue(line, f"a schedule is passed to {source_of(node.func)}(...), which cannot be followed")
         elif last in ("task", "shared_task") and (options := sorted(keywords.keys() & _TASK_OPTIONS)):
-            self.notes[line] = UnknownPythonValue(line, f"the task's own {' and '.join(options)} is not applied; set it in the options of its entries")
+            self.notes[line] = UnknownPythonValue(
+                line, f"the task's own {' and '.join(options)} is not applied; set it in the options of its entries"
+            )
         else:
             return NotImplemented
         return UnknownPythonValue(line, f"{source_of(node)} is only known at run time")

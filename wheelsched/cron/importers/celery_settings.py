@@ -8,7 +8,7 @@ from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 from wheelsched.cron.importers.python_values import StaticDict, UnknownPythonValue, ZoneName
 
 DEFAULT_QUEUE: Final = "celery"
@@ -84,7 +84,8 @@ class CelerySettings:
     def zone(self, collector: ImportPlanBuilder) -> str:
         """Return the name of the time zone in which Celery evaluates `crontab` entries.
 
-        If the setting's value cannot be determined from the file, use the `--zone` option, or raise `ImportEntryRejected` if that was not given.
+        If the setting's value cannot be determined from the file, use the `--zone` option, or raise `ImportEntryRejected` if that was not
+        given.
         """
         name = "timezone" if self.values.get("timezone") else "TIME_ZONE"
         value = self.values.get(name) or None
@@ -113,7 +114,9 @@ class CelerySettings:
             queue = route.read("queue") if isinstance(route, StaticDict) else route.get("queue") if isinstance(route, dict) else route
             if isinstance(queue, str):
                 return queue
-            self._not_applied(collector, "task_routes", queue.why if isinstance(queue, UnknownPythonValue) else f"it names no queue for {task}")
+            self._not_applied(
+                collector, "task_routes", queue.why if isinstance(queue, UnknownPythonValue) else f"it names no queue for {task}"
+            )
             break
         default = self.values.get("task_default_queue") or DEFAULT_QUEUE
         if isinstance(default, str):
@@ -137,8 +140,8 @@ class CelerySettings:
 def _route(router: Any, task: str) -> Any:
     """Look up a task in `router`, one item of `task_routes`.
 
-    Return its route, None if it has none, or an `UnknownPythonValue` if only running the code would tell. As in Celery, an exact name wins over
-    patterns, which apply in order.
+    Return its route, None if it has none, or an `UnknownPythonValue` if only running the code would tell. As in Celery, an exact name wins
+    over patterns, which apply in order.
     """
     if isinstance(router, list | tuple) and all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in router):
         router = {pair[0]: pair[1] for pair in router} if all(isinstance(pair[0], str) for pair in router) else None

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from wheelsched.cron.importers.aws_template_placeholders import (
+from wheelsched.cron.importers.aws_unresolved_values import (
     UnresolvedTemplateValue,
     check_members,
     line_of,
@@ -16,7 +16,7 @@ from wheelsched.cron.importers.aws_template_placeholders import (
 )
 from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, EventBridgeRuleOrigin, add_rule
-from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
@@ -124,7 +124,9 @@ class _TemplateResourceReader:
                 kind = require_value(event.get("Type"), "Type", export)
                 if kind in ("Schedule", "ScheduleV2"):
                     with self._collector.entry(place):
-                        self._add_event(resource, event, EventBridgeRuleOrigin(place, kind == "Schedule", self._logical_id + name, self._export))
+                        self._add_event(
+                            resource, event, EventBridgeRuleOrigin(place, kind == "Schedule", self._logical_id + name, self._export)
+                        )
                 elif mentions_schedule(event.value):
                     raise ImportEntryRejected(f"it has a schedule, but its Type is {quoted(kind)}", "write Schedule or ScheduleV2")
 

@@ -7,7 +7,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.cron.importers.aws_template_placeholders import AmbiguousNumber, ExpansionBudget, UnresolvedTemplateValue, joined, map_members, walk
+from wheelsched.cron.importers.aws_unresolved_values import (
+    AmbiguousNumber,
+    ExpansionBudget,
+    UnresolvedTemplateValue,
+    joined,
+    map_members,
+    walk,
+)
 from wheelsched.cron.importers.typed_fields import quoted
 
 _NAME_PROPERTIES: Final = ("FunctionName", "StateMachineName", "QueueName", "TopicName", "ClusterName", "Name")
@@ -47,7 +54,7 @@ class CloudFormationEvaluator:
         self._budget = ExpansionBudget()
 
     def resolve(self, value: Any) -> Any:
-        """Return the value with each function replaced by its result or by an `UnresolvedTemplateValue`. `AWS::NoValue` removes a member."""
+        """Return the value with each function replaced by its result or an `UnresolvedTemplateValue`. `AWS::NoValue` removes a member."""
         self._budget.spend(value)
         if isinstance(value, list):
             return [resolved for one in value if (resolved := self.resolve(one)) is not None or one is None]
@@ -142,8 +149,10 @@ class CloudFormationEvaluator:
             return None
         if (parameter := self._section("Parameters", name)) is not None:
             default = parameter.get("Default") if isinstance(parameter, dict) and not parameter.get("NoEcho") else None
-            return UnresolvedTemplateValue.deployed(f"the parameter {name}" + (f" (default {quoted(default)})" if isinstance(default, str) else ""))
-        # SAM lets `ParsedPythonFunction.Alias` and `ParsedPythonFunction.Version` refer to resources that it generates.
+            return UnresolvedTemplateValue.deployed(
+                f"the parameter {name}" + (f" (default {quoted(default)})" if isinstance(default, str) else "")
+            )
+        # SAM lets `Function.Alias` and `Function.Version` refer to resources that it generates.
         logical_id = name.partition(".")[0]
         resource = self._section("Resources", logical_id)
         if resource is None:

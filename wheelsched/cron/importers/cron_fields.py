@@ -63,7 +63,9 @@ def items_of(kind: CronFieldKind, text: str, dialect: str) -> list[CronFieldItem
         assert match is not None
         first, hyphen, last = match["base"].partition("-")
         if not first or (hyphen and not last) or match["step"] == "":
-            raise ImportEntryRejected(f"{kind.name} {part!r} is incomplete: {dialect} allows *, a and a-b, each with an optional /step", REWRITE)
+            raise ImportEntryRejected(
+                f"{kind.name} {part!r} is incomplete: {dialect} allows *, a and a-b, each with an optional /step", REWRITE
+            )
         found.append(CronFieldItem(part, first, last if hyphen else None, match["step"]))
     return found
 

@@ -19,7 +19,14 @@ from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import FIELDS, REWRITE, check_plain, items_of, translated
-from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, name_with_digest
+from wheelsched.cron.importers.plan import (
+    ImportEntryRejected,
+    ImportPlan,
+    ImportPlanBuilder,
+    ImportSettings,
+    PlannedSchedule,
+    name_with_digest,
+)
 from wheelsched.cron.importers.typed_fields import quoted
 
 DEFAULT_QUEUE: Final = "cron"
@@ -177,7 +184,9 @@ def _set_variable(collector: ImportPlanBuilder, reading: _ParserState, place: st
         collector.note(place, f"TZ={value} is used as the time zone of the entries below it, and kept in payload.env")
     elif name == "RANDOM_DELAY":
         if not re.fullmatch("[0-9]{1,9}", value):
-            raise ImportEntryRejected(f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay")
+            raise ImportEntryRejected(
+                f"RANDOM_DELAY={value} is not a number of minutes", "correct it; the entries below are imported without a delay"
+            )
         reading.delay_s = int(value) * 60 or None
         collector.note(place, f"RANDOM_DELAY={value} becomes jitter_s {int(value) * 60}: the same delay at every run of a schedule")
     elif name in _MAIL:
@@ -254,11 +263,15 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
 
 def _check_shape(time: list[str], rest: str, line: str) -> None:
     if odd := re.search(r"[^ -~]", " ".join(time)):
-        raise ImportEntryRejected(f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields")
+        raise ImportEntryRejected(
+            f"the time contains the character U+{ord(odd[0]):04X}", "retype it in ASCII, with spaces or tabs between fields"
+        )
     if re.match(r"export\s+\w+=", line):
         raise ImportEntryRejected("a crontab is not a shell script, and has no export", "write NAME=value")
     if placeholder := re.search(r"\$\{?\w+\}?|\{\{|\{%|<%", " ".join(time) or line.split()[0]):
-        raise ImportEntryRejected(f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l")
+        raise ImportEntryRejected(
+            f"the time has the placeholder {placeholder[0]}", "render the template, or import the output of crontab -l"
+        )
     if len(time) > 5 and re.search(", | ,", " ".join(time)):
         raise ImportEntryRejected("a list must not contain spaces", "remove them from around the commas")
     if line.startswith("@") and re.match(r"\*(?:/\d+)?\s", rest):

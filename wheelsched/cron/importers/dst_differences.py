@@ -17,8 +17,8 @@ from typing import Any, Final, Literal
 from croniter import CroniterBadDateError, CroniterError, croniter
 
 from wheelsched.core.instants import format_instant
-from wheelsched.cron import ScheduleTiming, Zone, TimeZoneDatabase, parse
-from wheelsched.cron.importers.times import instants_of_reading
+from wheelsched.cron import ScheduleTiming, Zone, ZoneData, parse
+from wheelsched.cron.importers.local_time_conversion import instants_of_reading
 
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
 YEAR_MS: Final = 366 * _DAY_MS
@@ -53,8 +53,8 @@ class SchedulerDstProfile:
 
 
 _REAL_TIME: Final = DstRules("never", "both")
-# Keyed by `ImportPlan.source`. The rules come from `crontab.remaining_delta` in Celery 5.7, `CronMixin._get_next` in Airflow 3.4, robfig/cron 3
-# for Kubernetes, and EventBridge's manual. Vixie cron's rules equal ours, so for a crontab croniter gives a second opinion.
+# Keyed by `ImportPlan.source`. The rules come from `crontab.remaining_delta` in Celery 5.7, `CronMixin._get_next` in Airflow 3.4,
+# robfig/cron 3 for Kubernetes, and EventBridge's manual. Vixie cron's rules equal ours, so for a crontab croniter gives a second opinion.
 DIALECTS: Final = {
     "crontab": SchedulerDstProfile("croniter", DstRules("at_the_end", "both"), _REAL_TIME, by_croniter=True),
     "airflow": SchedulerDstProfile("Airflow", DstRules("later", "second"), _REAL_TIME, by_croniter=True),
@@ -89,7 +89,7 @@ class FireTimeDifferences:
 
 
 @lru_cache(maxsize=256)
-def divergence(dialect: SchedulerDstProfile, source: str, ours: ScheduleTiming, zones: TimeZoneDatabase, now_ms: int) -> FireTimeDifferences | None:
+def divergence(dialect: SchedulerDstProfile, source: str, ours: ScheduleTiming, zones: ZoneData, now_ms: int) -> FireTimeDifferences | None:
     """Find the instants in the coming year at which only one of the old scheduler and wheelsched would run a schedule.
 
     `dialect` describes the old scheduler, `source` is its cron expression, and `ours` is the translated schedule. Return None if there are
@@ -138,7 +138,7 @@ def _year(now_ms: int) -> range:
 
 
 @lru_cache(maxsize=256)
-def _our_days(fields: str, zones: TimeZoneDatabase, now_ms: int) -> tuple[int, ...]:
+def _our_days(fields: str, zones: ZoneData, now_ms: int) -> tuple[int, ...]:
     return tuple(_runs(ScheduleTiming.of_cron(parse(f"0 0 {fields}"), zones.zone("UTC")), _year(now_ms)))
 
 

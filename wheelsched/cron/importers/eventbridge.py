@@ -11,11 +11,11 @@ from typing import Any, Final
 from wheelsched.core.json_documents import load_json
 from wheelsched.core.text_files import MIB, InputError, normalise
 from wheelsched.core.yaml_documents import load_yaml
-from wheelsched.cron.importers.aws_template_placeholders import line_of, mark_repeated_keys, require_value, template_scalar
+from wheelsched.cron.importers.aws_unresolved_values import line_of, mark_repeated_keys, require_value, template_scalar
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
 from wheelsched.cron.importers.cloudformation_functions import short_tag
 from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
-from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, ImportEntryRejected
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlan, ImportPlanBuilder, ImportSettings
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, whole_file
 
@@ -126,9 +126,13 @@ def _read_export(collector: ImportPlanBuilder, value: Any, place: str) -> None:
     with collector.entry(place):
         item = TypedFieldReader.of(value, "")
         if "TemplateBody" in item.value:
-            raise ImportEntryRejected("this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`")
+            raise ImportEntryRejected(
+                "this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`"
+            )
         if item.value.keys() == {"Targets"}:
-            raise ImportEntryRejected("this is the output of list-targets-by-rule, which does not name its rule", "add it to the rule as Targets")
+            raise ImportEntryRejected(
+                "this is the output of list-targets-by-rule, which does not name its rule", "add it to the rule as Targets"
+            )
         if not item.value.keys() & {"Name", "ScheduleExpression"}:
             raise ImportEntryRejected(
                 "Name is missing, and this is not a CloudFormation, SAM or Serverless Framework file either",

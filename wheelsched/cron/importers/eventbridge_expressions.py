@@ -11,9 +11,20 @@ from typing import Final
 
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.cron_fields import DAY, FIELDS, REWRITE, WEEKDAY, WEEKDAYS, CronFieldKind, CronFieldItem, items_of, spread, written
+from wheelsched.cron.importers.cron_fields import (
+    DAY,
+    FIELDS,
+    REWRITE,
+    WEEKDAY,
+    WEEKDAYS,
+    CronFieldItem,
+    CronFieldKind,
+    items_of,
+    spread,
+    written,
+)
+from wheelsched.cron.importers.local_time_conversion import parse_instant, year_start_ms
 from wheelsched.cron.importers.plan import ImportEntryRejected
-from wheelsched.cron.importers.times import parse_instant, year_start_ms
 from wheelsched.cron.importers.typed_fields import quoted
 
 _LENGTH_MAX: Final = 256  # EventBridge's own limit
@@ -47,7 +58,9 @@ def read_expression(expression: str, zone: Zone, warnings: list[str]) -> EventBr
     if len(expression) > _LENGTH_MAX:
         raise ImportEntryRejected(f"the expression has {len(expression)} characters, and EventBridge allows {_LENGTH_MAX}", REWRITE)
     if foreign := re.search(r"[^\0-\x7f]", expression):
-        raise ImportEntryRejected(f"the expression {quoted(expression)} contains the character U+{ord(foreign[0]):04X}", "retype it in ASCII")
+        raise ImportEntryRejected(
+            f"the expression {quoted(expression)} contains the character U+{ord(foreign[0]):04X}", "retype it in ASCII"
+        )
     match = _EXPRESSION.fullmatch(expression)
     if match is None:
         raise ImportEntryRejected(f"ScheduleExpression {quoted(expression)} is not valid", "use cron(...), rate(...) or at(...)")
@@ -73,13 +86,17 @@ def _once(text: str, zone: Zone) -> ImportEntryRejected:
 
 
 def translate(text: str, warnings: list[str]) -> tuple[str, str]:
-    """Translate the contents of `cron(...)` into our five fields and the year field. Raise `ImportEntryRejected` if EventBridge would reject them."""
+    """Translate the contents of `cron(...)` into our five fields and the year field. Raise `ImportEntryRejected` if EventBridge would
+    reject them.
+    """
     parts = text.split()
     if len(parts) != 6:
         raise ImportEntryRejected(f"cron({text}) has {len(parts)} of six fields", "write minute, hour, day, month, weekday and year")
     *fields, year = parts
     if "?" not in (fields[2], fields[4]):
-        raise ImportEntryRejected(f"cron({text}) has no '?' in either day field", "EventBridge allows only one of them; write ? in the other")
+        raise ImportEntryRejected(
+            f"cron({text}) has no '?' in either day field", "EventBridge allows only one of them; write ? in the other"
+        )
     if fields[2] == fields[4]:
         raise ImportEntryRejected(f"cron({text}) has '?' in both day fields, which EventBridge rejects", "write * in one of them")
     return " ".join(_field(kind, field, warnings) for kind, field in zip(FIELDS, fields, strict=True)), year
@@ -95,7 +112,7 @@ def _field(kind: CronFieldKind, text: str, warnings: list[str]) -> str:
 
 
 def items_of_rules(kind: CronFieldKind, text: str) -> list[CronFieldItem]:
-    """Split an EventBridge cron field at its commas, and parse each part into an `CronFieldItem` (first value, last value and step).
+    """Split an EventBridge cron field at its commas, and parse each part into a `CronFieldItem` (first value, last value and step).
 
     A part that picks a day relative to the month, such as `L-3` or `6#2`, is not a range. Its whole text becomes the item's first value.
     """
@@ -142,7 +159,9 @@ def _number(kind: CronFieldKind, text: str, item: CronFieldItem) -> int:
         raise ImportEntryRejected(f"{kind.name} {item.text!r}: {text!r} is not a valid value", REWRITE)
     value = int(text)
     if not kind.low + shift <= value <= kind.high + shift:
-        raise ImportEntryRejected(f"{kind.name} {item.text!r}: {value} is out of EventBridge's range {kind.low + shift}-{kind.high + shift}", REWRITE)
+        raise ImportEntryRejected(
+            f"{kind.name} {item.text!r}: {value} is out of EventBridge's range {kind.low + shift}-{kind.high + shift}", REWRITE
+        )
     return value - shift
 
 

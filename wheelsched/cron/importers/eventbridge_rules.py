@@ -16,11 +16,11 @@ from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.text_files import InputError
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.aws_template_placeholders import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
+from wheelsched.cron.importers.aws_unresolved_values import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
-from wheelsched.cron.importers.plan import ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, capped_attempts, valid_name
-from wheelsched.cron.importers.times import parse_instant
+from wheelsched.cron.importers.local_time_conversion import parse_instant
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, PlannedSchedule, capped_attempts, valid_name
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "eventbridge"
@@ -103,8 +103,9 @@ def add_rule(collector: ImportPlanBuilder, item: TypedFieldReader, origin: Event
 def _check_members(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> list[str]:
     """Check an EventBridge rule or schedule for unknown properties, and return the warnings about them.
 
-    In a template, an unknown property raises `ImportEntryRejected`, because AWS would reject it too. In output of the AWS CLI, it is only a warning,
-    because a newer CLI version may have added it. But a property that looks like a misspelling raises `ImportEntryRejected` there too.
+    In a template, an unknown property raises `ImportEntryRejected`, because AWS would reject it too. In output of the AWS CLI, it is only a
+    warning, because a newer CLI version may have added it. But a property that looks like a misspelling raises `ImportEntryRejected` there
+    too.
     """
     if origin.is_template:
         check_members(item, *(_RULE_MEMBERS if origin.is_rule else _SCHEDULE_MEMBERS))
@@ -149,7 +150,9 @@ def _target_id(target: TypedFieldReader) -> str | None:
 def _check_expression_is_given(item: TypedFieldReader, origin: EventBridgeRuleOrigin, group: str | None, name: str) -> None:
     if item.text("ScheduleExpression"):
         if item.get("EventPattern") is not None:
-            raise ImportEntryRejected("it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule")
+            raise ImportEntryRejected(
+                "it has both a schedule and an EventPattern", "migrate the events separately, and import only the schedule"
+            )
     elif origin.is_template:
         raise ImportEntryRejected("the schedule's expression is missing", "add cron(...) or rate(...)")
     else:
@@ -221,7 +224,9 @@ def _instant(item: TypedFieldReader, name: str) -> int | None:
     if value is not None and not isinstance(value, str):
         seconds = item.number(name) or 0
         if not 0 <= seconds < _EPOCH_S_MAX:
-            raise ImportEntryRejected(f"{name} is {quoted(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z")
+            raise ImportEntryRejected(
+                f"{name} is {quoted(value)}, not a time in seconds since 1970", "write a timestamp such as 2027-01-05T09:00:00Z"
+            )
         return round(seconds * 1000)
     text = item.text(name)
     if text is None:
@@ -229,11 +234,18 @@ def _instant(item: TypedFieldReader, name: str) -> int | None:
     try:
         return parse_instant(text)
     except (ValueError, OverflowError):
-        raise ImportEntryRejected(f"{name} is {quoted(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z") from None
+        raise ImportEntryRejected(
+            f"{name} is {quoted(text)}, not a timestamp with an offset", "write one such as 2027-01-05T09:00:00Z"
+        ) from None
 
 
 def _job_template(
-    collector: ImportPlanBuilder, item: TypedFieldReader, origin: EventBridgeRuleOrigin, name: str, target: TypedFieldReader | None, warnings: list[str]
+    collector: ImportPlanBuilder,
+    item: TypedFieldReader,
+    origin: EventBridgeRuleOrigin,
+    name: str,
+    target: TypedFieldReader | None,
+    warnings: list[str],
 ) -> dict[str, Any]:
     payload: dict[str, Any] = {"schedule": name}
     queue = DEFAULT_QUEUE

@@ -16,9 +16,17 @@ from wheelsched.core.json_documents import ParsedObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
-from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldKind, CronFieldItem, check_plain, items_of, translated
+from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldItem, CronFieldKind, check_plain, items_of, translated
 from wheelsched.cron.importers.kubernetes_manifests import ManifestObject, check_keys, manifests, placeholder_in
-from wheelsched.cron.importers.plan import ImportSettings, ImportPlan, ImportPlanBuilder, PlannedSchedule, ImportEntryRejected, capped_attempts, capped_timeout
+from wheelsched.cron.importers.plan import (
+    ImportEntryRejected,
+    ImportPlan,
+    ImportPlanBuilder,
+    ImportSettings,
+    PlannedSchedule,
+    capped_attempts,
+    capped_timeout,
+)
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "kubernetes"
@@ -84,22 +92,24 @@ def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
 
 
 def _skip(collector: ImportPlanBuilder, manifest: ManifestObject, top: TypedFieldReader) -> None:
-    """Skip a Kubernetes object that is not a CronJob, with a note. Raise `ImportEntryRejected` instead if it seems to contain a schedule."""
+    """Skip a Kubernetes object that is not a CronJob, with a note. Raise `ImportEntryRejected` instead if it seems to have a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact_json.write(top.value)):
         raise ImportEntryRejected(
             "it has no kind, so it is not a manifest", "import the output of kubectl get cronjobs -A -o yaml, or of helm template"
         )
     spec = top.get("spec")
     if isinstance(spec, dict) and spec.keys() & {"schedule", "schedules", "jobTemplate"}:
-        raise ImportEntryRejected(f"kind {quoted(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually")
+        raise ImportEntryRejected(
+            f"kind {quoted(manifest.kind)} has a schedule, but only kind CronJob is imported", "create the schedule manually"
+        )
     collector.skip(manifest.place, f"skipped kind {quoted(manifest.kind)}", "only CronJobs have a schedule")
 
 
 def _check_members(members: TypedFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
     """Check one object of a CronJob manifest for fields that are not in `known`.
 
-    Raise `ImportEntryRejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that are not
-    imported in a warning.
+    Raise `ImportEntryRejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that
+    are not imported in a warning.
     """
     others = members.others(*known, *_HOUSEKEEPING)
     spellings = {name.lower(): name for name in known}
@@ -194,7 +204,9 @@ def translate(text: str, warnings: list[str]) -> str:
         readings = extended_readings(parts)
         if len(readings) != 1 or readings[0].lost:
             remedy = "; ".join(map(str, readings)) or "write minute, hour, day, month and weekday"
-            raise ImportEntryRejected(f"spec.schedule {text!r} has {len(parts)} {'fields, not five' if len(parts) > 5 else 'of five fields'}", remedy)
+            raise ImportEntryRejected(
+                f"spec.schedule {text!r} has {len(parts)} {'fields, not five' if len(parts) > 5 else 'of five fields'}", remedy
+            )
         warnings.append(f"Kubernetes rejects {len(parts)} fields; dropped {readings[0].dropped} of {text}")
         parts = readings[0].cron.split()
     return " ".join(_field(kind, translated(kind, part, warnings)) for kind, part in zip(FIELDS, parts, strict=True))

@@ -28,9 +28,9 @@ from wheelsched.core.limits import (
     WINDOW_S_MAX,
 )
 from wheelsched.core.text_files import STRAY_BYTE, InputError
-from wheelsched.cron import ScheduleTiming, TimeZoneDatabase, parse, warnings
+from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
 from wheelsched.cron.importers.dst_differences import DIALECTS, FireTimeDifferences, divergence
-from wheelsched.cron.importers.times import parse_instant
+from wheelsched.cron.importers.local_time_conversion import parse_instant
 
 NEXT_RUNS: Final = 5
 MARK: Final = "import"
@@ -59,7 +59,7 @@ class ImportProblem:
 
 
 class ImportEntryRejected(Exception):
-    """An entry cannot be imported. `ImportPlanBuilder` turns this into an `ImportProblem` at the entry's location, or at `place` if given."""
+    """An entry cannot be imported. `ImportPlanBuilder` records an `ImportProblem` at the entry's location, or at `place` if given."""
 
     def __init__(self, what: str, remedy: str, *, place: str | None = None) -> None:
         super().__init__(what)
@@ -80,7 +80,7 @@ class ImportSettings:
     from the file.
     """
 
-    zones: TimeZoneDatabase
+    zones: ZoneData
     now_ms: int
     queue: str | None = None
     prefix: str = ""
@@ -189,7 +189,7 @@ class ImportPlan:
 
 @dataclass
 class ImportPlanBuilder:
-    """Builds a `ImportPlan` from what an importer finds, and validates each schedule as the server would.
+    """Builds an `ImportPlan` from what an importer finds, and validates each schedule as the server would.
 
     An importer handles each entry of its input, such as a crontab line, inside `with builder.entry(place)`. It calls `identify` as soon as
     it knows the schedule's name. The block must then call `add` or `skip`, or report a problem. If it does none of these, the builder
@@ -209,8 +209,8 @@ class ImportPlanBuilder:
     def entry(self, place: str) -> Iterator[None]:
         """Wrap the handling of one entry of the source, such as a crontab line, located at `place`.
 
-        Record a problem if the block raises `ImportEntryRejected`, or ends without adding a schedule, a problem or a skip. Entries may be nested, as
-        the targets of one EventBridge rule are.
+        Record a problem if the block raises `ImportEntryRejected`, or ends without adding a schedule, a problem or a skip. Entries may be
+        nested, as the targets of one EventBridge rule are.
         """
         before = self._outcomes
         with self.at(place):
@@ -304,14 +304,18 @@ class ImportPlanBuilder:
             )
         taken = self._schedules.get(schedule.name)
         if taken is not None:
-            raise ImportEntryRejected(f"the name {schedule.name} is taken by {taken.place}", "rename one, or import them separately with --prefix")
+            raise ImportEntryRejected(
+                f"the name {schedule.name} is taken by {taken.place}", "rename one, or import them separately with --prefix"
+            )
         schedule = self._marked(schedule)
         _check_template(schedule.job_template)
         _check_bounds(schedule)
         self._schedules[schedule.name] = self._with_runs(schedule)
 
     def plan(self) -> ImportPlan:
-        return ImportPlan(self.source, tuple(self._schedules.values()), tuple(self._problems), tuple(self._notes), self._mark, self._skipped)
+        return ImportPlan(
+            self.source, tuple(self._schedules.values()), tuple(self._problems), tuple(self._notes), self._mark, self._skipped
+        )
 
     @property
     def _mark(self) -> str | None:
@@ -349,8 +353,10 @@ class ImportPlanBuilder:
         return replace(schedule, next_runs_ms=runs, warnings=description, divergence=found)
 
 
-def timing_of(schedule: PlannedSchedule, zones: TimeZoneDatabase, *, anchor_ms: int | None = None) -> ScheduleTiming:
-    """Return a schedule's `ScheduleTiming`, using `anchor_ms` for an interval without an anchor. Raise `ImportEntryRejected` if the server would reject it."""
+def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | None = None) -> ScheduleTiming:
+    """Return a schedule's `ScheduleTiming`, using `anchor_ms` for an interval without an anchor. Raise `ImportEntryRejected` if the server
+    would reject it.
+    """
     start_ms = -1 if schedule.start_at_ms is None else schedule.start_at_ms
     # Five-digit years cannot be formatted.
     end_ms = _END_OF_TIME_MS if schedule.end_at_ms is None else schedule.end_at_ms
@@ -427,9 +433,13 @@ def _check_template(template: Mapping[str, Any]) -> None:
     try:
         text = exact_json.write(template.get("payload"), allow_nan=False)
     except ValueError:
-        raise ImportEntryRejected("the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source") from None
+        raise ImportEntryRejected(
+            "the payload has a number that JSON cannot represent: NaN or one beyond 1e308", "correct it at the source"
+        ) from None
     except TypeError as error:
-        raise ImportEntryRejected(f"the payload has a value that JSON cannot represent ({error})", "pass a string or a number instead") from None
+        raise ImportEntryRejected(
+            f"the payload has a value that JSON cannot represent ({error})", "pass a string or a number instead"
+        ) from None
     if STRAY_BYTE.search(text):
         raise ImportEntryRejected("the payload has a byte that is not UTF-8", "save the file as UTF-8")
     size = len(text.encode("utf-8", "surrogatepass"))
@@ -450,7 +460,9 @@ def _check_bounds(schedule: PlannedSchedule) -> None:
         ("start_deadline_s", template.get("start_deadline_s"), 0, DELAY_S_MAX),
     ):
         if value is not None and not low <= value <= high:
-            raise ImportEntryRejected(f"{name} would be {value}, outside {low} to {high}", "change it at the source, or create the schedule manually")
+            raise ImportEntryRejected(
+                f"{name} would be {value}, outside {low} to {high}", "change it at the source, or create the schedule manually"
+            )
 
 
 def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, ...]]:

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from wheelsched.cron.importers import python_values as values
-from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, NameScope, StaticReaderState, own_nodes, source_of
-from wheelsched.cron.importers.python_values import SIZE_MAX, StaticDict, LibraryCall, UnknownPythonValue
+from wheelsched.cron.importers.python_reader_state import NameScope, ParsedPythonFunction, StaticReaderState, own_nodes, source_of
+from wheelsched.cron.importers.python_values import SIZE_MAX, LibraryCall, StaticDict, UnknownPythonValue
 
 # Stands for a byte of the source that is not UTF-8.
 STRAY: Final = "\U0010fffd"
@@ -26,7 +26,9 @@ _READ_ONLY: Final = re.compile(
 
 
 class StaticExpressionEvaluator(StaticReaderState, ABC):
-    """The part of `StaticModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an `UnknownPythonValue`."""
+    """The part of `StaticModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an
+    `UnknownPythonValue`.
+    """
 
     def on_call(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         """Evaluate a call of a function or class that the module does not define. Subclasses override this to recognise their library.
@@ -53,8 +55,7 @@ class StaticExpressionEvaluator(StaticReaderState, ABC):
 
     @abstractmethod
     def _run(self, function: ParsedPythonFunction, given: dict[str, Any]) -> Any:
-        """Follow the body of a function without running it, and return the value that it would return. `given` has the arguments by name.
-        """
+        """Follow the body of a function without running it, and return the value it would return. `given` has the arguments by name."""
 
     # Assignments
 
@@ -106,7 +107,9 @@ class StaticExpressionEvaluator(StaticReaderState, ABC):
             case ast.Constant(value=str(text)):
                 return UnknownPythonValue(node.lineno, "a string has a byte that is not UTF-8") if STRAY in text else text
             case ast.Constant(value=int(number)):
-                return number if number.bit_length() <= _INTEGER_BITS_MAX else UnknownPythonValue(node.lineno, "a number has too many digits")
+                return (
+                    number if number.bit_length() <= _INTEGER_BITS_MAX else UnknownPythonValue(node.lineno, "a number has too many digits")
+                )
             case ast.Constant(value=None | float()):
                 return node.value
             case ast.Name(id=name):
@@ -303,7 +306,11 @@ class StaticExpressionEvaluator(StaticReaderState, ABC):
                     self.put(holder, key, value, line)
                 elif method == "get" and holder.is_namespace and key not in holder:
                     return NotImplemented
-                return UnknownPythonValue(value.line, value.why, aliases=(value, holder.get(key))) if isinstance(value, UnknownPythonValue) else value
+                return (
+                    UnknownPythonValue(value.line, value.why, aliases=(value, holder.get(key)))
+                    if isinstance(value, UnknownPythonValue)
+                    else value
+                )
             case StaticDict(), "clear", [] if not owner.gaps:
                 for key in list(owner):
                     self._remove(owner, key, line)

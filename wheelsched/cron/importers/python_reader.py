@@ -1,8 +1,8 @@
 """Read a Python module in order without running it, for the importers of Celery and Airflow.
 
 The reader walks the syntax tree and tracks values: assignments, changes to dicts, loops over known lists, and calls of the module's own
-functions. Whatever it cannot follow becomes an `UnknownPythonValue` with a line, so an importer finds either a certain value or the reason why
-there is none. Conditions are never evaluated. Every branch is read, and what it changed is unknown afterwards.
+functions. Whatever it cannot follow becomes an `UnknownPythonValue` with a line, so an importer finds either a certain value or the reason
+why there is none. Conditions are never evaluated. Every branch is read, and what it changed is unknown afterwards.
 
 An importer subclasses `StaticModuleReader` and overrides the `on_*` methods to recognise its own library. This file reads statements.
 Its base classes evaluate expressions (`python_expressions.py`) and hold the values (`python_reader_state.py`).
@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.text_files import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
 from wheelsched.cron.importers.python_expressions import STRAY, StaticExpressionEvaluator
-from wheelsched.cron.importers.python_reader_state import Definition, ParsedPythonFunction, NameScope, own_nodes, source_of
+from wheelsched.cron.importers.python_reader_state import Definition, NameScope, ParsedPythonFunction, own_nodes, source_of
 from wheelsched.cron.importers.python_values import StaticDict, UnknownPythonValue
 
 
@@ -106,7 +106,9 @@ class StaticModuleReader(StaticExpressionEvaluator):
                 for item in items:
                     value = self._value(item.context_expr)
                     if item.optional_vars is not None:
-                        self._assign(item.optional_vars, value if isinstance(value, UnknownPythonValue) else self._unknown(item.context_expr, value))
+                        self._assign(
+                            item.optional_vars, value if isinstance(value, UnknownPythonValue) else self._unknown(item.context_expr, value)
+                        )
                 self._block(body)
             case ast.For():
                 self._loop(node)
@@ -164,7 +166,9 @@ class StaticModuleReader(StaticExpressionEvaluator):
             if name == "*":
                 self.star_imports.append(UnknownPythonValue(node.lineno, f"names are imported from {module}, which is not read"))
             else:
-                self._bind(name, UnknownPythonValue(node.lineno, f"{name} is imported from {module}, which is not read", dotted), node.lineno)
+                self._bind(
+                    name, UnknownPythonValue(node.lineno, f"{name} is imported from {module}, which is not read", dotted), node.lineno
+                )
 
     def _define_function(self, node: Definition) -> None:
         positional = [*node.args.posonlyargs, *node.args.args]

@@ -107,7 +107,9 @@ class StaticReaderState:
 
     def put(self, table: StaticDict, key: Any, value: Any, line: int) -> None:
         if not isinstance(key, str):
-            table.add_gap(key if isinstance(key, UnknownPythonValue) else UnknownPythonValue(line, "a key is not a string, as JSON requires"))
+            table.add_gap(
+                key if isinstance(key, UnknownPythonValue) else UnknownPythonValue(line, "a key is not a string, as JSON requires")
+            )
             return
         self._record(table, key, line)
         table[key], table.lines[key] = value, line
@@ -163,7 +165,11 @@ class StaticReaderState:
         for table, key, line, before in branch.writes:
             after = table.get(key)
             # Alternative imports of one name, as in `try: ... except ImportError: ...`, keep the name.
-            if not (isinstance(after, UnknownPythonValue) and after.name and (before is None or (isinstance(before, UnknownPythonValue) and before.name))):
+            if not (
+                isinstance(after, UnknownPythonValue)
+                and after.name
+                and (before is None or (isinstance(before, UnknownPythonValue) and before.name))
+            ):
                 self.put(table, key, UnknownPythonValue(line, f"{key!r} is changed {where}", aliases=(before, after)), line)
 
     def _spend(self, steps: int) -> None:

@@ -71,7 +71,9 @@ class StaticDict(dict[str, Any]):
         self.stale.update(dict.fromkeys(self, gap))
 
     def read(self, key: str, default: Any = None) -> Any:
-        """Return the value of a key, or `default`. Return an `UnknownPythonValue` if a statement that could not be followed may have set the key."""
+        """Return the value of a key, or `default`. Return an `UnknownPythonValue` if a statement that could not be followed may have set
+        the key.
+        """
         if key in self:
             return self.stale.get(key, self[key])
         return self.gaps[-1] if self.gaps else default

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
-from wheelsched.cron import TimeZoneDatabase
-from wheelsched.cron.importers.plan import PlannedSchedule, ImportEntryRejected, interval_ms, timing_of
+from wheelsched.cron import ZoneData
+from wheelsched.cron.importers.plan import ImportEntryRejected, PlannedSchedule, interval_ms, timing_of
 from wheelsched.cron.importers.run_logs import LoggedRun
 
 # A schedule that runs every minute has half a million runs a year. Comparing this many takes 10 seconds and 100 MB.
@@ -88,7 +88,7 @@ class RunLogComparison:
 
 
 def planned_runs(
-    schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: TimeZoneDatabase, *, from_ms: int, to_ms: int, tolerance_ms: int
+    schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: ZoneData, *, from_ms: int, to_ms: int, tolerance_ms: int
 ) -> list[PlannedRuns]:
     """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by `tolerance_ms` on both sides.
 
@@ -119,7 +119,7 @@ def planned_runs(
 
 
 def _runs(
-    schedule: PlannedSchedule, keys: frozenset[str], first_ms: Mapping[str, int], zones: TimeZoneDatabase, from_ms: int, to_ms: int, left: int
+    schedule: PlannedSchedule, keys: frozenset[str], first_ms: Mapping[str, int], zones: ZoneData, from_ms: int, to_ms: int, left: int
 ) -> tuple[int, ...]:
     anchor_ms = None
     if schedule.every_s is not None and schedule.anchor_at_ms is None:
@@ -172,7 +172,9 @@ def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *
     return replace(planned, runs_ms=tuple(sorted(found)))
 
 
-def compare(planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int) -> RunLogComparison:
+def compare(
+    planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int
+) -> RunLogComparison:
     """Compare the planned runs with the runs in the old scheduler's log, and report which are matched, missing or extra.
 
     This finds a maximum one-to-one matching, in O(n log n). A log entry can match a run if it is less than `tolerance_ms` late, beyond the

@@ -16,7 +16,7 @@ from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.core.json_documents import load_json
 from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron import Zone
-from wheelsched.cron.importers.times import instants_of_reading, parse_instant
+from wheelsched.cron.importers.local_time_conversion import instants_of_reading, parse_instant
 from wheelsched.cron.importers.typed_fields import whole_file
 
 LogFormat = Literal["csv", "jsonl", "syslog"]

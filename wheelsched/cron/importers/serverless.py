@@ -11,7 +11,7 @@ from typing import Any, Final
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import ParsedObject, load_one_json
 from wheelsched.core.text_files import InputError
-from wheelsched.cron.importers.aws_template_placeholders import (
+from wheelsched.cron.importers.aws_unresolved_values import (
     UnresolvedTemplateValue,
     check_members,
     line_of,
@@ -24,7 +24,7 @@ from wheelsched.cron.importers.aws_template_placeholders import (
 from wheelsched.cron.importers.cloudformation import read_cloudformation, state_of
 from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
 from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
-from wheelsched.cron.importers.plan import ImportPlanBuilder, ImportEntryRejected
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 from wheelsched.cron.importers.serverless_variables import ServerlessVariableResolver
 from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
 
@@ -106,7 +106,9 @@ class _ServerlessServiceReader:
         provider = self._variables.resolve(self._service.get("provider"))
         name, syntax = (provider.get("name"), provider.get("variableSyntax")) if isinstance(provider, dict) else (provider, None)
         if isinstance(name, str) and name != "aws":
-            raise ImportEntryRejected(f"the provider is {quoted(name)}, not aws", "create its schedules manually", place=self._place("provider"))
+            raise ImportEntryRejected(
+                f"the provider is {quoted(name)}, not aws", "create its schedules manually", place=self._place("provider")
+            )
         if isinstance(syntax, str) and not syntax.startswith(("\\${(", "\\$\\{(")):
             raise ImportEntryRejected("variableSyntax changes how variables are written", _EXPORT, place=self._place("provider"))
 
@@ -174,7 +176,9 @@ class _ServerlessServiceReader:
             raise ImportEntryRejected(f"method is {quoted(method)}", "write eventBus or scheduler")
         origin = EventBridgeRuleOrigin(place, method != "scheduler", target.name, _EXPORT, target.obstacle)
         if origin.is_rule and given.get("timezone") is not None:
-            origin = replace(origin, obstacle=ImportEntryRejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`"))
+            origin = replace(
+                origin, obstacle=ImportEntryRejected("timezone has no effect on a rule, which runs in UTC", "add `method: scheduler`")
+            )
         rates = self._evaluator.resolve(require_value(given.get("rate"), "rate", _EXPORT) if kind == "schedule" else given.get("schedule"))
         rates = rates if isinstance(rates, list) and rates else [rates]
         if len(rates) > 1 and given.get("name") is not None:

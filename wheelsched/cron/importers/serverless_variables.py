@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.aws_template_placeholders import ExpansionBudget, UnresolvedTemplateValue, joined, map_members
+from wheelsched.cron.importers.aws_unresolved_values import ExpansionBudget, UnresolvedTemplateValue, joined, map_members
 
 # `${AWS::Region}` and `${Queue.Arn}` name no source; they belong to CloudFormation's `Fn::Sub`.
 _START: Final = re.compile(r"(\\?)\$\{(?=\s*(?:[A-Za-z][\w.-]*(?::(?!:)|\()|\$\{))")
@@ -29,7 +29,8 @@ class ServerlessVariableResolver:
         self._open: set[str] = set()
 
     def resolve(self, value: Any) -> Any:
-        """Return `value` with every `${...}` variable in it substituted. A variable that the file does not determine becomes `UnresolvedTemplateValue`.
+        """Return `value` with every `${...}` variable in it substituted. A variable that the file does not determine becomes
+        `UnresolvedTemplateValue`.
         """
         self._budget.spend(value)
         if isinstance(value, dict):

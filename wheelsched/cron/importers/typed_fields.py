@@ -73,7 +73,9 @@ class TypedFieldReader:
         if value is None:
             return None
         if value != int(value) or value < 0:
-            raise ImportEntryRejected(f"{self.where(name)} is {quoted(value)}, not a whole number of at least 0", "correct it at the source")
+            raise ImportEntryRejected(
+                f"{self.where(name)} is {quoted(value)}, not a whole number of at least 0", "correct it at the source"
+            )
         return int(value)
 
     def members(self, name: str) -> TypedFieldReader:

@@ -12,15 +12,15 @@ processed first. Clients see neither code. One rejection does change something: 
 of its time undoes that decision, so that the leader computes again from the schedule as clients see it.
 
 Read `occurrences.py` first, then `overlap.py`. `definitions.py` and `manual_runs.py` handle users' commands. `early_decisions.py` decides
-occurrences before their time. `next_occurrence.py`, `runs.py`, `skips.py` and `common.py` hold the operations that these five share.
+occurrences before their time. `next_occurrence.py`, `runs.py`, `skips.py` and `row_lookups.py` hold the operations that these five share.
 """
 
-from wheelsched.engine.schedules.common import OCCURRENCE_DUE, OUTDATED
 from wheelsched.engine.schedules.definitions import drop_schedule, forget_schedule, pause_schedule, put_schedule, rezone
 from wheelsched.engine.schedules.early_decisions import decide_ahead, detach_ahead, is_ahead, may_decide_ahead
 from wheelsched.engine.schedules.manual_runs import move, run_held, start_run, take_away
 from wheelsched.engine.schedules.occurrences import backfill, backfill_room, occur
 from wheelsched.engine.schedules.overlap import forget_pending_cancel, offer_set, redriven, run_ended
+from wheelsched.engine.schedules.row_lookups import OCCURRENCE_DUE, OUTDATED
 from wheelsched.engine.schedules.runs import cancel_job, withdraw
 
 __all__ = [

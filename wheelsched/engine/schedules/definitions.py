@@ -7,7 +7,10 @@ from msgspec.structs import replace
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.flow_concurrency import FlowRunSemaphore
-from wheelsched.engine.schedules.common import (
+from wheelsched.engine.schedules.early_decisions import undo_ahead
+from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, withdraw_next
+from wheelsched.engine.schedules.overlap import adopt_runs
+from wheelsched.engine.schedules.row_lookups import (
     ALLOW,
     OCCURRENCE_DUE,
     OUTDATED,
@@ -18,9 +21,6 @@ from wheelsched.engine.schedules.common import (
     load_run,
     schedule_not_found,
 )
-from wheelsched.engine.schedules.early_decisions import undo_ahead
-from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, withdraw_next
-from wheelsched.engine.schedules.overlap import adopt_runs
 from wheelsched.engine.schedules.runs import cancel_job
 from wheelsched.engine.schedules.skips import record_skipped
 from wheelsched.model import keys

@@ -10,8 +10,17 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.schedules.common import ALLOW, FREE, NEXT, OUTDATED, is_already_created, load_at_version, load_run, schedule_of_run
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
+from wheelsched.engine.schedules.row_lookups import (
+    ALLOW,
+    FREE,
+    NEXT,
+    OUTDATED,
+    is_already_created,
+    load_at_version,
+    load_run,
+    schedule_of_run,
+)
 from wheelsched.engine.schedules.runs import assign_interval, hold_again, uncovered_from_ms, withdraw
 from wheelsched.model.commands import DecideOccurrenceEarly, Reply
 from wheelsched.model.effects import JobsChanged

@@ -8,7 +8,9 @@ from wheelsched.engine import flows
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import ApplyContext, created_again
 from wheelsched.engine.quotas import count_due
-from wheelsched.engine.schedules.common import (
+from wheelsched.engine.schedules.next_occurrence import insert_successor, is_valid_successor, take_next
+from wheelsched.engine.schedules.overlap import admit_manual_run, count_again, reject_manual_run, run_ended
+from wheelsched.engine.schedules.row_lookups import (
     BUFFERED,
     FREE,
     MANUAL,
@@ -20,8 +22,6 @@ from wheelsched.engine.schedules.common import (
     schedule_not_found,
     schedule_of_run,
 )
-from wheelsched.engine.schedules.next_occurrence import insert_successor, is_valid_successor, take_next
-from wheelsched.engine.schedules.overlap import admit_manual_run, count_again, reject_manual_run, run_ended
 from wheelsched.engine.schedules.runs import assign_interval, create_run, note_started, rewrite_rows
 from wheelsched.model.commands import Reply, RunNow, StartRun
 from wheelsched.model.flows import is_flow

@@ -5,7 +5,7 @@ from __future__ import annotations
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.invariants import invariant
 from wheelsched.engine.context import ApplyContext, placed
-from wheelsched.engine.schedules.common import NEXT, ON_TIME, SET, is_already_created, load_run
+from wheelsched.engine.schedules.row_lookups import NEXT, ON_TIME, SET, is_already_created, load_run
 from wheelsched.engine.schedules.runs import create_run, hold_again, uncovered_from_ms, withdraw
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Course, Definition, NextOccurrence, Run, SuccessorOccurrence

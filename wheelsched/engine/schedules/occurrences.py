@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.schedules.common import (
+from wheelsched.engine.schedules.early_decisions import undo_ahead
+from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
+from wheelsched.engine.schedules.overlap import is_too_late, offer_run
+from wheelsched.engine.schedules.row_lookups import (
     BACKFILL,
     BUFFER_ONE,
     CATCH_UP,
@@ -17,9 +20,6 @@ from wheelsched.engine.schedules.common import (
     load_definition,
     schedule_not_found,
 )
-from wheelsched.engine.schedules.early_decisions import undo_ahead
-from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
-from wheelsched.engine.schedules.overlap import is_too_late, offer_run
 from wheelsched.engine.schedules.skips import record_skipped, skip_occurrence
 from wheelsched.model.commands import Backfill, ProcessOccurrence, Reply
 from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, SkipReason

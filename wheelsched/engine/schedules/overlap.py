@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from wheelsched.core.ids import occurrence_id
 from wheelsched.engine import flows
 from wheelsched.engine.context import CANCEL_REQUESTED, SCHEDULED, SKIPPED, ApplyContext, placed
-from wheelsched.engine.schedules.common import (
+from wheelsched.engine.schedules.row_lookups import (
     ALLOW,
     BACKFILL,
     BUFFER_ONE,

@@ -9,7 +9,7 @@ from wheelsched.engine import flows
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.purge import drop_attempts
-from wheelsched.engine.schedules.common import BACKFILL, BUFFERED, CATCH_UP, COUNTED
+from wheelsched.engine.schedules.row_lookups import BACKFILL, BUFFERED, CATCH_UP, COUNTED
 from wheelsched.model.commands import Create
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.flows import awaits_slot, is_flow, is_running_flow

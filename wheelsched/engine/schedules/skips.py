@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.engine.context import SKIPPED, ApplyContext
-from wheelsched.engine.schedules.common import SET
+from wheelsched.engine.schedules.row_lookups import SET
 from wheelsched.engine.schedules.runs import withdraw
 from wheelsched.model import keys
 from wheelsched.model.effects import OccurrencesSkipped

@@ -36,7 +36,7 @@ from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueState, ClaimWaiter
+from wheelsched.scheduler.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.offers import (
     CLAIM_NOW,
     DELIVER,
@@ -45,11 +45,11 @@ from wheelsched.scheduler.remote.offers import (
     RENEW_MS,
     RPC_ERRORS,
     WITHDRAW,
-    OfferedJobsDelivery,
     JobOffer,
-    OfferAcceptance,
-    OfferResponse,
     JobOfferSender,
+    OfferAcceptance,
+    OfferedJobsDelivery,
+    OfferResponse,
     ReadyJobsSummary,
 )
 
@@ -609,7 +609,9 @@ class RemoteClaims:
     def _take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyJobsSummary]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
-            self._hints.setdefault(queue, {})[node] = _CachedReadyJobsSummary(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
+            self._hints.setdefault(queue, {})[node] = _CachedReadyJobsSummary(
+                hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms
+            )
 
     def _renew(self, now_ms: int) -> None:
         """Tell all other nodes again which jobs this node's workers want.

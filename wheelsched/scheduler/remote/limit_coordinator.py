@@ -223,7 +223,9 @@ class _QueueLimitLedger:
         if allotment is not None and allotment.open and allotment.bound:
             self.residues.append(_UnreportedJobs(node, allotment.open, allotment.bound))
 
-    def record(self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, now_ms: int) -> _NodeLimitShare | None:
+    def record(
+        self, node: int, run_id: int, epoch: int, led: dict[int, int], entry: QueueLimitUsage, now_ms: int
+    ) -> _NodeLimitShare | None:
         """Record a node's usage of this queue, and return its share. Return None if other nodes have taken over all its groups."""
         allotment = self.allotments.get(node)
         if allotment is None or (allotment.run_id, allotment.epoch) != (run_id, epoch):

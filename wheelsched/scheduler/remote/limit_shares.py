@@ -38,10 +38,10 @@ from wheelsched.scheduler.remote.limit_coordinator import (
     TOKENS_MS,
     AllowanceResponse,
     LimitCoordinator,
+    LimitUsageReport,
     Name,
     QueueAllowance,
     QueueLimitUsage,
-    LimitUsageReport,
 )
 from wheelsched.scheduler.remote.offers import RPC_ERRORS
 

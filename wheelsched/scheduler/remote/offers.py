@@ -71,7 +71,7 @@ class JobOffer(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Accepts up to `jobs_max` jobs of an `JobOffer` for one waiting worker, with the arguments needed to claim them.
+    """Accepts up to `jobs_max` jobs of a `JobOffer` for one waiting worker, with the arguments needed to claim them.
 
     `promise` identifies the worker's long poll, and comes back in the `OfferedJobsDelivery`.
     """
@@ -83,7 +83,7 @@ class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The response to an `JobOffer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
+    """The response to a `JobOffer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
 
     `epoch`: identifies this run of the responding node's process, so that it can reject a delivery that arrives after a restart.
     `slots`: how many more jobs the node's other waiting workers can take.
@@ -315,7 +315,9 @@ class JobOfferSender:
 
     # Deliveries.
 
-    async def _claim_and_deliver(self, node: int, epoch: int, queue: QueueState, parts: list[tuple[OfferAcceptance, ReadyJobReservation]]) -> None:
+    async def _claim_and_deliver(
+        self, node: int, epoch: int, queue: QueueState, parts: list[tuple[OfferAcceptance, ReadyJobReservation]]
+    ) -> None:
         """Claim the jobs that a node accepted, concurrently for each of its workers, and send them to the node.
 
         Claims that finish in the same loop iteration are delivered together.

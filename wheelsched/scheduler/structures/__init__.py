@@ -3,8 +3,8 @@
 - `TimingWheel` holds packed timers and returns the due ones, oldest first. `WheelSet` advances many wheels in one call.
 - `ReadyQueue` holds the QUEUED jobs of one lane, tenant, queue and priority, in claim order.
 - `split_by_queue` groups a wheel's output by ready queue. `without_partitions` drops the records of a group that is no longer led here.
-- `PriorityRoundRobin` divides claims among critical, default and bulk jobs, at 70/25/5 while all three have work. `DeficitRoundRobin` divides
-  them among tenants by weight.
+- `PriorityRoundRobin` divides claims among critical, default and bulk jobs, at 70/25/5 while all three have work. `DeficitRoundRobin`
+  divides them among tenants by weight.
 
 Wheels and ready queues accept, store and return the same 24-byte little-endian record, `TIMER`:
 

@@ -10,20 +10,20 @@ copied one after another, so a change that spans two groups may appear in only o
 - A restored group's fencing counter is far above any token that the lost cluster can have issued since the backup (`token_grows`).
 
 Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `backup_requests.py` handles backup requests on a node,
-`verify.py` checks a backup offline, `split.py` divides its groups into more, and `restore_data_dirs.py` creates the data directories of
-restored nodes.
+`verify.py` checks a backup offline, `group_splitting.py` divides its groups into more, and `restore_data_dirs.py` creates the data
+directories of restored nodes.
 """
 
 from wheelsched.services.backup.capture import BackupSnapshotReader, SnapshotPage, take_backup
-from wheelsched.services.backup.format import BackupUnusable, BackupManifest, ManifestGroupEntry
+from wheelsched.services.backup.format import BackupManifest, BackupUnusable, ManifestGroupEntry
 from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
 from wheelsched.services.backup.verify import verify
 
 __all__ = [
-    "BackupUnusable",
     "BackupManifest",
-    "ManifestGroupEntry",
     "BackupSnapshotReader",
+    "BackupUnusable",
+    "ManifestGroupEntry",
     "SnapshotPage",
     "check_target_groups",
     "fill_group",

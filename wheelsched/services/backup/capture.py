@@ -200,7 +200,13 @@ async def _take_group(
 
 
 async def _copy(
-    writer: BackupGroupWriter, group: int, reader: bytes, read: Read, throttle: _BandwidthThrottle, progress: BackupProgress, check: Callable[[], None]
+    writer: BackupGroupWriter,
+    group: int,
+    reader: bytes,
+    read: Read,
+    throttle: _BandwidthThrottle,
+    progress: BackupProgress,
+    check: Callable[[], None],
 ) -> bool:
     """Copy a group to `writer`. Return False if its snapshot was closed midway, in which case the copy must start again."""
     rows, size = progress.rows, progress.bytes

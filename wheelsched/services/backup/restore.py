@@ -15,8 +15,8 @@ from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import GroupState
-from wheelsched.services.backup.format import BackupUnusable, BackupGroupReader, BackupManifest, ManifestGroupEntry, read_manifest
-from wheelsched.services.backup.split import BackupGroupSplitter
+from wheelsched.services.backup.format import BackupGroupReader, BackupManifest, BackupUnusable, ManifestGroupEntry, read_manifest
+from wheelsched.services.backup.group_splitting import BackupGroupSplitter
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
 

@@ -26,12 +26,12 @@ from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.process_settings import process_settings
-from wheelsched.services.backup import BackupUnusable, BackupManifest, check_target_groups, fill_group, verify
+from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group, verify
 from wheelsched.services.backup.format import ManifestGroupEntry
+from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore import check_splittable
-from wheelsched.services.backup.split import BackupGroupSplitter, groups_from
 from wheelsched.store import Store, StoreError
-from wheelsched.store.directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
+from wheelsched.store.data_directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts
 from wheelsched.store.rocks import RocksStore

@@ -24,7 +24,7 @@ from wheelsched.model.rows import (
 )
 from wheelsched.model.signing import decode_signing
 from wheelsched.services import format0
-from wheelsched.services.backup.format import BackupUnusable, BackupGroupReader, BackupManifest, ManifestGroupEntry, read_manifest
+from wheelsched.services.backup.format import BackupGroupReader, BackupManifest, BackupUnusable, ManifestGroupEntry, read_manifest
 
 _READ: Final[Mapping[str, Callable[[bytes], Any]]] = {
     keys.JOBS: decode_header,

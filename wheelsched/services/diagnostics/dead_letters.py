@@ -19,7 +19,7 @@ from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
-from wheelsched.services.views import JobFilter
+from wheelsched.services.result_types import JobFilter
 
 JOBS_MAX: Final = 20_000
 # Errors that contain names form one group each. This many groups fit in an RPC response, and are more than anyone reads.

@@ -26,7 +26,7 @@ from wheelsched.model.tenants import covers
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
-from wheelsched.services.views import JobFilter, JobRecord
+from wheelsched.services.result_types import JobFilter, JobRecord
 from wheelsched.store import Store
 
 MATCHES_MAX = 50

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
+from wheelsched.cluster.membership.failure_domains import FailureDomain
 from wheelsched.cluster.membership.service import MembershipService
-from wheelsched.cluster.membership.spread import FailureDomain
 from wheelsched.cluster.membership.standby_lag import BEHIND_MS
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
@@ -25,8 +25,8 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.queues import QueueState
+from wheelsched.services.queue_problems import NEVER, QueueLoad, Trouble
 from wheelsched.services.queues import QueueService, worst_quantiles
-from wheelsched.services.trouble import NEVER, QueueLoad, Trouble
 from wheelsched.store import Store
 
 TROUBLE_MAX: Final = 50

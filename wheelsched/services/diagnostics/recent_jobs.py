@@ -18,7 +18,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import events, keys
 from wheelsched.model.rows import JobState, place_of
 from wheelsched.services.jobs import SCANNED_MAX, JobService
-from wheelsched.services.views import JobFilter, JobPage, JobRecord
+from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 from wheelsched.store import Store
 
 # An event's sort key across all groups: (time in ms, group, the event's number in its group).

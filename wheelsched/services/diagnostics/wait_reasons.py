@@ -24,9 +24,9 @@ from wheelsched.scheduler.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.jobs import JobService
+from wheelsched.services.queue_problems import format_concurrency_limit, format_pause, format_rate_limit
 from wheelsched.services.queues import QueueService
-from wheelsched.services.trouble import format_concurrency_limit, format_pause, format_rate_limit
-from wheelsched.services.views import JobRecord, QueueView
+from wheelsched.services.result_types import JobRecord, QueueView
 
 AHEAD_MAX: Final = 1_000
 # This is longer than an election, and longer than the leader waits for the other nodes.

@@ -19,7 +19,7 @@ from wheelsched.model.commands import ReportTrouble
 from wheelsched.model.events import TROUBLE, QueueTroubleRow, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.sinks import SinkService
-from wheelsched.services.trouble import Trouble
+from wheelsched.services.queue_problems import Trouble
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 

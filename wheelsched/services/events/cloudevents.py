@@ -12,7 +12,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.enums import StatusName
 from wheelsched.core.schemas.events import CloudEvent, JobEventData, TroubleEventData
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.events import EventFilter, EventFeedRow, Position, QueueTroubleRow
+from wheelsched.model.events import EventFeedRow, EventFilter, Position, QueueTroubleRow
 from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status

@@ -21,7 +21,7 @@ from wheelsched.scheduler.callback_targets import Target
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.reader import EventFeedReader
-from wheelsched.services.events.sender import GATHER_S, SinkState, SinkRetryThrottle, SinkSender, SinkStream
+from wheelsched.services.events.sender import GATHER_S, SinkRetryThrottle, SinkSender, SinkState, SinkStream
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -62,7 +62,15 @@ class SinkService:
     """
 
     def __init__(
-        self, store: Store, feed: EventFeedReader, dispatcher: Dispatcher, leaders: LeaderRouter, signing: SigningKeyService, rng: Rng, *, cluster: str
+        self,
+        store: Store,
+        feed: EventFeedReader,
+        dispatcher: Dispatcher,
+        leaders: LeaderRouter,
+        signing: SigningKeyService,
+        rng: Rng,
+        *,
+        cluster: str,
     ) -> None:
         self._store = store
         self._feed = feed

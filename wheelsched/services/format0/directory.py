@@ -25,7 +25,7 @@ from wheelsched.services.format0.log_replay import apply_tail
 from wheelsched.services.format0.replica_selection import Position, add_positions
 from wheelsched.services.format0.rows import convert_group
 from wheelsched.store import Store, StoreCorrupt, StoreError, StoreRefused
-from wheelsched.store.directory import DB_NAME, DataDirectory, sync_directory
+from wheelsched.store.data_directory import DB_NAME, DataDirectory, sync_directory
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts, RaftLog, add_first_rows, stored_groups
 from wheelsched.store.rocks import RocksStore

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.table import MemberTable
+from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import WheelschedError
@@ -56,7 +56,9 @@ def add_positions(puts: Puts, positions: dict[int, Position]) -> None:
 
 
 def answering_sources(store: Store, others: OnRequest) -> OnRequest:
-    """Return a request handler that answers peers' queries for this node's `ReplicaSelectionState`, and passes all other requests to `others`."""
+    """Return a request handler that answers peers' queries for this node's `ReplicaSelectionState`, and passes all other requests to
+    `others`.
+    """
 
     async def on_request(sender: int, method: str, body: bytes) -> bytes:
         if method != _METHOD:
@@ -113,7 +115,9 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
     log.info("conversion_settled", kept=sum(source == own_id for source in sources.values()), groups=len(sources))
 
 
-async def _wait_for_sources(own_id: int, own: ReplicaSelectionState, peers: Mapping[int, str], request: Request, clock: Clock) -> dict[int, int]:
+async def _wait_for_sources(
+    own_id: int, own: ReplicaSelectionState, peers: Mapping[int, str], request: Request, clock: Clock
+) -> dict[int, int]:
     heard = {own_id: own}
     report_ms = clock.mono_ms() + _REPORT_MS
 

@@ -13,7 +13,7 @@ from wheelsched.cluster.routing.paging import PageByteBudget, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
-from wheelsched.model.audit import AuditRow, AuditAuthor
+from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import RecordAudit
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
