@@ -57,9 +57,7 @@ class SocketCluster:
         self.ports = dict(zip(names, free_ports(len(names)), strict=True))
         self.places: dict[str, tuple[str, str]] = {}  # the zone and machine with which a node starts next
         self.format_max = 0
-        # How often `wait` collects a view, which is most of the cost of a long wait. Avoid multiples of the election timeout: on virtual
-        # time, every view could then come just after a leader has reset its record of which followers it hears.
-        self.poll_s = 0.05
+        self.poll_s = 0.05  # how often `wait` collects a view, which is most of the cost of a long wait
         self.nodes: dict[str, Node] = {}
         self.running: dict[str, asyncio.Task[None]] = {}
 

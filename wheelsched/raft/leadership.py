@@ -226,7 +226,7 @@ class Leadership:
         raft = self._raft
         active = {node_id: peer.recent_active for node_id, peer in self.peers.items()}
         for node_id, peer in self.peers.items():
-            peer.recent_active = node_id == raft.node_id
+            peer.was_active, peer.recent_active = peer.recent_active, node_id == raft.node_id
         return vote_result(raft.configuration.voters, raft.configuration.outgoing, active) is VoteResult.WON
 
     def _beat(self) -> None:

@@ -69,7 +69,18 @@ class Progress:
     `next`: the first index of the next append. It is always above `match`.
     """
 
-    __slots__ = ("is_waiting", "match", "next", "read_seq", "recent_active", "sent_commit", "snapshot_index", "state", "window")
+    __slots__ = (
+        "is_waiting",
+        "match",
+        "next",
+        "read_seq",
+        "recent_active",
+        "sent_commit",
+        "snapshot_index",
+        "state",
+        "was_active",
+        "window",
+    )
 
     def __init__(self, *, match: int, next: int, window: InflightWindow, recent_active: bool = False) -> None:
         self.state = PROBE
@@ -78,6 +89,7 @@ class Progress:
         self.window = window
         self.is_waiting = False  # whether the next append must wait for a response
         self.recent_active = recent_active  # whether it has responded since the last quorum check
+        self.was_active = False  # whether it had responded in the period before that check
         self.snapshot_index = 0  # the index of the snapshot being sent, in the snapshot state
         self.sent_commit = 0  # highest commit index sent; a higher one is worth an empty append
         self.read_seq = 0  # the highest read number that the peer has confirmed

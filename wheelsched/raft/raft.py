@@ -291,7 +291,7 @@ class Raft:
                     paused=peer.is_paused,
                     inflight=len(peer.window),
                     pending_snapshot=peer.snapshot_index,
-                    recent_active=peer.recent_active,
+                    is_heard=peer.recent_active or peer.was_active,
                 )
         return RaftStatus(
             node_id=self.node_id,

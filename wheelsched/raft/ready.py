@@ -108,7 +108,7 @@ class PeerStatus:
     paused: bool
     inflight: int
     pending_snapshot: int
-    recent_active: bool
+    is_heard: bool  # whether the peer has responded since the last quorum check but one
 
 
 @dataclass(frozen=True, slots=True)

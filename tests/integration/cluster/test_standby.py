@@ -32,7 +32,7 @@ def has_roles(view: ClusterView, voters: Sequence[str], learners: Sequence[str])
 async def two_regions(monkeypatch: pytest.MonkeyPatch, standby: Sequence[str] = STANDBY) -> AsyncIterator[SocketCluster]:
     in_memory(monkeypatch).kept = dict.fromkeys((*ACTIVE, *STANDBY))
     async with cluster_of(*ACTIVE, spare=STANDBY) as cluster:
-        cluster.poll_s = 0.47
+        cluster.poll_s = 0.5
         await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
         for name in standby:
             await cluster.add(name, standby=True)
@@ -135,7 +135,7 @@ async def test_standby_clocks_cannot_outvote_the_active_ones_but_prevent_a_promo
     in_memory(monkeypatch)
     standby = (*STANDBY, "s4")
     async with cluster_of(*ACTIVE, spare=standby) as cluster:
-        cluster.poll_s = 0.47
+        cluster.poll_s = 0.5
         await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
         monkeypatch.setattr(build, "open_real_clock", lambda _settings: Behind())
         for name in standby:

@@ -35,7 +35,7 @@ async def troubles(cluster: SocketCluster) -> dict[str, tuple[str, int]]:
 async def test_a_cluster_founded_in_three_zones_outlasts_each_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch).kept = dict.fromkeys(NAMES)
     async with cluster_of(*NAMES, places=PLACES) as cluster:
-        cluster.poll_s = 0.47
+        cluster.poll_s = 0.5
         jobs = await create(cluster.nodes["n1"], 20)
         await cluster.wait(is_spread)
         for zone in "abc":
@@ -54,7 +54,7 @@ async def test_a_cluster_founded_in_three_zones_outlasts_each_of_them(monkeypatc
 async def test_a_cluster_that_grows_out_of_one_zone_warns_until_it_is_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of(*NAMES[:3], spare=NAMES[3:], places=PLACES) as cluster:
-        cluster.poll_s = 0.47
+        cluster.poll_s = 0.5
         first = cluster.nodes["n1"]
         jobs = await create(first, 20)
         view = await cluster.wait(lambda view: bool(view.warnings) and view.is_settled)
@@ -73,7 +73,7 @@ async def test_a_cluster_that_grows_out_of_one_zone_warns_until_it_is_spread(mon
 async def test_format_1_data_is_spread_once_the_cluster_has_switched_formats(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch).kept = dict.fromkeys(NAMES)
     async with cluster_of(*NAMES, format_max=1) as cluster:
-        cluster.poll_s = 0.47
+        cluster.poll_s = 0.5
         jobs = await create(cluster.nodes["n1"], 20)
         before = await cluster.wait(lambda view: view.is_settled)
         cluster.places, cluster.format_max = PLACES, 0

@@ -556,3 +556,16 @@ def test_settings_that_cannot_work_are_refused() -> None:
         RaftConfig(max_inflight=0)
     with pytest.raises(ValueError, match="check_quorum"):
         RaftConfig(read_mode=ReadMode.LEASE, check_quorum=False)
+
+
+def test_a_peer_that_responds_is_reported_as_heard_at_every_tick_and_a_silent_one_is_not() -> None:
+    config = replace(TEST_CONFIG, check_quorum=True)
+    core = a_leader(config=config)
+    heard = []
+    for _ in range(4 * config.election_tick):
+        core.step(HeartbeatResponse(0, 2, 1, 1))
+        core.tick()
+        handle(core)
+        heard.append({node for node, peer in core.status().progress.items() if peer.is_heard})
+    assert all(2 in nodes for nodes in heard)
+    assert all(3 not in nodes for nodes in heard[2 * config.election_tick :])

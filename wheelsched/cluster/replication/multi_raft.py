@@ -275,7 +275,7 @@ class MultiRaft:
     def status(self, group: int) -> GroupStatus:
         replica = self._replicas[group]
         status = replica.raft.status()
-        peers = {node: PeerProgress(peer.state, peer.match, peer.recent_active) for node, peer in status.progress.items()}
+        peers = {node: PeerProgress(peer.state, peer.match, peer.is_heard) for node, peer in status.progress.items()}
         return GroupStatus(
             group=group,
             role=status.role.value,
