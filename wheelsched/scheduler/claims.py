@@ -71,7 +71,7 @@ class RemoteClaimHook(Protocol):
 
 
 class CallbackAdmissionHook(Protocol):
-    """The interface through which `ClaimBroker` asks the `CallbackQueue` whether a callback may be sent, and reports the claim's outcome."""
+    """The interface through which `ClaimBroker` asks the `CallbackQueue` whether a callback may start, and reports the claim's outcome."""
 
     def on_capacity(self, queue: QueueState) -> None:
         """Note that a queue has newly ready callbacks, or has capacity for them again."""

@@ -65,8 +65,8 @@ export interface BackfillRequest {
 }
 
 /**
- * A backup. `groups` includes the meta group, and `error` says why it failed. `id` is stored in the manifest and identifies clusters
- * restored from it.
+ * A backup and its progress. `groups` counts the groups to back up, including the meta group. `error` says why the backup failed, if
+ * it did. `id` is stored in the backup's manifest, and identifies the clusters that are restored from this backup.
  */
 export interface BackupInfo {
   id: string;
@@ -159,7 +159,10 @@ export interface BulkDiscard {
   finished?: boolean | undefined;
 }
 
-/** Set at least one field. `status` defaults to those that the action applies to. `from` (inclusive) and `to` bound `fireAt`. */
+/**
+ * Selects the jobs for a bulk action. Set at least one field. `status` defaults to the statuses that the action applies to. `from`
+ * (inclusive) and `to` limit the jobs' `fireAt`.
+ */
 export interface BulkFilter {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   queue?: string | undefined;
@@ -201,7 +204,10 @@ export interface BulkRequest {
   cursor?: string | null | undefined;
 }
 
-/** The counts for this request only. `refused` maps error codes to numbers of jobs. */
+/**
+ * The result of a bulk action. The counts cover only this request, not earlier pages. `refused` counts the jobs that could not be
+ * changed, by error code.
+ */
 export interface BulkResult {
   matched: number;
   isExact: boolean;
@@ -313,7 +319,7 @@ export interface ClusterGroup {
   standbyLagS: number | null;
 }
 
-/** `version` counts the changes of members and groups. */
+/** The state of the cluster, with its nodes and groups. `version` counts the changes to its members and groups. */
 export interface ClusterInfo {
   name: string;
   id: string;
@@ -334,9 +340,10 @@ export interface ClusterInfo {
 }
 
 /**
- * A node of the cluster. `leaves` means that it is removed once it has no replicas, and `lost` that it is permanently gone. `leads`
- * and `holds` count groups, excluding the meta group. `clockOffsetS` is how far its clock is ahead of the responding node's. `ready`
- * and `reasons` come from its `/readyz`. A replaced node's `id` ends in its generation, such as `n3/1`.
+ * A node of the cluster. - `id` ends in a generation number if the node was replaced, as in `n3/1`. - `leads` and `holds` count the
+ * groups that the node leads and has replicas of, excluding the meta group. - `leaves` is true if the node will be removed once it
+ * has no replicas. - `lost` is true if the node is permanently gone. - `clockOffsetS` is how far the node's clock is ahead of the
+ * responding node's. - `ready` and `reasons` come from the node's `/readyz`.
  */
 export interface ClusterMember {
   id: string;
@@ -416,7 +423,10 @@ export interface DeadLetterGroup {
   jobId: string;
 }
 
-/** Dead letters grouped by error. `jobs` is the total of all groups, and `isExact` is false if there are more. */
+/**
+ * Dead letters grouped by error. `jobs` is the total of all groups. `isExact` is false if there are more dead letters than the
+ * summary covers.
+ */
 export interface DeadLetterSummary {
   groups: Array<DeadLetterGroup>;
   jobs: number;
@@ -639,8 +649,9 @@ export interface HeartbeatResults {
 }
 
 /**
- * The last hour, with one value per step, or null if unknown. `ready` and `running` count jobs. The other series count the attempts
- * started, the attempts failed and the jobs that died in each step.
+ * Job statistics for the last hour, as time series with one value per `stepS` seconds. An unknown value is null. `ready` and
+ * `running` count the jobs in those states. `started` and `failed` count the attempts that started and failed in each step, and
+ * `dead` counts the jobs that died in it.
  */
 export interface HistoryInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
@@ -653,7 +664,7 @@ export interface HistoryInfo {
   dead: Array<number | null>;
 }
 
-/** The result of a release. `wasHeld` is false if the cluster was not on hold. */
+/** The result of releasing the cluster's hold, which keeps jobs from starting. `wasHeld` is false if the cluster was not on hold. */
 export interface HoldReleased {
   wasHeld: boolean;
 }
@@ -697,7 +708,7 @@ export interface Interval {
   to: Date | string;
 }
 
-/** The time range that a run covers, from the previous occurrence to its own. */
+/** The time range that a scheduled run covers: from the schedule's previous occurrence to the occurrence of this run. */
 export interface IntervalInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   from: string;
@@ -826,7 +837,7 @@ export interface JobEventData {
   jobKey?: string;
 }
 
-/** The result of a search for jobs. `isExact` is false if jobs other than these may have the job key too. */
+/** The result of a search for jobs. `isExact` is false if a search by job key was cut short, so that more jobs may have the key. */
 export interface JobMatches {
   jobs: Array<Job>;
   isExact: boolean;
@@ -874,7 +885,7 @@ export interface JobSums {
   dead: number;
 }
 
-/** The fields of a job, without a time. */
+/** The definition of a job, without the time at which it runs. */
 export interface JobTemplate {
   timing?: Precise | Flexible | undefined;
   priority?: "bulk" | "critical" | "default" | undefined;
@@ -896,7 +907,10 @@ export interface JobTemplate {
   tasks?: Record<string, FlowTask> | undefined;
 }
 
-/** A job template, in a form that can be sent back. A flow has `tasks` instead of `target`, `retry` and `timeoutS`. */
+/**
+ * A schedule's job template, in a form that is also valid in a request. The template of a flow has `tasks` instead of `target`,
+ * `retry` and `timeoutS`.
+ */
 export interface JobTemplateInfo {
   queue: string;
   timing: PreciseOutput | FlexibleOutput;
@@ -938,7 +952,10 @@ export interface Login {
   token: string;
 }
 
-/** The jobs due in the minute that starts at `at`. With `top`, `otherJobs` sums the queues that are not listed. */
+/**
+ * The jobs due in the minute that starts at `at`. If the request's `top` parameter limits the list of queues, `otherJobs` counts the
+ * jobs of the queues that are not listed.
+ */
 export interface MinuteDue {
   /** An RFC 3339 timestamp with an offset or Z. */
   at: string;
@@ -947,7 +964,7 @@ export interface MinuteDue {
   otherJobs?: number;
 }
 
-/** What to do with occurrences that were due while nothing could fire. */
+/** What to do with occurrences that could not be fired when they were due, for example during an outage. */
 export interface MissedRuns {
   policy?: "run_all" | "run_latest" | "skip" | undefined;
   /** How many seconds after its scheduled time a run may still start. There is no deadline by default. */
@@ -1038,7 +1055,10 @@ export interface PromotedGroup {
   completeUntil: string;
 }
 
-/** The result of a promotion. `groups` is empty for a planned one, which loses nothing. */
+/**
+ * The result of promoting the standby nodes. After a forced promotion, `groups` says up to what time each group's data is complete.
+ * After a planned promotion it is empty, because nothing is lost.
+ */
 export interface PromotionInfo {
   era: number;
   /** Whether the cluster is on hold. Repeating a finished promotion does not set the hold. */
@@ -1046,7 +1066,7 @@ export interface PromotionInfo {
   groups: Array<PromotedGroup>;
 }
 
-/** How to promote the standby nodes. `without` and `hold` need `force`. */
+/** A request to make the standby nodes the active ones. `without` and `hold` are allowed only together with `force`. */
 export interface PromotionRequest {
   /** Take over without the active side, and lose what has not arrived from it. */
   force?: boolean | undefined;
@@ -1457,7 +1477,10 @@ export interface SinkPage {
   nextCursor: string | null;
 }
 
-/** A sink's settings. If `types` or `queues` is omitted or null, it does not filter. */
+/**
+ * The settings of a sink, which is a URL that receives events. `types` and `queues` filter the events. Omit a filter, or set it to
+ * null, to allow all values.
+ */
 export interface SinkPut {
   /** An absolute http or https URL without a user name, password or fragment. The path and query are sent unchanged. */
   url: string;
@@ -1479,8 +1502,8 @@ export interface SkippedInfo {
 }
 
 /**
- * A callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due jobs that are
- * waiting for it.
+ * The health of a callback target, combined across all nodes. `failures` counts consecutive failures, and `waiting` counts the due
+ * jobs that are waiting for this target.
  */
 export interface TargetInfo {
   target: string;
@@ -1566,7 +1589,10 @@ export interface TenantUsage {
   storedBytes: number;
 }
 
-/** A new token. `tenant` defaults to the request's tenant. A cluster token can set it to null to create another cluster token. */
+/**
+ * A new API token. `tenant` defaults to the request's tenant. Set it to null to create a cluster token, which belongs to no tenant.
+ * Only a caller with a cluster token may do that.
+ */
 export interface TokenCreate {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   name: string;
@@ -1619,7 +1645,7 @@ export interface TokenPage {
   nextCursor: string | null;
 }
 
-/** Options for a rotation. Without `expiresAt`, the new token gets the same lifetime as the old one. */
+/** Options for replacing a token with a new one. Without `expiresAt`, the new token gets the same lifetime as the old one. */
 export interface TokenRotate {
   /** How long the old token stays valid, in seconds. */
   overlapS?: number | undefined;
@@ -1632,7 +1658,10 @@ export interface Transferring {
   to: string;
 }
 
-/** A queue problem. `until` is null when it begins. The event for its end has the same `since`. */
+/**
+ * The data of an event that reports the start or the end of a problem with a queue. Both events have the same `since`. `until` is
+ * null in the event for the start.
+ */
 export interface TroubleEventData {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   queue: string;
