@@ -14,7 +14,7 @@ from wheelsched.cli.output import Output
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import KEYS, check_settings, data_dir, reference_yaml
-from wheelsched.runtime.process_settings import process_settings
+from wheelsched.runtime.per_process_settings import process_settings
 
 
 @click.group()

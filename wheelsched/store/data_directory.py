@@ -4,7 +4,7 @@
     db/              the RocksDB database; a rename puts it in place, complete with its identity row
     db.creating/     a database whose creation was interrupted; the next start removes it
     ballast          reserved disk space (see `disk_space.py`)
-    processes/       the directories of the machine's other node processes, if it has any (see `runtime/process_settings.py`)
+    processes/       the directories of the machine's other node processes, if it has any (see `runtime/per_process_settings.py`)
 
 Because `db/` is never created without its identity row, a database that lacks the row has lost data.
 """

@@ -21,7 +21,7 @@ from wheelsched.core.settings import Settings, SettingsError, shared_settings
 from wheelsched.engine.job_cache import CAPACITY_BYTES, JobCache
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import load_settings
-from wheelsched.runtime.process_settings import process_settings
+from wheelsched.runtime.per_process_settings import process_settings
 
 
 def load(machines: int = 0, processes: int = 4, *, step: int = 200, **others: object) -> Settings:

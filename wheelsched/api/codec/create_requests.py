@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec import blob_refs, credential_detection, fast_path, job_keys
+from wheelsched.api.codec import blob_ref_checks, credential_detection, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedJobSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
@@ -48,7 +48,7 @@ async def parse_job(node: Node, request: Request) -> PendingCreate:
             return _from_fields(node, request, item, body, key, 0, order)
     model = strict_json.decode(JobCreate, body)
     draft = _from_model(node, request, model, body, key, spread_ms=0, order=order)
-    await blob_refs.check(node, request.tenant, draft.spec.row)
+    await blob_ref_checks.check(node, request.tenant, draft.spec.row)
     if item is not None and item[1]:
         _cache_spec(item[1], draft.spec)
     return draft
@@ -130,7 +130,7 @@ async def _check_blobs(node: Node, request: Request, items: list[PendingCreate |
     """Replace each item at `indexes` with an error if it refers to a blob that is missing or cannot be checked."""
     specs = {index: item.spec.row for index in indexes if isinstance(item := items[index], PendingCreate) and named_by(item.spec.row)}
     if specs:
-        errors = await blob_refs.errors_by_spec(node, request.tenant, list(specs.values()))
+        errors = await blob_ref_checks.errors_by_spec(node, request.tenant, list(specs.values()))
         for index, spec in specs.items():
             items[index] = errors.get(spec, items[index])
 

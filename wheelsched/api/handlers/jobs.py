@@ -12,7 +12,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import blob_refs, credential_detection, cursors, job_history, job_keys, preconditions, redaction, responses
+from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_history, job_keys, preconditions, redaction, responses
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.request import Request, Response, ok
@@ -170,7 +170,7 @@ async def patch(node: Node, request: Request) -> Response:
         check_payload_allowed(record.spec.target, command.payload)
         check_queues(request, record.state.queue, encode_spec(record.spec))  # a flow's payload goes to its tasks
     if command.payload_ref:
-        await blob_refs.check_ref(node, request.tenant, command.payload_ref)
+        await blob_ref_checks.check_ref(node, request.tenant, command.payload_ref)
     if command.payload:
         await _check_storage_quota(node, request, job_id, command.payload)
     command = replace(command, if_version=await _required_version(node, request, job_id), minute_max=node.quotas.minute_max(request.tenant))

@@ -6,7 +6,7 @@ from functools import partial
 
 from msgspec import UnsetType
 
-from wheelsched.api.codec import blob_refs, credential_detection, cursors, job_spec, redaction, responses
+from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_spec, redaction, responses
 from wheelsched.api.codec.idempotency import fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
 from wheelsched.api.codec.schedule_spec import parse_interval
@@ -45,7 +45,7 @@ async def start_run(node: Node, request: Request) -> Response:
         check_payload_allowed(decode_spec(found.definition.spec).target, payload)
         job_spec.check_queues(request, found.definition.queue, found.definition.spec)  # a flow's payload goes to its tasks
     if payload_ref := given(model.payload_ref, ""):
-        await blob_refs.check_ref(node, request.tenant, payload_ref)
+        await blob_ref_checks.check_ref(node, request.tenant, payload_ref)
     await create_jobs.admit(node, request, [keyed_run_id(request.tenant, name, key) if key else None], _task_count(found))
     start = partial(
         node.schedules.start_run,

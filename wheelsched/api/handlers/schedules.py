@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 from msgspec import Raw, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import blob_refs, cursors, preconditions, redaction, responses
+from wheelsched.api.codec import blob_ref_checks, cursors, preconditions, redaction, responses
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding, error_result
 from wheelsched.api.codec.idempotency import fingerprint, header_key, unquoted_key
 from wheelsched.api.codec.legacy_fingerprints import format_0_fingerprint
@@ -234,7 +234,7 @@ async def _check(node: Node, definition: Definition, existing: Definition | None
             raise
     if existing is None or existing.spec != definition.spec:
         with inside("/job_template"):
-            await blob_refs.check(node, definition.tenant, definition.spec)
+            await blob_ref_checks.check(node, definition.tenant, definition.spec)
 
 
 # --- read, delete, pause --------------------------------------------------------------------------------------------------------

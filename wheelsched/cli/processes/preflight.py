@@ -13,7 +13,7 @@ from wheelsched.cli.errors import USAGE, CommandFailed
 from wheelsched.core.node_process_layout import PROCESSES_NAME, own_http_port, process_name
 from wheelsched.core.settings import Settings, peer_listener, split_address
 from wheelsched.runtime.config import data_dir
-from wheelsched.runtime.process_settings import generated_secret_file, process_settings
+from wheelsched.runtime.per_process_settings import generated_secret_file, process_settings
 from wheelsched.store.data_directory import DB_NAME
 
 

@@ -18,7 +18,7 @@ from wheelsched.core.node_process_layout import process_names
 from wheelsched.core.settings import Settings
 from wheelsched.node.config_reload import reload_settings
 from wheelsched.node.systemd import SystemdNotifier
-from wheelsched.runtime.process_settings import process_settings
+from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.runtime.system_calls import notify_systemd
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
 

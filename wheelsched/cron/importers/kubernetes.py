@@ -17,7 +17,7 @@ from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldItem, CronFieldKind, check_plain, items_of, translated
-from wheelsched.cron.importers.kubernetes_manifests import ManifestObject, check_keys, manifests, placeholder_in
+from wheelsched.cron.importers.kubernetes_manifest_reader import ManifestObject, check_keys, manifests, placeholder_in
 from wheelsched.cron.importers.plan import (
     ImportEntryRejected,
     ImportPlan,

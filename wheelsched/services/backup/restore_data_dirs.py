@@ -25,7 +25,7 @@ from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.settings import Settings
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir
-from wheelsched.runtime.process_settings import process_settings
+from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group, verify
 from wheelsched.services.backup.format import ManifestGroupEntry
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
