@@ -62,7 +62,7 @@ BIG_A_CALL: Final = 20
 # Two groups: most of the data lies in one of them, and the other shows what goes on beside it.
 SNAPSHOT_GROUPS, BIG_GROUP = 2, 0
 SNAPSHOT_MIB_PER_S: Final = 1
-# A log is compacted at 64 MiB (`ReplicaSettings.compact_bytes`): so much is written to each group while the snapshot is on its way.
+# A log is compacted at 64 MiB (`RaftReplicaSettings.compact_bytes`): so much is written to each group while the snapshot is on its way.
 LOGGED_MIB: Final = 2 * 64 + 16
 SAMPLES: Final = 40
 

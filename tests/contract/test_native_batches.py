@@ -17,7 +17,7 @@ from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
 from wheelsched.api.codec.fast_path import BATCHES, claimed_json
 from wheelsched.api.codec.idempotency import digest, plain_canonical
-from wheelsched.api.codec.job_spec import PendingCreate, parsed_spec
+from wheelsched.api.codec.job_spec import ValidatedJobCreate, parsed_spec
 from wheelsched.api.handlers import attempts, create_jobs
 from wheelsched.core.ids import keyed_job_id, tenant_key_hash
 from wheelsched.core.limits import RETRY_KEY_PREFIX
@@ -70,7 +70,7 @@ def states(draw: st.DrawFn, *statuses: int) -> JobState:
     )
 
 
-async def written_one_by_one(drafts: list[PendingCreate], replies: list[Reply]) -> list[bytes]:
+async def written_one_by_one(drafts: list[ValidatedJobCreate], replies: list[Reply]) -> list[bytes]:
     nobody: Any = None  # neither node nor request is asked about a job just made
     return [encode(await create_jobs._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
 
@@ -82,7 +82,7 @@ def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:
     specs = [data.draw(st.sampled_from(SPECS[:3])) for _ in made]
     payloads = [data.draw(PAYLOADS) for _ in made]
     drafts = [
-        PendingCreate(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), parsed_spec(spec))
+        ValidatedJobCreate(Create(state.job_id, "acme", state.queue, 1, -1, 0, 0, 0, b"", payload), parsed_spec(spec))
         for state, spec, payload in zip(made, specs, payloads, strict=True)
     ]
     replies = [Reply(state=state) for state in made]
@@ -124,13 +124,13 @@ def test_drafts_with_keys_and_without() -> None:
         ("x", 2, -1, 9, b"3", spec),
     ]
     native.draft_many(
-        items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, PendingCreate, tenant_key_hash("acme"), sha256, digest, b"r"
+        items, [b"a" * 16, b"b" * 16], "acme", 60_000, 7, Create, ValidatedJobCreate, tenant_key_hash("acme"), sha256, digest, b"r"
     )
     assert items == [
-        PendingCreate(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
-        PendingCreate(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),
+        ValidatedJobCreate(Create(b"a" * 16, "acme", "mail", 1, -1, 0, 0, 60_000, spec.row, b"1", b"", 7), spec),
+        ValidatedJobCreate(Create(keyed_job_id("acme", "key"), "acme", "mail", 0, 5, 0, 0, 60_000, spec.row, b"2", digest(b"{}"), 8), spec),
         "an error",
-        PendingCreate(Create(b"b" * 16, "acme", "x", 2, -1, 9, 0, 60_000, spec.row, b"3", b"", 10), spec),
+        ValidatedJobCreate(Create(b"b" * 16, "acme", "x", 2, -1, 9, 0, 60_000, spec.row, b"3", b"", 10), spec),
     ]
 
 
@@ -142,7 +142,7 @@ def test_drafts_with_keys_and_without() -> None:
 )
 def test_ids_and_fingerprints_of_keyed_items(tenant: str, key: str, form: bytes) -> None:
     items: list[Any] = [("mail", 0, 5, 0, b"2", parsed_spec(JobSpec()), key, form)]
-    native.draft_many(items, [], tenant, 0, 7, Create, PendingCreate, tenant_key_hash(tenant), sha256, digest, b"r")
+    native.draft_many(items, [], tenant, 0, 7, Create, ValidatedJobCreate, tenant_key_hash(tenant), sha256, digest, b"r")
     assert items[0].command.job_id == keyed_job_id(tenant, key)
     assert items[0].command.fingerprint == digest(form) + b"r" * key.startswith(RETRY_KEY_PREFIX)
 

@@ -24,7 +24,7 @@ from wheelsched.engine import fast_path
 from wheelsched.engine.job_cache import CachedJob
 from wheelsched.model import keys
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, Release, Reply, encode_entry
+from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, Create, EntryPayload, Fire, ReleaseLease, Reply, encode_entry
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import (
@@ -45,7 +45,7 @@ from wheelsched.model.states import LEASED, Outcome
 from wheelsched.raft import EntryKind, HardState, make_entry
 from wheelsched.scheduler import reserved_job_rows
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.fast_path import BatchedJobChangeHandler
+from wheelsched.scheduler.fast_path import BulkJobEffectHandler
 from wheelsched.scheduler.job_changes import JobChangeHandler
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store.memory import MemoryStore
@@ -185,7 +185,7 @@ def _end(draw: Any, leased: list[JobState]) -> AnyCommand:
     if kind == 0:
         return Cancel(state.job_id, state.tenant)
     if kind == 1:
-        return Release(state.job_id, state.attempt + wrong, state.fencing, tenant=tenant)
+        return ReleaseLease(state.job_id, state.attempt + wrong, state.fencing, tenant=tenant)
     outcome = draw(st.sampled_from([Outcome.SUCCEEDED] * 6 + [Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome.CANCELLED]))
     return Complete(state.job_id, state.attempt + wrong, state.fencing, int(outcome), 7, b'"e"', draw(PAYLOADS), tenant=tenant)
 
@@ -267,7 +267,7 @@ async def memories(batches: list[list[Create]], *, one_by_one: bool) -> Any:
         seen = []
         with pytest.MonkeyPatch.context() as patch:
             if one_by_one:
-                patch.setattr(BatchedJobChangeHandler, "on_change", JobChangeHandler.on_change)
+                patch.setattr(BulkJobEffectHandler, "on_change", JobChangeHandler.on_change)
             for batch in batches:
                 replies = await node.node.propose_many(batch)
                 assert not any(reply.refusal for reply in replies)

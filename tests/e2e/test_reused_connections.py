@@ -9,11 +9,11 @@ from contextlib import closing, suppress
 import pytest
 
 from tests.harness.process import size
-from wheelsched.core.schemas.callbacks import OutgoingCall, StoredTarget
+from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, StoredCallbackTarget
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import DnsResolver
-from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.outcomes import HttpResponse
+from wheelsched.executor.host_secrets import CallbackHostSecretCache
+from wheelsched.executor.outcomes import CallbackHttpResponse
 from wheelsched.executor.sender import CallbackSender
 
 CALLS = size("E2E_REUSED_CALLS", 200)
@@ -37,13 +37,13 @@ async def test_a_receiver_that_closes_idle_connections_costs_no_attempt() -> Non
 
     async def call_one_port() -> None:
         with closing(await asyncio.start_server(serve, "127.0.0.1", 0)) as server:
-            target = StoredTarget(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
-            call = OutgoingCall(tenant="t", target=target, timeout_s=30, idempotency_key="k", signing_secrets=("whsec_b2xk",))
+            target = StoredCallbackTarget(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
+            call = OutgoingWebhookRequest(tenant="t", target=target, timeout_s=30, idempotency_key="k", signing_secrets=("whsec_b2xk",))
             await asyncio.sleep(rng.uniform(0, IDLE_S))
             for _ in range(CALLS_EACH):
-                assert await caller.call(call) == HttpResponse(204)
+                assert await caller.call(call) == CallbackHttpResponse(204)
                 await asyncio.sleep(IDLE_S + rng.uniform(-0.01, 0.002))
 
-    async with CallbackSender(allowed=networks(["127.0.0.0/8"]), hosts=HostSecretStore(""), names=DnsResolver()) as caller:
+    async with CallbackSender(allowed=networks(["127.0.0.0/8"]), hosts=CallbackHostSecretCache(""), names=DnsResolver()) as caller:
         await asyncio.gather(*(call_one_port() for _ in range(CALLS // CALLS_EACH)))
     assert CALLS // CALLS_EACH < connections < CALLS, "some were closed, and some used again"

@@ -32,7 +32,7 @@ WINDOW = 50
 SITE = f"""
 from functools import partial
 from wheelsched.node import build
-build.ReplicaSettings = partial(build.ReplicaSettings, digest_window={WINDOW})
+build.RaftReplicaSettings = partial(build.RaftReplicaSettings, digest_window={WINDOW})
 """
 
 

@@ -23,8 +23,8 @@ from wheelsched.model import commands as c
 from wheelsched.model import keys
 from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
-from wheelsched.model.events import EventFilter, QueueTroubleRow, SinkProgress, SinkRow
-from wheelsched.model.flows import FlowTask, encode_graph
+from wheelsched.model.events import EventFilter, QueueTroubleRow, SinkCursorRow, SinkRow
+from wheelsched.model.flows import FlowTaskDefinition, encode_graph
 from wheelsched.model.rows import (
     GroupState,
     JobSpec,
@@ -116,7 +116,7 @@ class Writer:
         """Delete a queue whose discarded job has left a tombstone."""
         job_id = b"tombstone".ljust(16, b"\0")
         self.enter(META, c.PutQueue("a", "unused"))
-        self.enter(DATA, c.StoreBulkResponse(job_id, "a", "unused", bytes(16), b"{}"))
+        self.enter(DATA, c.PutIdempotentBulkResponse(job_id, "a", "unused", bytes(16), b"{}"))
         self.enter(DATA, c.PurgeQueueRemnants("a", "unused"))
         self.enter(META, c.DropQueue("a", "unused", self._author()), c.DropQueue("a", "unused", self._author()))
 
@@ -132,11 +132,11 @@ class Writer:
             commands = (
                 c.PauseSchedule("a", "ahead", True),
                 c.PutSchedule(encode_row(msgspec.structs.replace(definition, payload=b"1")), first),
-                c.ApplyZoneUpdate("a", "ahead", 1, second.at_ms, third),
-                c.Backfill("a", "ahead", 1, [(at_ms, at_ms - MINUTE_MS, "")]),
+                c.ApplyTimeZoneUpdate("a", "ahead", 1, second.at_ms, third),
+                c.BackfillSchedule("a", "ahead", 1, [(at_ms, at_ms - MINUTE_MS, "")]),
                 c.Cancel(course.ahead.job_id, "a"),
                 c.RunNow(course.ahead.job_id, "a"),
-                c.Update(course.ahead.job_id, "a", delay_ms=9),
+                c.UpdateJob(course.ahead.job_id, "a", delay_ms=9),
                 c.Cancel(course.next_job, "a", successor=SuccessorOccurrence(1, second.at_ms, third)),
                 c.Fire(self._now_ms),
             )
@@ -162,17 +162,17 @@ class Writer:
         ]
         for _ in range(2):
             self._now_ms += 2_000
-            self.enter(DATA, *creates, c.ClaimCreated([create.job_id for create in creates], "a", "q", 45_000, "w"))
+            self.enter(DATA, *creates, c.ClaimJobsOnCreate([create.job_id for create in creates], "a", "q", 45_000, "w"))
 
     def _delete_finished(self) -> None:
         """Delete finished jobs of each status, and purge a job with a short-lived key when it is kept no longer."""
         for status in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED, Status.QUEUED):
-            self.enter(DATA, *(c.Discard(job.job_id, job.tenant, finished=True) for job in self._some(8, status)))
+            self.enter(DATA, *(c.DiscardJob(job.job_id, job.tenant, finished=True) for job in self._some(8, status)))
         job_id = keyed_job_id("a", "short-lived")
         self.enter(DATA, c.Create(job_id, "a", "s", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1", bytes(16) + b"r"), c.Cancel(job_id, "a"))
         for _ in range(2):
             self._now_ms += 10 * MINUTE_MS
-            self.enter(DATA, c.Purge("a", "s", Status.CANCELLED, self._now_ms))
+            self.enter(DATA, c.PurgeFinishedJobs("a", "s", Status.CANCELLED, self._now_ms))
 
     def _snooze_often(self) -> None:
         """Snooze one job until its oldest history rows are dropped."""
@@ -181,18 +181,18 @@ class Writer:
         for _ in range(110):
             self._now_ms += 1_000
             self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w", is_paced=True))
-            self.enter(DATA, c.Release(job_id, 1, self.replica.states[DATA].fencing, delay_ms=1_000))
+            self.enter(DATA, c.ReleaseLease(job_id, 1, self.replica.states[DATA].fencing, delay_ms=1_000))
 
     def _limit_flows(self) -> None:
         """Run, fail, clear and cancel flows with an alarm task under a schedule's `max_concurrency`, until their minute is full."""
         rng, spec = self._rng, encode_spec(JobSpec())
-        graph = encode_graph([FlowTask("a", "q", spec), FlowTask("alarm", "q", spec, (0,), True, when_failed=True)])
+        graph = encode_graph([FlowTaskDefinition("a", "q", spec), FlowTaskDefinition("alarm", "q", spec, (0,), True, when_failed=True)])
         definition = Definition(b"l" * 16, "a", "limited", "q", spec=encode_spec(JobSpec(graph=graph)), skip_days=(20_000,))
         self.enter(META, c.PutTenant("c", self._author(), TenantRow(reject_credentials=True)))
         flow_ids = [rng.randbytes(16) for _ in range(12)]
         for limit in (1, 3, 2, -1):
             self.enter(DATA, c.PutSchedule(encode_row(msgspec.structs.replace(definition, max_concurrency=limit)), NextOccurrence()))
-            self.enter(DATA, *(c.StartRun(flow_id, "a", "limited", minute_max=10) for flow_id in flow_ids))
+            self.enter(DATA, *(c.StartManualRun(flow_id, "a", "limited", minute_max=10) for flow_id in flow_ids))
             for _ in range(8):
                 self.enter(DATA, c.Fire(self._now_ms, [(job.job_id, job.version) for job in self._held_and_due()]))
                 tasks = [job for job in self._jobs(Status.QUEUED) if job.run and job.run.schedule == "limited"]
@@ -220,7 +220,11 @@ class Writer:
         return encode_spec(JobSpec(max_attempts=rng.choice((1, 3)), start_deadline_ms=rng.choice((-1, -1, 5_000)), labels=labels, **fields))
 
     def _flow_spec(self) -> bytes:
-        tasks = [FlowTask("a", "q", self._spec()), FlowTask("b", "r", self._spec(), (0,)), FlowTask("c", "q", self._spec(), (1,), True)]
+        tasks = [
+            FlowTaskDefinition("a", "q", self._spec()),
+            FlowTaskDefinition("b", "r", self._spec(), (0,)),
+            FlowTaskDefinition("c", "q", self._spec(), (1,), True),
+        ]
         return encode_spec(JobSpec(graph=encode_graph(tasks)))
 
     def _creates(self) -> Iterator[Any]:
@@ -256,20 +260,31 @@ class Writer:
             lease, jitter = (job.job_id, job.attempt, job.fencing), rng.getrandbits(32)
             success = c.Complete(*lease, Outcome.SUCCEEDED, jitter, result=rng.choice((b"", b"7")))
             failure = c.Complete(*lease, rng.choice((Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE)), jitter, b'"no"')
-            expiry = c.Expire(*lease, rng.choice((Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)), jitter)
+            expiry = c.ExpireAttempt(*lease, rng.choice((Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)), jitter)
             yield rng.choice(
-                (success, success, success, failure, failure, expiry, c.Extend(*lease, 60_000), c.Release(*lease, bool(jitter % 2)))
+                (
+                    success,
+                    success,
+                    success,
+                    failure,
+                    failure,
+                    expiry,
+                    c.ExtendLease(*lease, 60_000),
+                    c.ReleaseLease(*lease, bool(jitter % 2)),
+                )
             )
 
     def _change(self) -> Iterator[Any]:
         rng, author = self._rng, self._author()
         for job in self._some(1, Status.DEAD):
             name = (job.job_id, job.tenant)
-            yield rng.choice((c.Redrive(*name, 0, author), c.Redrive(*name, 9_000, author), c.Discard(*name, author), c.ClearTasks(*name)))
+            yield rng.choice(
+                (c.Redrive(*name, 0, author), c.Redrive(*name, 9_000, author), c.DiscardJob(*name, author), c.ClearTasks(*name))
+            )
         for job in self._some(1, *rng.choice(((Status.SCHEDULED,), (Status.RUNNING, Status.RETRYING, Status.SUCCEEDED)))):
             name, course = (job.job_id, job.tenant), self._course(job.run.schedule if job.run else "")
             successor = course and SuccessorOccurrence(course.version, course.next_at_ms, NextOccurrence(course.next_at_ms + MINUTE_MS))
-            update = c.Update(*name, delay_ms=30_000, priority=0, spec_changes={"max_attempts": 2}, payload=b"2", successor=successor)
+            update = c.UpdateJob(*name, delay_ms=30_000, priority=0, spec_changes={"max_attempts": 2}, payload=b"2", successor=successor)
             yield rng.choice((update, c.Cancel(*name, "ada", successor), c.RunNow(*name, "ada", successor), c.ClearTasks(*name, ["a"])))
 
     def _course(self, name: str) -> Course | None:
@@ -300,11 +315,11 @@ class Writer:
             past_ms = now_ms - DAY_MS - rng.randrange(DAY_MS)
             yield rng.choice(
                 (
-                    c.StartRun(rng.randbytes(16), "a", name, payload=b"3", fingerprint=bytes(16), actor="ada"),
-                    c.StartRun(rng.randbytes(16), "a", name, delay_ms=10_000, interval=(1, 2)),
-                    c.Backfill("a", name, course.version, [(past_ms, past_ms - 9, ""), (past_ms + 9, past_ms, "")], author),
-                    c.ApplyZoneUpdate("a", name, course.version, course.next_at_ms, following),
-                    c.StoreBulkResponse(rng.randbytes(16), "a", "q", bytes(16), b"{}"),
+                    c.StartManualRun(rng.randbytes(16), "a", name, payload=b"3", fingerprint=bytes(16), actor="ada"),
+                    c.StartManualRun(rng.randbytes(16), "a", name, delay_ms=10_000, interval=(1, 2)),
+                    c.BackfillSchedule("a", name, course.version, [(past_ms, past_ms - 9, ""), (past_ms + 9, past_ms, "")], author),
+                    c.ApplyTimeZoneUpdate("a", name, course.version, course.next_at_ms, following),
+                    c.PutIdempotentBulkResponse(rng.randbytes(16), "a", "q", bytes(16), b"{}"),
                 )
             )
 
@@ -328,14 +343,14 @@ class Writer:
         yield c.DropSink("b", "s", author)
         yield c.RecordAudit(author, "b", "thing")
         if self._format > 1:
-            yield c.Promote(2, self._now_ms, (2,), [GroupPlacementRow(0, (2,), (), 2)], True, author)
-        yield c.ReleaseHold(author)
+            yield c.RecordForcedPromotion(2, self._now_ms, (2,), [GroupPlacementRow(0, (2,), (), 2)], True, author)
+        yield c.ResumeDispatchAfterRestore(author)
 
     def _of_upkeep(self) -> Iterator[Any]:
         trouble = QueueTroubleRow("q", "late", "error", 3, self._now_ms, "detail")
         yield c.ReportTrouble("a", trouble)
         yield c.ReportTrouble("a", msgspec.structs.replace(trouble, until_ms=self._now_ms))
-        yield c.NoteSinkProgress("a", "s", SinkProgress((self._now_ms, 1)))
+        yield c.NoteSinkProgress("a", "s", SinkCursorRow((self._now_ms, 1)))
         definition = Definition(b"d" * 16, "a", "dropped", "q", cron="@daily", spec=self._spec())
         yield c.PutSchedule(encode_row(definition), NextOccurrence(self._now_ms + DAY_MS), create=True)
         yield c.DropSchedule("a", "dropped", self._author())
@@ -343,7 +358,7 @@ class Writer:
         for before_ms in (middle_ms, self._now_ms):
             yield c.TrimFeed(["a"], before_ms)
             for status in (Status.SUCCEEDED, Status.DEAD, Status.CANCELLED, Status.SKIPPED, Status.DISCARDED):
-                yield c.Purge("a", "q", status, before_ms, 50)
+                yield c.PurgeFinishedJobs("a", "q", status, before_ms, 50)
             self._now_ms += 2 * DAY_MS
 
 

@@ -15,16 +15,16 @@ from typing import Any, Final, NamedTuple, TypeVar
 from tests.harness.node import make_settings
 from tests.harness.virtual_loop import LoopClock, VirtualLoop
 from wheelsched.core.ids import group_of
-from wheelsched.core.schemas.callbacks import StoredTarget, decode_target, origin_of
+from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target, origin_of
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Create, Expire
+from wheelsched.model.commands import Create, ExpireAttempt
 from wheelsched.model.rows import ClaimedJob, JobSpec, encode_spec
 from wheelsched.model.states import Outcome, Priority
 from wheelsched.node import Node
 from wheelsched.node.build import open_alone
-from wheelsched.scheduler.callback_targets import Target
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
-from wheelsched.services.callbacks.executor_handoff import CallbackResult, CallbackService
+from wheelsched.scheduler.callback_targets import CallbackRouteState
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 from wheelsched.services.result_types import JobRecord
 from wheelsched.store.memory import MemoryStore
 
@@ -37,15 +37,15 @@ class Answer(NamedTuple):
     """What a call gets: after how long, and what the executor makes of it."""
 
     after_s: float
-    endpoint: CallHealthSignal
+    endpoint: CircuitBreakerCallOutcome
     outcome: Outcome
     retry_after_s: float = -1
 
 
-OK: Final = Answer(0.1, CallHealthSignal.SUCCESS, Outcome.SUCCEEDED)
-FAILS: Final = Answer(0.1, CallHealthSignal.FAILURE, Outcome.RETRYABLE_FAILURE)
-GONE: Final = Answer(0.1, CallHealthSignal.ALIVE, Outcome.FATAL_FAILURE)
-HANGS: Final = Answer(30, CallHealthSignal.FAILURE, Outcome.TIMED_OUT)
+OK: Final = Answer(0.1, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
+FAILS: Final = Answer(0.1, CircuitBreakerCallOutcome.FAILURE, Outcome.RETRYABLE_FAILURE)
+GONE: Final = Answer(0.1, CircuitBreakerCallOutcome.ALIVE, Outcome.FATAL_FAILURE)
+HANGS: Final = Answer(30, CircuitBreakerCallOutcome.FAILURE, Outcome.TIMED_OUT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +71,9 @@ class Calling:
         self.in_flight_max = 0
         self._loop = asyncio.get_running_loop()
         self._began_s = self._loop.time()
-        self.service = CallbackService(node, node.dispatcher.callbacks, node.metrics, self._propose_later)
+        self.service = CallbackExecutorSession(node, node.dispatcher.callbacks, node.metrics, self._propose_later)
 
-    def _propose_later(self, command: Expire) -> None:
+    def _propose_later(self, command: ExpireAttempt) -> None:
         self.node.leaders.propose_later(group_of(command.job_id, self.node.settings.cluster.group_count), command)
 
     @property
@@ -95,7 +95,7 @@ class Calling:
         **spec: Any,
     ) -> list[bytes]:
         """Ids of new callbacks to a host; `task`: of jobs for workers."""
-        target = b"" if task else encode(StoredTarget(f"http://{host}{path}"))
+        target = b"" if task else encode(StoredCallbackTarget(f"http://{host}{path}"))
         row = encode_spec(JobSpec(window_ms=int(window_s * 1000), target=target, **{"timeout_ms": 60_000, **spec}))
         made = [
             Create(
@@ -164,7 +164,7 @@ class Calling:
             counts[name] = counts.get(name, 0) + 1
         return counts
 
-    def target(self, host: str = "a.example", tenant: str = TENANT) -> Target:
+    def target(self, host: str = "a.example", tenant: str = TENANT) -> CallbackRouteState:
         """What the node knows of a host."""
         return next(
             target for target in self.node.dispatcher.callbacks.targets if target.name == f"http://{host}:80" and target.tenant == tenant

@@ -31,7 +31,7 @@ from wheelsched.model.rows import (
     split_job,
     status_of,
 )
-from wheelsched.model.schedules import Course, Definition, RunPhase
+from wheelsched.model.schedules import Course, Definition, ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.store import Store
 
@@ -153,7 +153,7 @@ def check_schedules(store: Store, group_count: int) -> None:
     _same("schedules", rows[keys.SCHEDULES], wanted)
     for state in runs:
         assert state.run is not None
-        waits = state.run.phase in (RunPhase.NEXT, RunPhase.BUFFERED) and not is_final(state)
+        waits = state.run.phase in (ScheduleRunPhase.NEXT, ScheduleRunPhase.BUFFERED) and not is_final(state)
         assert not waits or state.run.schedule_id in known, f"one_next_occurrence: {state} waits for a schedule that is gone"
 
 
@@ -175,18 +175,20 @@ def _check_flow_slots(rows: Mapping[bytes, bytes], runs: list[JobState], group_c
 
 def _check_course(definition: Definition, course: Course, runs: list[JobState]) -> None:
     name = definition.name
-    going: dict[int, set[bytes]] = {phase: set() for phase in RunPhase}
+    going: dict[int, set[bytes]] = {phase: set() for phase in ScheduleRunPhase}
     for state in runs:
         if not is_final(state):
             assert state.run is not None
             going[state.run.phase].add(state.job_id)
     assert (course.schedule_id, course.version) == (definition.schedule_id, definition.version), name
-    assert going[RunPhase.NEXT] == ({course.next_job} if course.next_at_ms != -1 else set()), f"one_next_occurrence: {name} {course}"
+    assert going[ScheduleRunPhase.NEXT] == ({course.next_job} if course.next_at_ms != -1 else set()), (
+        f"one_next_occurrence: {name} {course}"
+    )
     assert course.ahead is None or course.next_at_ms > course.ahead.at_ms, f"{name}: a run was decided ahead without a successor: {course}"
     assert not definition.paused or course.next_at_ms == -1, f"{name} is paused, and an occurrence waits"
-    assert going[RunPhase.BUFFERED] == ({course.buffered} if course.buffered else set()), f"{name} {course}"
+    assert going[ScheduleRunPhase.BUFFERED] == ({course.buffered} if course.buffered else set()), f"{name} {course}"
     assert not course.buffered or course.runs, f"{name}: what waits in the buffer waits for nothing"
     counted = set(course.runs)
-    assert len(counted) == len(course.runs) and counted <= going[RunPhase.COUNTED], f"{name} counts runs that have ended: {course}"
+    assert len(counted) == len(course.runs) and counted <= going[ScheduleRunPhase.COUNTED], f"{name} counts runs that have ended: {course}"
     left = {state.job_id for state in runs if status_of(state, 0) == Status.CANCEL_REQUESTED}
-    assert going[RunPhase.COUNTED] - counted <= left, f"{name} does not count a run that goes on: {course}"
+    assert going[ScheduleRunPhase.COUNTED] - counted <= left, f"{name} does not count a run that goes on: {course}"

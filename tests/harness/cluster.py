@@ -16,7 +16,7 @@ from tests.harness.node import make_settings
 from tests.harness.virtual_cluster import VirtualCluster
 from tests.harness.virtual_loop import running_loop
 from tests.harness.world import Weather
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport.inbound_rpc import check_response
 from wheelsched.cron import ZoneData
 from wheelsched.node.node import Node
@@ -43,7 +43,9 @@ class TestCluster(VirtualCluster):
     ) -> None:
         weather = Weather(delay_ms=latency_ms, sync_ms=(2 * latency_ms,) * count, clock_rates=(1.0,) * count, noticed_ms=0)
         made = make_settings({"cluster": {"group_count": GROUP_COUNT}, **settings})
-        super().__init__(seed, running_loop(), made, ReplicaSettings(tick_ms=TICK_MS, raft=RaftConfig()), weather, read_zones=read_zones)
+        super().__init__(
+            seed, running_loop(), made, RaftReplicaSettings(tick_ms=TICK_MS, raft=RaftConfig()), weather, read_zones=read_zones
+        )
 
     def check_response(self, method: str, answer: bytes) -> None:
         """Of one that is too large the caller is told, as by the transport."""

@@ -9,8 +9,8 @@ from tests.harness.browser import work
 from wheelsched.client import Job
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
-from wheelsched.services.callbacks.executor_handoff import CallbackResult, CallbackService
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 from wheelsched.testing import TestNode
 
 DOWN: Final = "https://billing.example.com:443"
@@ -64,12 +64,12 @@ async def callbacks_fail(node: TestNode, error: str = "http-status: answered 503
         job = {"queue": "webhooks", "target": {"type": "http", "url": url}, "retry": {"max_attempts": 1}}
         await node.client.jobs.create_many(job | {"payload": {"invoice": number}} for number in range(count))
     inner = node.node
-    service = CallbackService(inner, inner.dispatcher.callbacks, inner.metrics, lambda _: None)
+    service = CallbackExecutorSession(inner, inner.dispatcher.callbacks, inner.metrics, lambda _: None)
     while jobs := await service.claim(jobs_max=1, wait_ms=0, worker="executor"):
         state = jobs[0].state
-        end: tuple[Any, ...] = (Outcome.SUCCEEDED, b"", b"", -1, CallHealthSignal.SUCCESS)
+        end: tuple[Any, ...] = (Outcome.SUCCEEDED, b"", b"", -1, CircuitBreakerCallOutcome.SUCCESS)
         if decode_target(jobs[0].spec.target).url.startswith(DOWN):
-            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, CallHealthSignal.FAILURE, "http-status", error)
+            end = (Outcome.RETRYABLE_FAILURE, json.dumps(error).encode(), b"", -1, CircuitBreakerCallOutcome.FAILURE, "http-status", error)
         await service.complete_many([CallbackResult(state.job_id, state.attempt, state.fencing, *end)])
     while not (await node.client.sinks.get("oncall")).last_error:
         for number in await inner.sinks.outbox.take(service, 0.2):

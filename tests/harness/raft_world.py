@@ -22,12 +22,12 @@ from wheelsched.raft import (
     Entry,
     EntryKind,
     InstallSnapshot,
+    PersistedRaftState,
     PreVoteResponse,
     Raft,
     RaftConfig,
     ReadResult,
     Ready,
-    RestoredState,
     VoteRequest,
     VoteResponse,
     decode_change,
@@ -112,8 +112,8 @@ class Image:
         self.digest = crc32(b"%d %d %d " % (entry.index, entry.term, entry.kind) + entry.payload, self.digest)
         self.applied, self.applied_term = entry.index, entry.term
 
-    def restored(self) -> RestoredState:
-        return RestoredState(
+    def restored(self) -> PersistedRaftState:
+        return PersistedRaftState(
             configuration=self.conf,
             snapshot_index=self.start_index,
             snapshot_term=self.start_term,

@@ -8,7 +8,7 @@ from typing import Any
 from tests.sim.cluster_sim import Profile, SimNode, Simulation
 from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.store.memory import MemoryStore
@@ -29,7 +29,7 @@ class ReplicaCluster(Simulation):
         nodes: int = 3,
         *,
         voters: int | None = None,
-        settings: ReplicaSettings | None = None,
+        settings: RaftReplicaSettings | None = None,
         seed: int = 1,
         replicas_type: type[MultiRaft] = MultiRaft,
     ) -> None:
@@ -38,7 +38,7 @@ class ReplicaCluster(Simulation):
         self.profile = Profile(
             nodes=nodes,
             voters=voters,
-            settings=settings or ReplicaSettings(voters_min=min(voters, 3)),
+            settings=settings or RaftReplicaSettings(voters_min=min(voters, 3)),
             loss=0.0,
             duplication=0.0,
             delay_ms=1,
@@ -108,7 +108,7 @@ def jobs_of(node: SimNode) -> set[int]:
     return {int.from_bytes(job_id[:14], "big") for job_id in node.versions(GROUP)}
 
 
-SMALL = ReplicaSettings(compact_entries=8, keep_entries=40, small_snapshot_rows=2_000)
+SMALL = RaftReplicaSettings(compact_entries=8, keep_entries=40, small_snapshot_rows=2_000)
 
 
 def staged_rows(store: MemoryStore) -> list[tuple[bytes, bytes]]:

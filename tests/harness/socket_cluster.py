@@ -14,7 +14,7 @@ from tests.harness.http import call, open_api
 from tests.harness.links import free_ports
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.api.codec.job_history import archive_line
-from wheelsched.cluster.membership.admin import ClusterView, MemberView
+from wheelsched.cluster.membership.admin import ClusterStatusReport, MemberView
 from wheelsched.core.errors import NotFound, Unavailable
 from wheelsched.core.ids import format_job_id
 from wheelsched.core.settings import AuthSettings, ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
@@ -93,13 +93,13 @@ class SocketCluster:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def view(self, name: str = "n1") -> ClusterView:
+    async def view(self, name: str = "n1") -> ClusterStatusReport:
         cluster = self.nodes[name].cluster
         assert cluster is not None
         return await cluster.view()
 
-    async def wait(self, until: Callable[[ClusterView], bool], name: str = "n1") -> ClusterView:
-        view: ClusterView | None = None
+    async def wait(self, until: Callable[[ClusterStatusReport], bool], name: str = "n1") -> ClusterStatusReport:
+        view: ClusterStatusReport | None = None
         try:
             async with asyncio.timeout(60):
                 while True:
@@ -115,11 +115,11 @@ class SocketCluster:
             raise AssertionError(f"never: {view}") from None
 
 
-def member(view: ClusterView, name: str) -> MemberView:
+def member(view: ClusterStatusReport, name: str) -> MemberView:
     return next(member for member in view.members if member.name == name)
 
 
-def is_settled(view: ClusterView) -> bool:
+def is_settled(view: ClusterStatusReport) -> bool:
     return all(group.leader is not None and group.change is None and not group.transfer_to for group in view.groups)
 
 

@@ -24,7 +24,7 @@ from tests.harness.zones import ZoneFiles
 from wheelsched.api.codec.job_history import archive_line
 from wheelsched.cluster.replication.apply import GroupApplyState, UnappliedEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
 from wheelsched.cluster.transport.errors import PeerNotConnected
 from wheelsched.cluster.transport.frames import BODY_BYTES_MAX
@@ -40,7 +40,7 @@ from wheelsched.model.commands import EntryPayload
 from wheelsched.model.effects import Effect
 from wheelsched.model.rows import JobState, decode_state
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
-from wheelsched.node.components import NodeComponents, PeerNetwork
+from wheelsched.node.components import NodeComponents, PeerNetworkHooks
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage, Configuration, make_configuration
 from wheelsched.runtime.clock import JumpGuardedClock
@@ -222,7 +222,7 @@ class VirtualNode(Machine):
         self.offsets = ClockOffsets(len(cluster.nodes))
         settings: Settings = with_fields(cluster.settings, node=with_fields(cluster.settings.node, id=f"n{self.node_id}"))
         others = [node for node in cluster.nodes if node != self.node_id]
-        network = PeerNetwork(
+        network = PeerNetworkHooks(
             partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockSkewMonitor(clock, self.offsets)
         )
         make_replicas = partial(self._make_replicas, clock, rng)
@@ -399,7 +399,7 @@ class VirtualCluster(World[VirtualNode]):
     seed: int
     loop: VirtualLoop
     settings: Settings
-    replica_settings: ReplicaSettings
+    replica_settings: RaftReplicaSettings
     weather: Weather
     watcher: Watcher = field(default_factory=Watcher)
     replicas_type: type[MultiRaft] = MultiRaft

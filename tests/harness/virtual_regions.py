@@ -22,8 +22,8 @@ from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_links import VirtualLinks
 from tests.harness.virtual_loop import OWNER, LoopClock, running_loop
 from tests.harness.world import SlowStore, ensure
-from wheelsched.cluster.membership.identity import LocalIdentity
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
 from wheelsched.node import Node, build, open_node
@@ -58,7 +58,7 @@ class VirtualRegions:
         patch.setattr(build, "random", seeded)
         patch.setattr(build, "open_real_clock", lambda _settings: self.clock)
         patch.setattr(build, "open_store", lambda settings, _metrics: self.disks[settings.node.id])
-        patch.setattr(build, "ReplicaSettings", partial(ReplicaSettings, tick_ms=100, leave_ms=1_000, **_SMALL_LOGS))
+        patch.setattr(build, "RaftReplicaSettings", partial(RaftReplicaSettings, tick_ms=100, leave_ms=1_000, **_SMALL_LOGS))
 
     def _new_disk(self) -> SlowStore:
         return SlowStore(lambda: self.rng.randint(1, 4))
@@ -148,9 +148,9 @@ class VirtualRegions:
     def is_launched(self, name: str) -> bool:
         return name in self._lives and not self._lives[name].done()
 
-    def identity(self, name: str) -> LocalIdentity:
+    def identity(self, name: str) -> NodeIdentityCache:
         """Return the identity that is on a node's disk."""
-        identity = LocalIdentity.load(self.disks[name])
+        identity = NodeIdentityCache.load(self.disks[name])
         assert identity is not None
         return identity
 

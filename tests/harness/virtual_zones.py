@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from tests.harness.virtual_loop import OWNER
 from tests.harness.virtual_regions import VirtualRegions
 from tests.harness.world import ensure
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import Transport, peer
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import FrameKind, encode_frame
@@ -69,7 +69,7 @@ class VirtualZones(VirtualRegions):
         self.groups = (*range(group_count), META_GROUP)
         self.held_back: set[str] = set()
         self._traffic = Traffic()
-        patch.setattr(build, "ReplicaSettings", ReplicaSettings)
+        patch.setattr(build, "RaftReplicaSettings", RaftReplicaSettings)
         self._count_messages(patch)
 
     def zone_of(self, name: str) -> str:

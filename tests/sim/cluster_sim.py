@@ -31,9 +31,9 @@ from tests.harness.virtual_loop import VirtualLoop, running_loop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.proposals import ReplyBatch
+from wheelsched.cluster.replication.proposals import ProposalReplyCollector
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply
@@ -58,7 +58,7 @@ class Profile:
 
     nodes: int
     voters: int
-    settings: ReplicaSettings
+    settings: RaftReplicaSettings
     loss: float
     duplication: float
     delay_ms: int
@@ -84,7 +84,7 @@ class Profile:
         churn = some(0.1, 0.3)
         nodes = voters + (rng.choice((1, 2)) if churn else 0)
         compacts = rng.random() < 0.5
-        settings = ReplicaSettings(
+        settings = RaftReplicaSettings(
             tick_ms=TICK_MS,
             raft=RaftConfig(
                 max_inflight=rng.choice((1, 4, 64)),
@@ -451,7 +451,7 @@ class Simulation(World[SimNode]):
             return
         self._follow_up(batch, on_reply, on_end)
 
-    def _follow_up(self, batch: ReplyBatch, on_reply: Callable[[Reply], None], on_end: Callable[[str], None]) -> None:
+    def _follow_up(self, batch: ProposalReplyCollector, on_reply: Callable[[Reply], None], on_end: Callable[[str], None]) -> None:
         def ended(future: asyncio.Future[list[Reply]]) -> None:
             self.waiting.discard(future)
             try:

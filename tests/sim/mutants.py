@@ -40,7 +40,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.forwarding import RequestForwarder
 from wheelsched.cluster.replication.apply import LogEntryApplier
 from wheelsched.cluster.replication.leadership import LeadershipTracker
-from wheelsched.cluster.replication.log_writer import LogWriter
+from wheelsched.cluster.replication.log_writer import RaftLogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.engine import fast_path
 from wheelsched.engine.context import ApplyContext
@@ -60,8 +60,8 @@ from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import Timers
 from wheelsched.services.attempts import AttemptService
-from wheelsched.services.result_types import ZonesReloaded
-from wheelsched.services.time_zones import TimeZoneService
+from wheelsched.services.result_types import TimeZoneReloadResult
+from wheelsched.services.time_zones import TimeZoneUpdateService
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, _meta_key
 
@@ -119,7 +119,7 @@ _wait = InflightProposals.wait
 _drain = RemoteClaims.drain
 
 
-def acknowledges_before_fsync(self: LogWriter, written: Sequence[tuple[Any, Any]]) -> None:
+def acknowledges_before_fsync(self: RaftLogWriter, written: Sequence[tuple[Any, Any]]) -> None:
     if any(ready.must_sync for _, ready in written):
         self.request_sync()
     for member, ready in written:
@@ -289,13 +289,13 @@ def lets_back_unnoted(self: QueueState, lane: int, ready_index: int, records: by
     self.ready_queue(lane, ready_index).put_back(records)
 
 
-async def follows_for_all_groups(self: TimeZoneService) -> ZonesReloaded:
+async def follows_for_all_groups(self: TimeZoneUpdateService) -> TimeZoneReloadResult:
     self._unseen.clear()
     for group in range(self._timetable._group_count):
         async for tenant, name, course in self._courses(group):
             if self._is_affected(course, forced=True):
                 await self._rezone(group, tenant, name)
-    return ZonesReloaded(self.version, (), 0)
+    return TimeZoneReloadResult(self.version, (), 0)
 
 
 def _raft(name: str) -> tuple[Patch, ...]:
@@ -306,7 +306,9 @@ def _raft(name: str) -> tuple[Patch, ...]:
 _BY_HANDLERS: Final = (fast_path, "COMPILED_RULES", None)
 
 BUGS: Final = (
-    Bug("acknowledge before fsync", ((LogWriter, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))),
+    Bug(
+        "acknowledge before fsync", ((RaftLogWriter, "_await_durable", acknowledges_before_fsync),), (("cluster_sim", 5), ("simulate", 20))
+    ),
     Bug("vote forgotten on restart", _raft("vote forgotten on restart"), (("vectors durability", 0), ("walk", 10))),
     Bug(
         "commit of an earlier term by counting", _raft("old terms committed by count"), (("vectors replication", 0), ("plan figure_8", 20))
@@ -357,7 +359,7 @@ BUGS: Final = (
     Bug("draining node offers nothing", ((RemoteClaims, "drain", ends_offers),), (("plan drain", 5),)),
     Bug("lost entries told one by one", ((raft_member_module, "_has_lost", loses_by_its_place),), (("plan lost_entries", 5),)),
     Bug("spilled and forgotten", ((QueueState, "requeue", lets_back_unnoted),), (("schedules", 100),)),
-    Bug("new zone data for groups of others", ((TimeZoneService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
+    Bug("new zone data for groups of others", ((TimeZoneUpdateService, "_follow", follows_for_all_groups),), (("simulate zones", 20),)),
     Bug("end of a stale attempt accepted", ((attempts_module, "_leased", takes_any_token),), (("simulate", 20),)),
 )
 

@@ -27,16 +27,16 @@ from wheelsched.raft import (
     ConfChange,
     Configuration,
     EntryKind,
+    FollowerReplicationMode,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
+    PersistedRaftState,
     PreVoteRequest,
     Raft,
     RaftConfig,
+    RaftRequestVerdict,
     Ready,
-    ReplicationMode,
-    RequestVerdict,
-    RestoredState,
     VoteRequest,
 )
 from wheelsched.raft.configuration import Change, ConfChangeMode
@@ -165,11 +165,11 @@ def counts_itself_early(self: Leadership, kind: EntryKind, payloads: Any) -> Non
     self.on_durable(self._raft.log.last_index)
 
 
-def forgets_vote(self: Image) -> RestoredState:
+def forgets_vote(self: Image) -> PersistedRaftState:
     return replace(_restored(self), vote=0)
 
 
-def loses_log_start(self: Image) -> RestoredState:
+def loses_log_start(self: Image) -> PersistedRaftState:
     return replace(_restored(self), snapshot_index=0, snapshot_term=0)
 
 
@@ -177,7 +177,7 @@ def no_hard_state(self: Image, ready: Ready, state: Image | None) -> None:
     _write(self, msgspec.structs.replace(ready, hard_state=None), state)
 
 
-def change_upon_change(self: Leadership, changes: list[Change], mode: ConfChangeMode) -> RequestVerdict:
+def change_upon_change(self: Leadership, changes: list[Change], mode: ConfChangeMode) -> RaftRequestVerdict:
     self.pending_conf_index = 0
     return _propose_conf(self, changes, mode)
 
@@ -240,7 +240,7 @@ def acknowledges_all(self: Raft, to: int, index: int) -> None:
     self._after.append(AppendResponse(0, self.node_id, to, self.term, self.log.last_index))
 
 
-def proposes_during_transfer(self: Leadership, payloads: list[bytes]) -> RequestVerdict:
+def proposes_during_transfer(self: Leadership, payloads: list[bytes]) -> RaftRequestVerdict:
     target, self.transferee = self.transferee, 0
     try:
         return _propose(self, payloads)
@@ -264,7 +264,7 @@ def snapshot_cuts_matching_log(self: Raft, message: InstallSnapshot) -> None:
 
 
 def stale_refusals_count(self: Progress, index: int, hint: int) -> bool:
-    if self.state is ReplicationMode.SNAPSHOT:
+    if self.state is FollowerReplicationMode.SNAPSHOT:
         return False
     self.next = max(min(index, hint + 1), 1)
     self.is_waiting = False
@@ -285,7 +285,7 @@ def keeps_lease(self: Leadership, to: int) -> None:
     self.lease_void = False
 
 
-def speaks_after_restart(self: Raft, node_id: int, config: RaftConfig, restored: RestoredState, rng: Any, **reader: Any) -> None:
+def speaks_after_restart(self: Raft, node_id: int, config: RaftConfig, restored: PersistedRaftState, rng: Any, **reader: Any) -> None:
     _init(self, node_id, replace(config, restart_grace=False), restored, rng, **reader)
 
 

@@ -33,7 +33,7 @@ from wheelsched.raft import (
     PreVoteResponse,
     Raft,
     RaftConfig,
-    RaftFault,
+    RaftInvariantBroken,
     ReadMode,
     TimeoutNow,
     VoteRequest,
@@ -227,7 +227,7 @@ class Runner:
         self.world.nodes[node_id] = Node(node_id, config, to_image(fields), timeouts)
 
     def run(self) -> None:
-        """Raises `ScenarioFailed`, `WorldBroken` or `RaftFault`."""
+        """Raises `ScenarioFailed`, `WorldBroken` or `RaftInvariantBroken`."""
         for number, step in enumerate(self.scenario["steps"]):
             where = f"step {number} {step['op']}"
             try:
@@ -245,7 +245,7 @@ class Runner:
         if step.get("fault"):
             try:
                 operation(step)
-            except RaftFault:
+            except RaftInvariantBroken:
                 # Its process would be gone. The core stays to be looked at, but promises nothing any more.
                 self.faulted.add(step.get("node") or step["msg"]["to"])
                 return

@@ -27,11 +27,11 @@ from wheelsched.raft import (
     ChangeKind,
     ConfChangeMode,
     Entry,
+    FollowerReplicationMode,
     InstallSnapshot,
     RaftConfig,
+    RaftRequestVerdict,
     ReadResult,
-    ReplicationMode,
-    RequestVerdict,
     make_configuration,
 )
 
@@ -154,7 +154,7 @@ class SimWorld(World):
 
 
 class Simulation:
-    """One schedule. `run` raises `WorldBroken` or `RaftFault` where a promise does not hold."""
+    """One schedule. `run` raises `WorldBroken` or `RaftInvariantBroken` where a promise does not hold."""
 
     def __init__(self, seed: int, *, profile: Profile | None = None, trace: bool = False) -> None:
         self.seed = seed
@@ -372,7 +372,7 @@ class Simulation:
             self._proposed += 1
             payloads.append(b"p%d" % self._proposed)
         answer = node.running.propose(payloads)
-        if answer is RequestVerdict.ACCEPTED:
+        if answer is RaftRequestVerdict.ACCEPTED:
             for payload in payloads:
                 self._waiting[node.node_id, payload] = node.running.term
         self._check(node)
@@ -532,7 +532,7 @@ class Simulation:
         ensure(used is not None, "progress_after_healing", rounds=rounds, state=self.describe())
         leader = self._settled_leader()
         assert leader is not None
-        ensure(leader.running.propose([b"last"]) is RequestVerdict.ACCEPTED, "progress_after_healing", state=self.describe())
+        ensure(leader.running.propose([b"last"]) is RaftRequestVerdict.ACCEPTED, "progress_after_healing", state=self.describe())
         for _ in range(6 + 2 * config.election_tick):
             self._round()
         for node in self._members():
@@ -573,7 +573,9 @@ class Simulation:
         assert leadership is not None
         is_level = all(node.image.applied == core.log.last_index for node in members)
         is_whole = not (core.configuration.is_joint and core.configuration.auto_leave) and not leadership.transferee
-        streams = all(peer.state is ReplicationMode.REPLICATE for node_id, peer in leadership.peers.items() if node_id != core.node_id)
+        streams = all(
+            peer.state is FollowerReplicationMode.REPLICATE for node_id, peer in leadership.peers.items() if node_id != core.node_id
+        )
         return leaders[0] if is_level and is_whole and streams and leadership.has_committed_own and not len(leadership.reads) else None
 
     def describe(self) -> list[str]:

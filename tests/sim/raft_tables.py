@@ -13,9 +13,9 @@ from wheelsched.raft import (
     ChangeKind,
     Entry,
     EntryKind,
+    PersistedRaftState,
     Raft,
     RaftConfig,
-    RestoredState,
     VoteRequest,
     VoteResponse,
     decode_configuration,
@@ -25,7 +25,7 @@ from wheelsched.raft import (
 from wheelsched.raft.configuration import ConfChangeRefused, Configuration, enter_joint, leave_joint, simple
 from wheelsched.raft.leadership import Leadership
 from wheelsched.raft.log import Log
-from wheelsched.raft.progress import InflightWindow, Progress, ReplicationMode
+from wheelsched.raft.progress import FollowerReplicationMode, InflightWindow, Progress
 from wheelsched.raft.quorum import committed_index, vote_result
 
 Row = dict[str, Any]
@@ -110,7 +110,7 @@ def commit_rule(row: Row) -> None:
 
 
 def a_core(*, log: Sequence[int], term: int, commit: int = 0, vote: int = 0, voters: Sequence[int] = (1, 2, 3), node_id: int = 1) -> Raft:
-    restored = RestoredState(make_configuration(voters), entries=entries_of(log), term=term, vote=vote, commit=commit, applied=commit)
+    restored = PersistedRaftState(make_configuration(voters), entries=entries_of(log), term=term, vote=vote, commit=commit, applied=commit)
     return Raft(node_id, CONFIG, restored, Timeouts("table"))
 
 
@@ -163,7 +163,7 @@ def log_append(row: Row) -> None:
 
 def a_progress(row: Row) -> Progress:
     progress = Progress(match=row["match"], next=row["next"], window=InflightWindow(256, 0))
-    progress.state = ReplicationMode(row.get("state", "probe"))
+    progress.state = FollowerReplicationMode(row.get("state", "probe"))
     progress.snapshot_index = row.get("pending_snapshot", 0)
     return progress
 
@@ -183,7 +183,7 @@ def progress_on_ack(row: Row) -> None:
 def progress_to_probe(row: Row) -> None:
     progress = a_progress(row)
     progress.probe()
-    expect((progress.state, progress.next), (ReplicationMode.PROBE, row["next_after"]), "state, next")
+    expect((progress.state, progress.next), (FollowerReplicationMode.PROBE, row["next_after"]), "state, next")
 
 
 def inflight_window(row: Row) -> None:

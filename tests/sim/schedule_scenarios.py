@@ -33,7 +33,7 @@ import msgspec
 from tests.harness.node import DirectNode
 from wheelsched.cron import ScheduleTiming, ZoneData, parse
 from wheelsched.model.rows import ClaimedJob
-from wheelsched.model.schedules import REASONS, RunCause
+from wheelsched.model.schedules import REASONS, ScheduleRunCause
 from wheelsched.model.states import Status
 
 Scenario = Mapping[str, Any]
@@ -43,7 +43,7 @@ NAME: Final = "scenario"
 QUEUE: Final = "runs"
 LEASE_S: Final = 43_200  # the longest the API gives
 HEARTBEAT_MS: Final = 6 * 3_600_000
-CAUSES: Final = tuple(cause.name.lower() for cause in RunCause)
+CAUSES: Final = tuple(cause.name.lower() for cause in ScheduleRunCause)
 # A scenario that does not come to an end has a run that is never free, or a node that makes new ones.
 STEPS_MAX: Final = 200_000
 

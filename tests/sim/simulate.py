@@ -61,12 +61,12 @@ from tests.harness.world import ClusterBroken, Weather, ensure
 from tests.sim.cluster_sim import _cause
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import InvalidRequest, JobNotScheduled, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.core.instants import format_instant, parse_instant
 from wheelsched.model import keys
-from wheelsched.model.commands import Create, Release
+from wheelsched.model.commands import Create, ReleaseLease
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import (
     TIMER,
@@ -81,7 +81,7 @@ from wheelsched.model.rows import (
     split_job,
     status_of,
 )
-from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, RunCause, RunPhase
+from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
@@ -117,7 +117,7 @@ class Profile:
     """What one seed does to its cluster. Weights are those of one step."""
 
     weather: Weather
-    replica_settings: ReplicaSettings
+    replica_settings: RaftReplicaSettings
     group_count: int
     horizon_s: float
     ready_queue_max: int
@@ -159,7 +159,7 @@ class Profile:
         )
         return cls(
             weather=weather,
-            replica_settings=ReplicaSettings(
+            replica_settings=RaftReplicaSettings(
                 raft=RaftConfig(max_inflight=rng.choice((4, 64))),
                 compact_entries=rng.choice((8, 30)) if compacts else 20_000,
                 keep_entries=rng.choice((8, 60)),
@@ -917,7 +917,7 @@ class Simulation(Watcher):
             held = self._held(state)
             held.may_have_ended = True
             with suppress(Unavailable, Down, Gone, OutcomeUnknown):
-                await self._call(lambda face: face.propose(Release(state.job_id, state.attempt, state.fencing)))
+                await self._call(lambda face: face.propose(ReleaseLease(state.job_id, state.attempt, state.fencing)))
         elif kind < 0.95:  # a zombie: wakes after its lease
             await self._linger(lease_ms * (1.2 + rng.random()))
             await self._end(claimed, rng)
@@ -1335,7 +1335,7 @@ class Simulation(Watcher):
         double = [instant for instant, count in at.items() if count > 1]
         ensure(not double, "one_job_per_occurrence", schedule=name, double=double)
         # Backfills reach back before the first, and leave no record of what they leave out.
-        own = (state.run.scheduled_for_ms for state in jobs if state.run is not None and state.run.cause != RunCause.BACKFILL)
+        own = (state.run.scheduled_for_ms for state in jobs if state.run is not None and state.run.cause != ScheduleRunCause.BACKFILL)
         first_ms = min([*own, *(start for start, _ in records)], default=decided_ms + 1)
         missing = [
             instant
@@ -1405,7 +1405,7 @@ class Simulation(Watcher):
                     elif status_of(state, node.member(group).state.watermark_ms) is Status.QUEUED:
                         continue
                     elif due_at_ms(state) < loaded_ms and not (
-                        state.run is not None and state.run.phase == RunPhase.BUFFERED and state.held
+                        state.run is not None and state.run.phase == ScheduleRunPhase.BUFFERED and state.held
                     ):
                         wanted[due_at_ms(state), state.serial, state.version] += 1
                 ranks = [rank for rank, of_lane in enumerate(LANE_OF_RANK) if of_lane == lane]

@@ -32,7 +32,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched.api.server import HttpServer, serve
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob, Completion, Heartbeat
 from wheelsched.client.pooled import PooledTransport
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.raft import make_configuration
 
@@ -75,7 +75,7 @@ class FailoverSimulation:
         weather = Weather(delay_ms=rng.choice((1, 5, 20)), sync_ms=(2,) * count, clock_rates=(1.0,) * count, noticed_ms=NOTICED_MS)
         voters = {group: make_configuration([(group + step) % count + 1 for step in range(3)]) for group in range(GROUP_COUNT)}
         settings = make_settings({"cluster": {"group_count": GROUP_COUNT}})
-        self.cluster = VirtualCluster(seed, self.loop, settings, ReplicaSettings(), weather, configurations=voters)
+        self.cluster = VirtualCluster(seed, self.loop, settings, RaftReplicaSettings(), weather, configurations=voters)
         self.servers: dict[int, HttpServer] = {}
         self.log: list[str] = []
         self.slowest_s: dict[str, float] = {}  # by fault: the longest that a create or a start took

@@ -42,7 +42,7 @@ from wheelsched.core.ids import occurrence_id
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.rows import ClaimedJob, JobState, decode_state, is_final
-from wheelsched.model.schedules import REASONS, Course, Definition, RunCause, RunPhase, SkipReason, SkipRow
+from wheelsched.model.schedules import REASONS, Course, Definition, ScheduleRunCause, ScheduleRunPhase, SkipReason, SkipRow
 from wheelsched.model.states import LEASED, Status
 from wheelsched.scheduler.occurrences import RETRY_DELAY_MS
 from wheelsched.services.result_types import JobRecord
@@ -61,7 +61,7 @@ STEPS_S: Final = (-3_600.0, -61.0, -1.0, -0.001, 0.5, 30.0, 3_600.0)
 # What a node does not do because it was too late, or was not there.
 _MISSED: Final = frozenset({SkipReason.MISSED, SkipReason.MISSED_DEADLINE, SkipReason.SUPERSEDED, SkipReason.CATCH_UP_CAP})
 _MISSED_CODES: Final = frozenset(REASONS[reason] for reason in _MISSED)
-_ASKED_FOR: Final = (RunCause.MANUAL, RunCause.BACKFILL)
+_ASKED_FOR: Final = (ScheduleRunCause.MANUAL, ScheduleRunCause.BACKFILL)
 REFUSED: Final = ("not-found", "concurrency-limit", "job-finished", "job-not-scheduled", "stale-lease", "name-taken")
 
 
@@ -192,7 +192,7 @@ class Simulation:
         before, self.ahead = self.ahead, {}
         for job_id, state in runs.items():
             run = state.run
-            if run is None or run.phase != RunPhase.FREE or is_final(state) or state.fire_at_ms <= self.wall_max_ms:
+            if run is None or run.phase != ScheduleRunPhase.FREE or is_final(state) or state.fire_at_ms <= self.wall_max_ms:
                 continue
             assert run.schedule_id in versions, f"ahead_is_undone: {state} waits, and its schedule is gone"
             key = job_id + state.serial.to_bytes(8, "big")
@@ -265,7 +265,7 @@ class Simulation:
         for at_ms in range(start_ms, until_ms + 1, known.every_ms):
             job = await self.node.node.jobs.read(self.node.tenant, occurrence_id(known.schedule_id, at_ms))
             told = (job is not None) + recorded.get(at_ms, 0)
-            made_up_for = job is not None and job.state.run is not None and job.state.run.cause == RunCause.BACKFILL
+            made_up_for = job is not None and job.state.run is not None and job.state.run.cause == ScheduleRunCause.BACKFILL
             assert told, f"never_lost: {known.name} has nothing of {at_ms}"
             assert told == 1 or (told == 2 and made_up_for), f"one_job_per_occurrence: {known.name} {at_ms}: {job} {skipped}"
             if definition is not None:
@@ -278,7 +278,7 @@ class Simulation:
         if job is None:
             reason = next(row.reason for row in skipped if row.from_ms <= at_ms <= row.to_ms)
             _, start_ms = placed(occurrence_id(definition.schedule_id, at_ms), at_ms + definition.offset_ms, definition.window_ms)
-        elif job.state.run is not None and job.state.run.cause == RunCause.BACKFILL:
+        elif job.state.run is not None and job.state.run.cause == ScheduleRunCause.BACKFILL:
             return  # long over when it was asked for
         elif job.status is Status.SKIPPED and (code := msgspec.json.decode(job.error)["code"]) in REASONS:
             reason, start_ms = REASONS.index(code), job.state.fire_at_ms

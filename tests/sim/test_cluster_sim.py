@@ -20,7 +20,7 @@ from tests.harness.world import ClusterBroken
 from tests.sim.cluster_sim import Profile, SeedFailed, Simulation, run_seed, run_seeds
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.leadership import LeadershipTracker
-from wheelsched.cluster.replication.log_writer import LogWriter
+from wheelsched.cluster.replication.log_writer import RaftLogWriter
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
@@ -78,7 +78,7 @@ def test_a_failure_prints_its_seed_and_the_command_that_replays_it(monkeypatch: 
 # ---- mutants
 
 
-class AcknowledgesBeforeTheDisk(LogWriter):
+class AcknowledgesBeforeTheDisk(RaftLogWriter):
     def _await_durable(self, written: Sequence[tuple[Replica, Ready]]) -> None:
         for member, ready in written:
             for message in ready.after:
@@ -86,7 +86,7 @@ class AcknowledgesBeforeTheDisk(LogWriter):
         super()._await_durable([(member, replace(ready, after=())) for member, ready in written])
 
 
-class TakesOneFsyncForAnother(LogWriter):
+class TakesOneFsyncForAnother(RaftLogWriter):
     """What was written while an fsync was under way is taken for covered by it."""
 
     def _on_synced(self, number: int) -> None:
@@ -134,7 +134,7 @@ class AppliesInTwoWrites(MultiRaft):
         self._applier._store = self.Split(self._store)
 
 
-class KeepsWhatASnapshotReplaced(LogWriter):
+class KeepsWhatASnapshotReplaced(RaftLogWriter):
     """Decoded counts of before are used on the rows of after."""
 
     def _put(self, member: Replica, ready: Ready, *batch: Any) -> None:
@@ -143,7 +143,7 @@ class KeepsWhatASnapshotReplaced(LogWriter):
         member.counts.update(counts)
 
 
-def with_writer(mutant: type[LogWriter]) -> type[MultiRaft]:
+def with_writer(mutant: type[RaftLogWriter]) -> type[MultiRaft]:
     class Mutant(MultiRaft):
         mutant_name = mutant.__name__
 

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from tests.harness.world import ClusterBroken
 from tests.sim.promotion_sim import STEPS, History, run_history
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.cluster.promotion import coordinator
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, plan_group
 from wheelsched.engine import promotion
-from wheelsched.model.promotion import Seal
-from wheelsched.raft import RaftFault
+from wheelsched.model.promotion import ForcedPromotionSeal
+from wheelsched.raft import RaftInvariantBroken
 
 pytestmark = pytest.mark.virtual_time
 
@@ -42,7 +42,7 @@ async def test_a_promotion_survives_the_loss_of_a_standby_node_at_any_step(step:
 
 
 def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
-    def plan(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPromotionPlan:
+    def plan(group: int, copies: Mapping[int, StandbyReplicaReport], seal: ForcedPromotionSeal) -> GroupPromotionPlan:
         node = min(copies, key=lambda node: copies[node].index)
         right = plan_group(group, copies, seal)
         return right if right.is_promoted else replace(right, node=node, index=copies[node].index)
@@ -51,10 +51,10 @@ def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
 
 
 def _forgets_the_seal_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    def record_seal(identity: LocalIdentity, seal: Seal) -> None:
+    def record_seal(identity: NodeIdentityCache, seal: ForcedPromotionSeal) -> None:
         identity._row = replace(identity._row, era=seal.era, seal=seal)
 
-    patch.setattr(LocalIdentity, "record_seal", record_seal)
+    patch.setattr(NodeIdentityCache, "record_seal", record_seal)
 
 
 def _keeps_the_fencing_counter(patch: pytest.MonkeyPatch) -> None:
@@ -74,7 +74,7 @@ async def test_a_planted_bug_is_noticed(
     plant: Callable[[pytest.MonkeyPatch], None], history: History, noticed_as: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    with pytest.raises((ClusterBroken, RaftFault, ExceptionGroup)) as caught:
+    with pytest.raises((ClusterBroken, RaftInvariantBroken, ExceptionGroup)) as caught:
         for seed in range(10):  # the first seed nearly always suffices
             await run_history(dataclasses.replace(history, seed=seed))
     assert any(name in repr(caught.value) for name in noticed_as.split("|")), caught.value

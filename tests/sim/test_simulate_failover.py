@@ -8,7 +8,7 @@ from tests.sim.simulate import SeedFailed
 from tests.sim.simulate_failover import FAULTS, run_seed
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.client.pooled import PooledTransport
-from wheelsched.cluster.routing.reachability import LeaderReachability
+from wheelsched.cluster.routing.reachability import LeaderReachabilityTracker
 
 
 @pytest.fixture(autouse=True)
@@ -22,7 +22,7 @@ def test_callers_move_on(fault: str, node_count: int) -> None:
 
 
 def test_the_simulation_catches_a_node_that_hides_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LeaderReachability, "_set_connectivity", lambda *_: None)
+    monkeypatch.setattr(LeaderReachabilityTracker, "_set_connectivity", lambda *_: None)
     with pytest.raises(SeedFailed, match="due_jobs_start"):
         run_seed(1, ["link"], 3)
 

@@ -21,17 +21,17 @@ from wheelsched.model.commands import (
     Cancel,
     Claim,
     Complete,
-    Discard,
+    DiscardJob,
     EntryPayload,
-    Expire,
-    Extend,
+    ExpireAttempt,
+    ExtendLease,
     Fire,
-    Purge,
+    PurgeFinishedJobs,
     Redrive,
-    Release,
+    ReleaseLease,
     Reply,
     RunNow,
-    Update,
+    UpdateJob,
     decode_entry,
     encode_entry,
 )
@@ -318,7 +318,7 @@ class Story:
         command, expected = self._act(step)
         commands = [] if command is None else [command]
         # A group that dispatches lets a Fire follow whatever may be due now; else the seen status would lag behind the move.
-        if step.fire or isinstance(command, RunNow | Update | Redrive | Complete | Expire):
+        if step.fire or isinstance(command, RunNow | UpdateJob | Redrive | Complete | ExpireAttempt):
             commands.append(self._fire(step))
         if not commands:
             model.time = time_before  # no entry, so the group's time stands still
@@ -390,21 +390,21 @@ class Story:
     def _expire(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         token = self._token(step, job)
         outcome, jitter = (Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)[step.number % 2], JITTERS[step.number % 3]
-        return Expire(job_id, *token, int(outcome), jitter), self.model.end_attempt(step.job, token, outcome, jitter)
+        return ExpireAttempt(job_id, *token, int(outcome), jitter), self.model.end_attempt(step.job, token, outcome, jitter)
 
     def _start_deadline(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         self.model.expire_start(step.job)
-        return Expire(job_id, 0, 0, 0, 0), ""
+        return ExpireAttempt(job_id, 0, 0, 0, 0), ""
 
     def _release(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         token = self._token(step, job)
         undelivered = step.number % 2 == 0
         delay_ms = step.number * 100 if step.number % 4 == 1 else 0
-        return Release(job_id, *token, undelivered, delay_ms=delay_ms), self.model.release(step.job, token, undelivered, delay_ms)
+        return ReleaseLease(job_id, *token, undelivered, delay_ms=delay_ms), self.model.release(step.job, token, undelivered, delay_ms)
 
     def _extend(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         token = self._token(step, job)
-        return Extend(job_id, *token, 7_000), "" if self.model.leased(step.job, token) else "stale-lease"
+        return ExtendLease(job_id, *token, 7_000), "" if self.model.leased(step.job, token) else "stale-lease"
 
     def _cancel(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         return Cancel(job_id, "acme"), self.model.cancel(step.job)
@@ -412,7 +412,7 @@ class Story:
     def _update(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         priority = -1 if job is None else (job.priority + 1) % 3
         if_version, run_at_ms = step.number % 3, self.now_ms + (step.number - 10) * 100
-        command = Update(job_id, "acme", run_at_ms=run_at_ms, priority=priority, if_version=if_version)
+        command = UpdateJob(job_id, "acme", run_at_ms=run_at_ms, priority=priority, if_version=if_version)
         return command, self.model.update(step.job, run_at_ms, if_version)
 
     def _run(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
@@ -424,12 +424,12 @@ class Story:
 
     def _discard(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         finished = step.number % 2 == 0
-        return Discard(job_id, "acme", finished=finished), self.model.discard(step.job, finished)
+        return DiscardJob(job_id, "acme", finished=finished), self.model.discard(step.job, finished)
 
     def _purge(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand, Any]:
         status = (S.SUCCEEDED, S.DEAD, S.CANCELLED, S.SKIPPED, S.DISCARDED)[step.number % 5]
         before_ms = self.now_ms - step.number * 50
-        return Purge("acme", "mail", int(status), before_ms), self.model.purge(status, before_ms)
+        return PurgeFinishedJobs("acme", "mail", int(status), before_ms), self.model.purge(status, before_ms)
 
     def _nothing(self, step: Step, job_id: bytes, job: ModelJob | None) -> tuple[AnyCommand | None, Any]:
         return None, None  # time goes on, and perhaps a Fire

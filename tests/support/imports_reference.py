@@ -9,7 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 from tests.harness.node import DirectNode
 from wheelsched.client import AsyncClient
 from wheelsched.cron import ZoneData, between, parse
-from wheelsched.cron.importers import ImportPlan, ImportSettings, PlannedSchedule
+from wheelsched.cron.importers import ImportPlan, ImportSettings, ScheduleToImport
 
 ZONES = ZoneData.of_package()
 # 2026-11-05T09:00:00Z, a Thursday.
@@ -22,13 +22,13 @@ def the_settings(**given: object) -> ImportSettings:
     return ImportSettings(ZONES, NOW_MS, **given)  # type: ignore[arg-type]
 
 
-def only(plan: ImportPlan) -> PlannedSchedule:
+def only(plan: ImportPlan) -> ScheduleToImport:
     """The plan's one schedule; its problems are the message if there is none."""
     assert len(plan.schedules) == 1 and not plan.problems, [str(problem) for problem in plan.problems]
     return plan.schedules[0]
 
 
-async def put(node: DirectNode, schedule: PlannedSchedule) -> None:
+async def put(node: DirectNode, schedule: ScheduleToImport) -> None:
     """Create the schedule as `--apply` does."""
     async with AsyncClient(node.url) as client:
         await client.request("PUT", f"/v1/schedules/{schedule.name}", schedule.spec())
@@ -45,7 +45,7 @@ def day_ms(day: date) -> int:
     return int(datetime(day.year, day.month, day.day, tzinfo=UTC).timestamp()) * 1000
 
 
-def ours(schedule: PlannedSchedule, first_day: date = FIRST_DAY) -> list[int]:
+def ours(schedule: ScheduleToImport, first_day: date = FIRST_DAY) -> list[int]:
     """The instants of a planned cron schedule over the months of the comparison."""
     assert schedule.cron is not None
     expression = parse(schedule.cron, name=schedule.name)

@@ -10,8 +10,8 @@ from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.placement_risks import find_risks
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import first_rows
-from wheelsched.cluster.membership.rpcs import NodeReport
-from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
+from wheelsched.cluster.membership.rpcs import NodeStatusReport
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
 
@@ -38,10 +38,10 @@ class PlacementTable:
         self.down.update(nodes)
 
     def plan(self) -> list[GroupPlacementRow]:
-        reports = {node: NodeReport(node, "", 0, ()) for node in self.members if node not in self.down}
+        reports = {node: NodeStatusReport(node, "", 0, ()) for node in self.members if node not in self.down}
         return plan_changes(MembershipPlanInput(self.members, self.groups, self.factor, reports), slots=CHANGES_MAX)
 
-    def settle(self) -> list[GroupChange]:
+    def settle(self) -> list[PendingReplicaChange]:
         """Carry out the plans until there are none, and return the changes made to data groups."""
         made = []
         for _ in range(2_000):

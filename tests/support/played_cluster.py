@@ -10,11 +10,19 @@ from typing import Any
 import msgspec
 
 from tests.support.builders import EngineGroup
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor
 from wheelsched.cluster.membership.planner import CHANGES_MAX
-from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemoved
-from wheelsched.cluster.membership.rpcs import ORDER, REPORT, GroupReport, MembershipStep, MembershipStepKind, NodeReport, ReplicaReport
+from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemovedError
+from wheelsched.cluster.membership.rpcs import (
+    ORDER,
+    REPORT,
+    GroupStatusReport,
+    MembershipStep,
+    MembershipStepKind,
+    NodeStatusReport,
+    ReplicaProgressReport,
+)
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.transport import PeerNotConnected
 from wheelsched.core.errors import NotLeader, Unavailable
@@ -74,10 +82,12 @@ class PlayedGroup:
             if node in self.world.up:
                 self.matches[node] = min(self.last_index, self.matches.get(node, 0) + self.world.pace)
 
-    def report(self) -> GroupReport:
+    def report(self) -> GroupStatusReport:
         conf = self.configuration
-        replicas = tuple(ReplicaReport(node, "replicate", self.matches.get(node, 0), node in self.world.up) for node in conf.members())
-        return GroupReport(
+        replicas = tuple(
+            ReplicaProgressReport(node, "replicate", self.matches.get(node, 0), node in self.world.up) for node in conf.members()
+        )
+        return GroupStatusReport(
             self.group,
             self.term,
             self.last_index,
@@ -110,9 +120,9 @@ class PlayedLocal:
         self.since_ms = world.clock.mono_ms()
         self.faults: dict[int, str] = {}
 
-    def report(self) -> NodeReport:
+    def report(self) -> NodeStatusReport:
         led = tuple(group.report() for group in self.world.groups.values() if group.is_led() and group.leader == self.node)
-        return NodeReport(self.node, "test", self.world.clock.mono_ms() - self.since_ms, led, faults=tuple(self.faults.items()))
+        return NodeStatusReport(self.node, "test", self.world.clock.mono_ms() - self.since_ms, led, faults=tuple(self.faults.items()))
 
     def start_step(self, order: MembershipStep) -> None:
         group = self.world.groups[order.group]
@@ -123,7 +133,7 @@ class PlayedLocal:
 
 
 class PlayedNode:
-    def __init__(self, world: PlayedCluster, name: str, identity: LocalIdentity) -> None:
+    def __init__(self, world: PlayedCluster, name: str, identity: NodeIdentityCache) -> None:
         self.world, self.name, self.identity = world, name, identity
         self.store = MemoryStore()
         self.local = PlayedLocal(world, identity.raft_id)
@@ -197,10 +207,10 @@ class PlayedCluster:
 
         return InitialCluster.of(settings_of(self.names, self.names[0], factor=self.factor))
 
-    def _identity(self, name: str) -> LocalIdentity:
-        return LocalIdentity.open(MemoryStore(), settings_of(sorted({*self.names, name}), name), self.rng)
+    def _identity(self, name: str) -> NodeIdentityCache:
+        return NodeIdentityCache.open(MemoryStore(), settings_of(sorted({*self.names, name}), name), self.rng)
 
-    def start(self, identity: LocalIdentity) -> PlayedNode:
+    def start(self, identity: NodeIdentityCache) -> PlayedNode:
         node = self.up[identity.raft_id] = PlayedNode(self, identity.name, identity)
         return node
 
@@ -259,7 +269,7 @@ class PlayedCluster:
                     await node.driver.run_once()
                 except Unavailable:
                     pass
-                except NodeRemoved:
+                except NodeRemovedError:
                     node.is_removed = True
                     self.up.pop(node.identity.raft_id)
             self.check()

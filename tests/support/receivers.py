@@ -13,7 +13,7 @@ from typing import Any, Self
 import msgspec
 from aiohttp import web
 
-from wheelsched.core.schemas.callbacks import StoredTarget
+from wheelsched.core.schemas.callbacks import StoredCallbackTarget
 from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
 
@@ -115,7 +115,7 @@ def a_callback(url: str = "http://127.0.0.1:1/", **changes: Any) -> ClaimedCallb
         "signing_secrets": (SECRET,),
         "payload": msgspec.Raw(b'{"to": "ada"}'),
     }
-    return ClaimedCallback(**values | changes, target=StoredTarget(url, **members))
+    return ClaimedCallback(**values | changes, target=StoredCallbackTarget(url, **members))
 
 
 def secret(name: str) -> SecretHeader:

@@ -13,7 +13,7 @@ from wheelsched.core.ids import occurrence_id
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     AnyCommand,
-    Backfill,
+    BackfillSchedule,
     Cancel,
     DropSchedule,
     Fire,
@@ -22,8 +22,8 @@ from wheelsched.model.commands import (
     PutSchedule,
     Reply,
     RunNow,
-    StartRun,
-    Update,
+    StartManualRun,
+    UpdateJob,
 )
 from wheelsched.model.rows import (
     JobSpec,
@@ -37,7 +37,16 @@ from wheelsched.model.rows import (
     is_final,
     run_instant_ms,
 )
-from wheelsched.model.schedules import SKIP_ROWS_MAX, Course, Definition, NextOccurrence, Overlap, RunPhase, SkipRow, SuccessorOccurrence
+from wheelsched.model.schedules import (
+    SKIP_ROWS_MAX,
+    Course,
+    Definition,
+    NextOccurrence,
+    Overlap,
+    ScheduleRunPhase,
+    SkipRow,
+    SuccessorOccurrence,
+)
 from wheelsched.model.states import Status
 
 TENANT = "acme"
@@ -193,11 +202,11 @@ class ScheduleGroup(EngineGroup):
         assert not self.act(DropSchedule(TENANT, name)).refusal
 
     def start(self, run: str = "by hand", name: str = "s", **options: Any) -> Reply:
-        return self.act(StartRun(hashlib.blake2b(run.encode(), digest_size=16).digest(), TENANT, name, **options))
+        return self.act(StartManualRun(hashlib.blake2b(run.encode(), digest_size=16).digest(), TENANT, name, **options))
 
     def backfill(self, *minutes: int, name: str = "s") -> tuple[int, ...]:
         instants = [(START_MS + minute * MINUTE_MS, START_MS + (minute - 1) * MINUTE_MS, "") for minute in minutes]
-        reply = self.act(Backfill(TENANT, name, self.definition(name).version, instants))
+        reply = self.act(BackfillSchedule(TENANT, name, self.definition(name).version, instants))
         assert not reply.refusal, reply
         return reply.counts
 
@@ -208,7 +217,7 @@ class ScheduleGroup(EngineGroup):
         return self.act(RunNow(state.job_id, TENANT, **options))
 
     def move(self, state: JobState, to_ms: int, **options: Any) -> JobState:
-        return must(self.act(Update(state.job_id, TENANT, run_at_ms=to_ms, **options)))
+        return must(self.act(UpdateJob(state.job_id, TENANT, run_at_ms=to_ms, **options)))
 
     # The promises.
 
@@ -232,27 +241,27 @@ class ScheduleGroup(EngineGroup):
         held = [s for s in runs if s.run is not None and s.status == Status.SCHEDULED and s.attempt == s.attempt_base]
         for state in held:
             assert state.run is not None
-            assert state.held or state.run.phase > RunPhase.BUFFERED, state
+            assert state.held or state.run.phase > ScheduleRunPhase.BUFFERED, state
 
     def _check_schedule(self, definition: Definition, course: Course, runs: list[JobState]) -> None:
         assert (course.schedule_id, course.version, course.zone) == (definition.schedule_id, definition.version, definition.zone)
-        phases: dict[int, list[JobState]] = {phase: [] for phase in RunPhase}
+        phases: dict[int, list[JobState]] = {phase: [] for phase in ScheduleRunPhase}
         for state in runs:
             if not is_final(state):
                 assert state.run is not None
                 phases[state.run.phase].append(state)
-        assert [s.job_id for s in phases[RunPhase.NEXT]] == [course.next_job] * (course.next_at_ms != -1), "one_next_occurrence"
+        assert [s.job_id for s in phases[ScheduleRunPhase.NEXT]] == [course.next_job] * (course.next_at_ms != -1), "one_next_occurrence"
         if course.next_at_ms != -1:
-            state, run = phases[RunPhase.NEXT][0], phases[RunPhase.NEXT][0].run
+            state, run = phases[ScheduleRunPhase.NEXT][0], phases[ScheduleRunPhase.NEXT][0].run
             assert run is not None and run.scheduled_for_ms == course.next_at_ms > course.decided_ms
             assert state.job_id == occurrence_id(definition.schedule_id, course.next_at_ms)
             assert state.fire_at_ms == course.next_fire_at_ms and not definition.paused
-        assert [s.job_id for s in phases[RunPhase.BUFFERED]] == [course.buffered] * bool(course.buffered)
+        assert [s.job_id for s in phases[ScheduleRunPhase.BUFFERED]] == [course.buffered] * bool(course.buffered)
         assert not course.buffered or course.runs, "what waits in the buffer waits for something"
-        counted = {s.job_id for s in phases[RunPhase.COUNTED]}
+        counted = {s.job_id for s in phases[ScheduleRunPhase.COUNTED]}
         assert len(course.runs) == len(set(course.runs)) and set(course.runs) <= counted, "a run that has ended counts"
-        assert all(s.fire_at_ms <= self.state.time_ms for s in phases[RunPhase.COUNTED]), "a run counts that is still to begin"
-        replaced = {s.job_id for s in phases[RunPhase.COUNTED] if s.status == Status.CANCEL_REQUESTED}
+        assert all(s.fire_at_ms <= self.state.time_ms for s in phases[ScheduleRunPhase.COUNTED]), "a run counts that is still to begin"
+        replaced = {s.job_id for s in phases[ScheduleRunPhase.COUNTED] if s.status == Status.CANCEL_REQUESTED}
         assert counted - set(course.runs) <= replaced, "a run that goes on does not count"
         for state in runs:
             assert state.run is not None

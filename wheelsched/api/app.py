@@ -22,7 +22,7 @@ from wheelsched.api.codec import preconditions
 from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.metrics import RequestMetrics
 from wheelsched.api.context.request import PROBLEM, Request, Response
-from wheelsched.api.context.shared_state import SharedApiState
+from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.api.forwarding import RequestForwarder
 from wheelsched.api.handlers import admin, blobs
 from wheelsched.api.handlers.audit import author_of
@@ -86,7 +86,7 @@ class Api:
         self.node = node
         self.counters = RequestMetrics([(route.method, route.path) for route in ROUTES])
         self._forwarder = RequestForwarder(node)
-        self.shared = SharedApiState(
+        self.shared = SharedHttpHandlerState(
             node.clock, self.counters, openapi.document, node.access, node.metrics.call_turn.observe, self._forwarder.subrequest
         )
         self._forwarder.serve(self.shared)

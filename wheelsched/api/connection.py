@@ -2,7 +2,7 @@
 
 This is the only module that uses aiohttp's internals: `BaseProtocol` (the flow control that its parser and `StreamReader` call), and
 `HttpRequestParser` (llhttp) with `message_consumed` and `max_msg_queue_size`. A patch release may change them, so a node runs
-`check_aiohttp` at startup. We avoid aiohttp's `RequestHandler`, because the task, request, writer, response and multidict that it
+`check_aiohttp` at startup. We avoid aiohttp's `HttpRequestHandler`, because the task, request, writer, response and multidict that it
 creates account for most of its 100 us per request.
 
 A plain POST that arrives in one piece on an idle connection bypasses the parser (`native/heads.pyx`). This requires knowing where a
@@ -154,15 +154,15 @@ def check_aiohttp(loop: asyncio.AbstractEventLoop) -> None:
         ) from error
 
 
-class RequestHandler(Protocol):
-    """Turns requests into responses. `Api` and `ExecutorApi` implement it."""
+class HttpRequestHandler(Protocol):
+    """Turns requests into responses. `Api` and `ExecutorRequestHandler` implement it."""
 
     async def handle(self, method: str, target: str, headers: MultiMapping[str], body: HttpConnection) -> tuple[Response, str]: ...
 
     def unreadable(self, error: WheelschedError) -> tuple[Response, str]: ...
 
 
-class ConnectionOwner(Protocol):
+class HttpServerInterface(Protocol):
     """What a connection needs from its server. `HttpServer` implements and documents these members."""
 
     arrive_s: float
@@ -172,7 +172,7 @@ class ConnectionOwner(Protocol):
     body_bytes: Counter[str]
 
     @property
-    def api(self) -> RequestHandler: ...
+    def api(self) -> HttpRequestHandler: ...
 
     def on_made(self, connection: HttpConnection) -> bool: ...
 
@@ -224,7 +224,7 @@ class HttpConnection(BaseProtocol):
         "task",
     )
 
-    def __init__(self, server: ConnectionOwner, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
+    def __init__(self, server: HttpServerInterface, loop: asyncio.AbstractEventLoop, refusal: WheelschedError | None = None) -> None:
         super().__init__(loop, _make_parser(self, loop))
         self._server = server
         self._api = server.api

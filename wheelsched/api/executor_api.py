@@ -29,12 +29,12 @@ from wheelsched.core.schemas.attempts import CompletionResults, HeartbeatResults
 from wheelsched.core.schemas.base import ms_of
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.executor import (
-    BatchReport,
-    CallbackClaim,
+    CallbackClaimRequest,
     CallbackCompletion,
-    CallbackCompletions,
-    CallbackHeartbeats,
-    CallbackInfo,
+    CallbackCompletionBatchRequest,
+    CallbackHeartbeatBatchRequest,
+    ClaimedCallbackInfo,
+    SinkDeliveryReport,
 )
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import encode
@@ -42,9 +42,9 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.signing import SigningKey, host_secret
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
-from wheelsched.runtime.error_boundary import ErrorBoundary
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
-from wheelsched.services.callbacks.executor_handoff import CallbackResult, CallbackService
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession, CallbackResult
 
 log = structlog.get_logger(__name__)
 
@@ -58,10 +58,10 @@ _CLAIMS: Final = next(route for route in ROUTES if route.path == "/v1/claims")
 T = TypeVar("T", bound=msgspec.Struct)
 
 _ENDPOINTS: Final = {
-    "success": CallHealthSignal.SUCCESS,
-    "alive": CallHealthSignal.ALIVE,
-    "failure": CallHealthSignal.FAILURE,
-    None: CallHealthSignal.UNKNOWN,
+    "success": CircuitBreakerCallOutcome.SUCCESS,
+    "alive": CircuitBreakerCallOutcome.ALIVE,
+    "failure": CircuitBreakerCallOutcome.FAILURE,
+    None: CircuitBreakerCallOutcome.UNKNOWN,
 }
 
 
@@ -72,10 +72,10 @@ class _CallbackErrorSummary(msgspec.Struct):
     message: str = ""
 
 
-class ExecutorApi:
+class ExecutorRequestHandler:
     """Handles the requests of one executor process. It takes the place of `Api` on that executor's socket."""
 
-    def __init__(self, node: Node, service: CallbackService) -> None:
+    def __init__(self, node: Node, service: CallbackExecutorSession) -> None:
         self._node = node
         self._service = service
         self.counters = RequestMetrics(())
@@ -122,7 +122,7 @@ class ExecutorApi:
         return Response(error.status, encode(problem_of(error, request_id)), PROBLEM, problem.headers(error))
 
     async def _claim(self, _name: str, raw: bytes) -> Response:
-        claim = _decoded(raw, CallbackClaim)
+        claim = _decoded(raw, CallbackClaimRequest)
         jobs = await self._service.claim(jobs_max=claim.max, wait_ms=ms_of(claim.wait_s, 0), worker=claim.worker)
         try:
             signing = await self._signing_keys({job.state.tenant for job in jobs})
@@ -134,7 +134,7 @@ class ExecutorApi:
         handed_out, encoded = [], []
         for job in jobs:
             if job.state.tenant in signing:
-                with ErrorBoundary("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
+                with LogAndSuppressErrors("callback encoding", tenant=job.state.tenant, queue=job.state.queue):
                     encoded.append(encode(_render_callback(job, signing[job.state.tenant])))
                     handed_out.append(job)
                     continue
@@ -157,12 +157,12 @@ class ExecutorApi:
         return found
 
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:
-        beats = _decoded(raw, CallbackHeartbeats).heartbeats
+        beats = _decoded(raw, CallbackHeartbeatBatchRequest).heartbeats
         replies = await self._service.heartbeat_many([_token(beat.token) for beat in beats])
         return ok(HeartbeatResults(results=[attempts.beat_result(reply, "") for reply in replies]))
 
     async def _complete(self, _name: str, raw: bytes) -> Response:
-        ends = _decoded(raw, CallbackCompletions).completions
+        ends = _decoded(raw, CallbackCompletionBatchRequest).completions
         replies = await self._service.complete_many([_end(end) for end in ends])
         return ok(CompletionResults(results=[attempts.end_result(reply, "") for reply in replies]))
 
@@ -173,7 +173,7 @@ class ExecutorApi:
         return Response(200, encode(await self._node.sinks.outbox.take(self._service, _BATCHES_WAIT_S)))
 
     async def _report_batch(self, _name: str, raw: bytes) -> Response:
-        end = _decoded(raw, BatchReport)
+        end = _decoded(raw, SinkDeliveryReport)
         self._node.sinks.outbox.report(end.number, end.error, http_status=end.http_status, retry_after_s=end.retry_after_s)
         return Response(200, b"{}")
 
@@ -185,10 +185,10 @@ def _decoded(raw: bytes, kind: type[T]) -> T:
         raise InvalidRequest(str(error)) from None
 
 
-def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey]) -> CallbackInfo:
+def _render_callback(job: ClaimedJob, signing: Sequence[SigningKey]) -> ClaimedCallbackInfo:
     target = decode_target(job.spec.target)
     host = origin_of(target.url).host
-    return CallbackInfo(
+    return ClaimedCallbackInfo(
         tenant=job.state.tenant,
         target=target,
         signing_secrets=[host_secret(key.key, host) for key in signing],

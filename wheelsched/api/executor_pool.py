@@ -14,10 +14,10 @@ import structlog
 import wheelsched
 from wheelsched.api.server import HttpServer, serve_executor
 from wheelsched.core.ids import group_of
-from wheelsched.core.schemas.executor import ExecutorSettings
-from wheelsched.model.commands import Expire
+from wheelsched.core.schemas.executor import ExecutorStartupMessage
+from wheelsched.model.commands import ExpireAttempt
 from wheelsched.node import Node
-from wheelsched.services.callbacks.executor_handoff import CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession
 from wheelsched.services.callbacks.supervisor import END_S, ExecutorSupervisor
 
 # The longest path that a Unix socket may have, not counting the terminating NUL (unix(7)).
@@ -55,7 +55,7 @@ class ExecutorProcessPool:
 
     async def _prepare(self, number: int, folders: ExitStack) -> ExecutorSupervisor:
         node = self._node
-        service = CallbackService(node, node.dispatcher.callbacks, node.metrics, self._expire)
+        service = CallbackExecutorSession(node, node.dispatcher.callbacks, node.metrics, self._expire)
         name = f".executor-{number}.sock"
         path = self._path(name) or _spare_path(name, folders)
         try:
@@ -86,10 +86,10 @@ class ExecutorProcessPool:
         return ""
 
     def _settings(self, path: str) -> dict[str, Any]:
-        """Return the fields of `ExecutorSettings` for the process that uses the socket at `path`."""
+        """Return the fields of `ExecutorStartupMessage` for the process that uses the socket at `path`."""
         settings = self._node.settings
         executor = settings.executor
-        process_settings = ExecutorSettings(
+        process_settings = ExecutorStartupMessage(
             socket=path,
             node=settings.node.id,
             max_concurrency=executor.max_concurrency,
@@ -103,7 +103,7 @@ class ExecutorProcessPool:
         )
         return msgspec.structs.asdict(process_settings)
 
-    def _expire(self, command: Expire) -> None:
+    def _expire(self, command: ExpireAttempt) -> None:
         self._node.leaders.propose_later(group_of(command.job_id, self._node.settings.cluster.group_count), command)
 
     def reload(self) -> None:

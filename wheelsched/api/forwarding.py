@@ -10,7 +10,7 @@ import msgspec
 
 from wheelsched.api import rolling_upgrade
 from wheelsched.api.context.request import Request, Response
-from wheelsched.api.context.shared_state import SharedApiState
+from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidRequest
@@ -62,7 +62,7 @@ class RequestForwarder:
     def __init__(self, node: Node) -> None:
         self._node = node
 
-    def serve(self, shared: SharedApiState) -> None:
+    def serve(self, shared: SharedHttpHandlerState) -> None:
         """Start to handle the requests that other nodes forward to this one."""
         self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
 
@@ -111,7 +111,7 @@ class RequestForwarder:
         )
         return await self.dispatch(route, inner)
 
-    async def _on_forwarded(self, shared: SharedApiState, forwarded: ForwardedRequest) -> ForwardedResponse:
+    async def _on_forwarded(self, shared: SharedHttpHandlerState, forwarded: ForwardedRequest) -> ForwardedResponse:
         """Handle a request that another node forwarded to this one as the group's leader."""
         route = _ROUTES.get((forwarded.method, forwarded.path))
         if route is None or route.group is None:

@@ -16,15 +16,15 @@ import structlog
 
 from wheelsched.api.app import Api, is_urgent
 from wheelsched.api.connection import IDLE_BEHIND_PROXY_S, IDLE_S, LINGER_S, REFUSED_S, HttpConnection, check_aiohttp, http_date
-from wheelsched.api.context.metrics import ConnectionStatistics
+from wheelsched.api.context.metrics import HttpServerCounters
 from wheelsched.api.context.request import OWN_PORT_INSTEAD
-from wheelsched.api.executor_api import ExecutorApi
+from wheelsched.api.executor_api import ExecutorRequestHandler
 from wheelsched.api.undelivered_claims import UndeliveredJobReleaser, within_give_back_limit
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.runtime.tls import TlsAcceptor, client_port_context
-from wheelsched.services.callbacks.executor_handoff import CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession
 
 log = structlog.get_logger(__name__)
 
@@ -58,9 +58,9 @@ async def serve(node: Node, *, host: str, port: int, own_port: int | None = None
     return server
 
 
-async def serve_executor(node: Node, service: CallbackService, path: str) -> HttpServer:
+async def serve_executor(node: Node, service: CallbackExecutorSession, path: str) -> HttpServer:
     """Start serving one executor on a Unix socket that only this user can open. The caller must `close` the result. Raises `OSError`."""
-    server = HttpServer(node, ExecutorApi(node, service), service)
+    server = HttpServer(node, ExecutorRequestHandler(node, service), service)
     await server._listen_unix(path)
     return server
 
@@ -68,7 +68,7 @@ async def serve_executor(node: Node, service: CallbackService, path: str) -> Htt
 class HttpServer:
     """Serves one node's API, and owns its connections. `host` and `port` give the address that it listens on."""
 
-    def __init__(self, node: Node, api: Api | ExecutorApi, releaser: UndeliveredJobReleaser) -> None:
+    def __init__(self, node: Node, api: Api | ExecutorRequestHandler, releaser: UndeliveredJobReleaser) -> None:
         """Create a server that is not yet listening. `releaser` takes back claimed jobs whose response was not delivered."""
         self.node = node
         self.api = api
@@ -147,7 +147,7 @@ class HttpServer:
         self._listeners.append(await self._loop.create_unix_server(lambda: HttpConnection(self, self._loop), sock=sock, backlog=_BACKLOG))
         self._sweep_handle = self._loop.call_later(_SWEEP_S, self._sweep)
 
-    def statistics(self) -> ConnectionStatistics:
+    def statistics(self) -> HttpServerCounters:
         return self.api.counters.statistics()
 
     async def drain(self, timeout_s: float) -> None:

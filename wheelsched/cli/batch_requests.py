@@ -21,7 +21,7 @@ from wheelsched.cli.options import CommandContext
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, PayloadTooLarge, WheelschedError
 from wheelsched.core.json_documents import load_json, load_one_json
-from wheelsched.core.text_files import FILE_BYTES_MAX, MIB, InputError, encoding_of, normalise, read_text
+from wheelsched.core.text_files import FILE_BYTES_MAX, MIB, TextFileReadError, encoding_of, normalise, read_text
 
 P = TypeVar("P")  # an item's identifier, such as its line number or name
 
@@ -216,7 +216,7 @@ def _twice(source: IO[bytes], name: str, least: str) -> Iterator[tuple[int, byte
     try:
         for _ in _items(source, least):
             pass
-    except InputError as error:
+    except TextFileReadError as error:
         place = f"{name}:{error.line}" if error.line else name
         raise CommandFailed(f"{place}: {error.message}; nothing was sent", exit_code=USAGE, code="usage") from error
     source.seek(begin)
@@ -226,7 +226,7 @@ def _twice(source: IO[bytes], name: str, least: str) -> Iterator[tuple[int, byte
 def _items(source: IO[bytes], least: str) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
     for number, text, item in _values(source):
         if not isinstance(item, dict):
-            raise InputError(f"not an object with at least {least}", line=number)
+            raise TextFileReadError(f"not an object with at least {least}", line=number)
         yield number, text, item
 
 
@@ -244,7 +244,7 @@ def _values(source: IO[bytes]) -> Iterator[tuple[int, bytes, Any]]:
             if not data:
                 return
             if len(data) > FILE_BYTES_MAX:
-                raise InputError(f"the line is longer than {FILE_BYTES_MAX // MIB} MiB", line=number)
+                raise TextFileReadError(f"the line is longer than {FILE_BYTES_MAX // MIB} MiB", line=number)
             text = normalise(data.decode("utf-8", "surrogateescape")).strip()
             if text and not text.startswith("#"):
                 # Leave a repeated key to the node, which rejects only that line.

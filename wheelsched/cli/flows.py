@@ -14,7 +14,7 @@ from wheelsched.cli.options import CommandContext, JsonValue, remote_options, re
 from wheelsched.core import exact_json
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.schemas.enums import FINAL
-from wheelsched.core.text_files import InputError
+from wheelsched.core.text_files import TextFileReadError
 
 Tasks = Mapping[str, Mapping[str, Any]]  # the `tasks` field of a flow's response
 
@@ -31,10 +31,10 @@ class _YamlValue(JsonValue):
 
         try:
             value = load_one_json(text, allow_repeats=True)
-        except InputError:
+        except TextFileReadError:
             documents = [document for document in load_yaml(text) if document[1] is not None]
             if len(documents) > 1:
-                raise InputError("a second YAML document starts here", "remove the --- before it", line=documents[1][0]) from None
+                raise TextFileReadError("a second YAML document starts here", "remove the --- before it", line=documents[1][0]) from None
             return documents[0][1] if documents else None
         reject_repeated_keys(value, None)
         return value

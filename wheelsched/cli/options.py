@@ -20,7 +20,7 @@ from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import to_rfc_3339
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX
-from wheelsched.core.text_files import InputError, read_text
+from wheelsched.core.text_files import TextFileReadError, read_text
 from wheelsched.core.urls import DEFAULT_URL
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -78,7 +78,7 @@ class JsonValue(ParamType[bytes]):
             return exact_json.encode(self.read(read_text(sys.stdin.buffer if value == "@-" else value[1:]) if is_file else value))
         except OSError as error:
             self.fail(f"cannot read {value[1:]}: {error.strerror}", param, ctx)
-        except InputError as error:
+        except TextFileReadError as error:
             if is_file:
                 self.fail(f"{'stdin' if value == '@-' else value[1:]}: {error}", param, ctx)
             self.fail(str(error) if error.remedy else f'{error}; quote it for the shell: \'{{"to": "ada"}}\'', param, ctx)

@@ -34,7 +34,7 @@ from wheelsched.core.node_process_layout import own_http_port, process_names, sp
 from wheelsched.core.settings import Settings, own_address
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
-from wheelsched.runtime.config import ListSettingElement, Value, data_dir, load_settings
+from wheelsched.runtime.config import RawSettingListItem, Value, data_dir, load_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.system_calls import allow_open_files
 
@@ -80,7 +80,7 @@ def dev(
         # Fewer groups give larger log entries. The default of 32 is meant for clusters, and this command's data stays on one node.
         "cluster.group_count": None if "WHEELSCHED_CLUSTER__GROUP_COUNT" in os.environ else DEV_GROUP_COUNT,
         # Allow loopback, so that a new user's first callback can reach a receiver on the same machine.
-        "executor.allow_networks": tuple(ListSettingElement("command line", network) for network in ("127.0.0.0/8", "::1/128")),
+        "executor.allow_networks": tuple(RawSettingListItem("command line", network) for network in ("127.0.0.0/8", "::1/128")),
         "scheduler.canary_interval_s": None if "WHEELSCHED_SCHEDULER__CANARY_INTERVAL_S" in os.environ else 0,
         "node.data_dir": None if data_dir is None else str(data_dir),
         "http.port": port,

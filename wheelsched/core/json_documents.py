@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.text_files import InputError, check_encoding
+from wheelsched.core.text_files import TextFileReadError, check_encoding
 
 _SPACE: Final = re.compile("[ \t\r\n\ufeff]*")
 
 
 @dataclass(frozen=True, slots=True)
-class RepeatedKey:
+class DuplicateDocumentKey:
     """A key that occurs more than once in one object. `differs` says whether the values differ. Line numbers are set only for YAML."""
 
     key: str
@@ -26,12 +26,12 @@ class RepeatedKey:
     line: int | None = None
     first_line: int | None = None
 
-    def error(self, remedy: str = "remove or rename one", *, line: int | None = None) -> InputError:
+    def error(self, remedy: str = "remove or rename one", *, line: int | None = None) -> TextFileReadError:
         first = f", first on line {self.first_line}" if self.first_line else ""
-        return InputError(f"the key {self.key[:60]!r} appears twice{first}", remedy, line=self.line or line)
+        return TextFileReadError(f"the key {self.key[:60]!r} appears twice{first}", remedy, line=self.line or line)
 
 
-class ParsedObject(dict[str, Any]):
+class ParsedJsonObject(dict[str, Any]):
     """A parsed JSON or YAML object that also remembers its repeated keys. For a repeated key, the last value wins.
 
     In YAML, `line` is where the object starts, `lines` has the line of each key, and `written` has each scalar value as it was typed.
@@ -42,21 +42,21 @@ class ParsedObject(dict[str, Any]):
         self.line = line
         self.lines: dict[str, int] = {}
         self.written: dict[str, str] = {}
-        self.repeated: list[RepeatedKey] = []
+        self.repeated: list[DuplicateDocumentKey] = []
 
     def put(self, key: str, value: Any, line: int | None = None) -> None:
         if key in self:
-            self.repeated.append(RepeatedKey(key, self[key] != value, line, self.lines.get(key)))
+            self.repeated.append(DuplicateDocumentKey(key, self[key] != value, line, self.lines.get(key)))
         self[key] = value
         if line is not None:
             self.lines[key] = line
 
 
-def repeated_keys(value: Any) -> Iterator[RepeatedKey]:
+def repeated_keys(value: Any) -> Iterator[DuplicateDocumentKey]:
     """Yield the repeated keys of a parsed value at any depth, outer ones first."""
     pending = [value]
     for one in pending:
-        if isinstance(one, ParsedObject):
+        if isinstance(one, ParsedJsonObject):
             yield from one.repeated
         if isinstance(one, dict | list):
             pending.extend(one.values() if isinstance(one, dict) else one)
@@ -71,7 +71,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     plain = dict(pairs)
     if len(plain) == len(pairs):
         return plain
-    found = ParsedObject()
+    found = ParsedJsonObject()
     for key, value in pairs:
         found.put(key, value)
     return found
@@ -83,7 +83,7 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_object, **exact_json.HOOKS
 def load_json(text: str, *, first_line: int = 1, allow_repeats: bool = False, unpack: bool = False) -> Iterator[tuple[int, Any]]:
     """Yield (line number, value) for each JSON document in `text`, which may hold one, one per line, or several in a row.
 
-    Raise `InputError` for invalid JSON, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them). With
+    Raise `TextFileReadError` for invalid JSON, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them). With
     `unpack`, a document that is an array yields each of its items, with the item's own line number.
     """
     line, start, end = first_line, 0, 0
@@ -95,11 +95,11 @@ def load_json(text: str, *, first_line: int = 1, allow_repeats: bool = False, un
         except json.JSONDecodeError as error:
             error_line = first_line + error.lineno - 1
             inside = f", in the value that starts on line {line}" if error_line > line > first_line else ""
-            raise InputError(f"not JSON ({error.msg}{inside})", line=error_line, column=error.colno) from None
+            raise TextFileReadError(f"not JSON ({error.msg}{inside})", line=error_line, column=error.colno) from None
         except RecursionError:
-            raise InputError("not JSON that can be read (it is nested too deeply)", line=line) from None
+            raise TextFileReadError("not JSON that can be read (it is nested too deeply)", line=line) from None
         except ValueError as error:
-            raise InputError(f"not JSON ({error})", line=line) from None
+            raise TextFileReadError(f"not JSON ({error})", line=line) from None
         check_encoding(text[start:end], line=line)
         for item_line, item in _items(text, start, line, value) if unpack and isinstance(value, list) else [(line, value)]:
             if not allow_repeats:
@@ -125,14 +125,14 @@ def _skip_space(text: str, at: int) -> int:
 def load_one_json(text: str, *, first_line: int = 1, allow_repeats: bool = False) -> Any:
     """Parse a text that holds exactly one JSON document, and return its value.
 
-    Raise `InputError` if the text is invalid JSON, or holds no document or several. A repeated key is also an error, unless `allow_repeats`
-    is set. Line numbers in errors count from `first_line`.
+    Raise `TextFileReadError` if the text is invalid JSON, or holds no document or several. A repeated key is also an error, unless
+    `allow_repeats` is set. Line numbers in errors count from `first_line`.
     """
     values: list[Any] = []
     for line, value in load_json(text, first_line=first_line, allow_repeats=allow_repeats):
         if values:
-            raise InputError("not JSON (more text follows the first value)", line=line)
+            raise TextFileReadError("not JSON (more text follows the first value)", line=line)
         values.append(value)
     if not values:
-        raise InputError("not JSON (it is empty)", line=first_line)
+        raise TextFileReadError("not JSON (it is empty)", line=first_line)
     return values[0]

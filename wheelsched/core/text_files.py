@@ -34,7 +34,7 @@ _UNMARKED: Final = (
 _MARKS_AT_LINE_START: Final = re.compile("^\ufeff+", re.MULTILINE)
 
 
-class InputError(ValueError):
+class TextFileReadError(ValueError):
     """A file cannot be read. `line` and `column` count from 1, and are None if the problem concerns the whole file."""
 
     def __init__(self, what: str, remedy: str = "", *, line: int | None = None, column: int | None = None) -> None:
@@ -54,7 +54,7 @@ class InputError(ValueError):
 
 
 def read_bytes(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MAX) -> bytes:
-    """Return the content of a file or stream. Raise `OSError` if it cannot be read, and `InputError` if it is too large."""
+    """Return the content of a file or stream. Raise `OSError` if it cannot be read, and `TextFileReadError` if it is too large."""
     if isinstance(source, str | Path):
         with Path(source).open("rb") as file:
             return read_bytes(file, bytes_max=bytes_max)
@@ -62,7 +62,7 @@ def read_bytes(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MA
     while chunk := source.read(MIB):
         size += len(chunk)
         if size > bytes_max:
-            raise InputError(f"it is larger than the limit of {bytes_max // MIB} MiB", "check the path, or split the file")
+            raise TextFileReadError(f"it is larger than the limit of {bytes_max // MIB} MiB", "check the path, or split the file")
         chunks.append(chunk)
     return b"".join(chunks)
 
@@ -70,7 +70,7 @@ def read_bytes(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MA
 def read_text(source: str | Path | IO[bytes], *, bytes_max: int = FILE_BYTES_MAX) -> str:
     """Read a file or stream in UTF-8, UTF-16 or UTF-32, and return its text with LF line ends and no byte order marks.
 
-    Raise `OSError` if it cannot be read. Raise `InputError` if it is too large, or is damaged UTF-16 or UTF-32.
+    Raise `OSError` if it cannot be read. Raise `TextFileReadError` if it is too large, or is damaged UTF-16 or UTF-32.
     """
     return decode(read_bytes(source, bytes_max=bytes_max))
 
@@ -84,13 +84,13 @@ def encoding_of(start: bytes) -> str:
 
 
 def decode(data: bytes) -> str:
-    """Return the normalised text of UTF-8, UTF-16 or UTF-32 data. Raise `InputError` if UTF-16 or UTF-32 data is damaged."""
+    """Return the normalised text of UTF-8, UTF-16 or UTF-32 data. Raise `TextFileReadError` if UTF-16 or UTF-32 data is damaged."""
     encoding = encoding_of(data)
     try:
         return normalise(data.decode(encoding, "surrogateescape" if encoding == "utf-8" else "strict"))
     except UnicodeDecodeError as error:
         line = data[: error.start].decode(encoding).count("\n") + 1
-        raise InputError(f"the file starts as {encoding.upper()} but does not continue so", "save it as UTF-8", line=line) from None
+        raise TextFileReadError(f"the file starts as {encoding.upper()} but does not continue so", "save it as UTF-8", line=line) from None
 
 
 def normalise(text: str) -> str:
@@ -104,7 +104,7 @@ def normalise(text: str) -> str:
 
 
 def check_encoding(text: str, *, line: int = 1) -> None:
-    """Raise `InputError` if `text`, which starts on `line`, came from bytes that are not UTF-8."""
+    """Raise `TextFileReadError` if `text`, which starts on `line`, came from bytes that are not UTF-8."""
     if not text.isascii() and (found := STRAY_BYTE.search(text)):
         byte = ord(found[0]) - 0xDC00
-        raise InputError(f"byte 0x{byte:02X} is not UTF-8", "save the file as UTF-8", line=line + text.count("\n", 0, found.start()))
+        raise TextFileReadError(f"byte 0x{byte:02X} is not UTF-8", "save the file as UTF-8", line=line + text.count("\n", 0, found.start()))

@@ -8,7 +8,7 @@ import secrets
 from contextlib import suppress
 from typing import Final
 
-from wheelsched.core.text_files import InputError, decode
+from wheelsched.core.text_files import TextFileReadError, decode
 
 _SECRET_BYTES: Final = 32
 _TOKEN: Final = re.compile(r"[!-~]{32,256}\Z")
@@ -25,7 +25,7 @@ def secret_of(content: bytes) -> bytes:
     Some editors save text with a byte order mark, or as UTF-16. If the content starts with such a mark and decodes to printable ASCII,
     return that ASCII. Any other content, such as random bytes, is not decoded.
     """
-    with suppress(InputError):
+    with suppress(TextFileReadError):
         text = decode(content).strip()
         if content.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and re.fullmatch(r"[ -~]+", text):
             return text.encode()

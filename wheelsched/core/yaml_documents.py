@@ -14,8 +14,8 @@ from typing import Any, Final
 import yaml
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedObject, reject_repeated_keys
-from wheelsched.core.text_files import MIB, STRAY_BYTE, InputError, check_encoding, normalise
+from wheelsched.core.json_documents import ParsedJsonObject, reject_repeated_keys
+from wheelsched.core.text_files import MIB, STRAY_BYTE, TextFileReadError, check_encoding, normalise
 
 DEPTH_MAX: Final = 200
 ALIASED_VALUES_MAX: Final = 1_000_000
@@ -64,10 +64,10 @@ def kubernetes_scalar(text: str) -> Any:
 def load_yaml(
     text: str, *, scalars: ScalarRules = json_scalar, tags: TagReader | None = None, allow_repeats: bool = False
 ) -> list[tuple[int, Any]]:
-    """Return (line number, value) for each YAML document. An empty document is None, and objects are `ParsedObject`s with line numbers.
+    """Return (line number, value) for each YAML document. An empty document is None, and objects are `ParsedJsonObject`s with line numbers.
 
-    `scalars` converts unquoted scalars, and `tags` converts values with a custom tag. Raise `InputError` for invalid YAML, for a custom tag
-    that `tags` does not read, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them).
+    `scalars` converts unquoted scalars, and `tags` converts values with a custom tag. Raise `TextFileReadError` for invalid YAML, for a
+    custom tag that `tags` does not read, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them).
     """
     documents = []
     for node in compose(text):
@@ -111,7 +111,7 @@ def _parse(text: str) -> list[yaml.Event]:
                 raise
             # The slow parser accepts a little more, such as escaped surrogates, and its errors are more specific.
             events = _events(readable, yaml.SafeLoader)
-    except InputError:
+    except TextFileReadError:
         raise
     except (yaml.YAMLError, ValueError, OverflowError) as error:
         raise _syntax_error(error, readable) from None
@@ -133,22 +133,22 @@ def _events(text: str, loader: Any) -> list[yaml.Event]:
     return events
 
 
-def _too_deep(event: yaml.Event) -> InputError:
-    return InputError(f"the YAML is nested too deeply (more than {DEPTH_MAX} levels)", line=line_of(event))
+def _too_deep(event: yaml.Event) -> TextFileReadError:
+    return TextFileReadError(f"the YAML is nested too deeply (more than {DEPTH_MAX} levels)", line=line_of(event))
 
 
-def _syntax_error(error: Exception, text: str) -> InputError:
+def _syntax_error(error: Exception, text: str) -> TextFileReadError:
     if isinstance(error, yaml.MarkedYAMLError) and (mark := error.problem_mark or error.context_mark):
         line = "".join(text.split("\n")[mark.line : mark.line + 1])
         remedy = "quote values that begin with @ or *, or with % or `" if _NEEDS_QUOTES.search(line) else "correct the file"
         remedy = "indent with spaces, not tabs" if re.match(" *\t", line) else remedy
         what = ", ".join(part for part in (error.context, error.problem) if part)
-        return InputError(f"not YAML ({what})", remedy, line=mark.line + 1, column=mark.column + 1)
+        return TextFileReadError(f"not YAML ({what})", remedy, line=mark.line + 1, column=mark.column + 1)
     if found := yaml.reader.Reader.NON_PRINTABLE.search(text):
         what = f"not YAML (it contains the character U+{ord(found[0]):04X})"
-        return InputError(what, "remove that character", line=text.count("\n", 0, found.start()) + 1)
+        return TextFileReadError(what, "remove that character", line=text.count("\n", 0, found.start()) + 1)
     escape = re.search(r"\\U(?!000|0010)", text)
-    return InputError(f"not YAML ({error})", "correct the file", line=text.count("\n", 0, escape.start() if escape else 0) + 1)
+    return TextFileReadError(f"not YAML ({error})", "correct the file", line=text.count("\n", 0, escape.start() if escape else 0) + 1)
 
 
 @dataclass(slots=True)
@@ -191,10 +191,10 @@ class _YamlNodeComposer:
         found = self._anchors.get(event.anchor or "")
         if found is None:
             what = f"not YAML (the alias *{event.anchor} has no complete anchor before it)"
-            raise InputError(what, "quote values that begin with *", line=line_of(event))
+            raise TextFileReadError(what, "quote values that begin with *", line=line_of(event))
         self._aliased += found.size
         if self._aliased > ALIASED_VALUES_MAX:
-            raise InputError(f"aliases expand to more than {ALIASED_VALUES_MAX:,} values", "use fewer of them", line=line_of(event))
+            raise TextFileReadError(f"aliases expand to more than {ALIASED_VALUES_MAX:,} values", "use fewer of them", line=line_of(event))
         if len(self._open) + found.height > DEPTH_MAX:
             raise _too_deep(event)
         return found
@@ -228,7 +228,7 @@ class _YamlToJsonConverter:
         if node.tag in ("", "!") or node.tag.removeprefix(_STANDARD) in ("str", "map", "seq", "int", "float", "bool", "null", "timestamp"):
             return value
         if self.tags is None:
-            raise InputError(
+            raise TextFileReadError(
                 f"the YAML tag {node.tag.replace(_STANDARD, '!!')} is not supported", "write the plain value", line=line_of(node)
             )
         return self.tags(node.tag, value)
@@ -247,14 +247,14 @@ class _YamlToJsonConverter:
                 return value
             return text if node.style or node.tag else self.scalars(text)
         except ValueError as error:
-            raise InputError(str(error), "quote it if it is a string", line=line_of(node)) from None
+            raise TextFileReadError(str(error), "quote it if it is a string", line=line_of(node)) from None
 
-    def _object(self, node: yaml.MappingNode) -> ParsedObject:
-        found = ParsedObject(line_of(node))
-        merged: list[ParsedObject] = []
+    def _object(self, node: yaml.MappingNode) -> ParsedJsonObject:
+        found = ParsedJsonObject(line_of(node))
+        merged: list[ParsedJsonObject] = []
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                raise InputError("not YAML that can be read (a key is a list or a mapping)", "quote the value", line=line_of(key))
+                raise TextFileReadError("not YAML that can be read (a key is a list or a mapping)", "quote the value", line=line_of(key))
             if key.value == "<<" and not key.style:
                 merged += self._merged(value)
                 continue
@@ -269,8 +269,8 @@ class _YamlToJsonConverter:
                     found.written[name] = other.written[name]
         return found
 
-    def _merged(self, node: yaml.Node) -> Iterator[ParsedObject]:
+    def _merged(self, node: yaml.Node) -> Iterator[ParsedJsonObject]:
         for one in node.value if isinstance(node, yaml.SequenceNode) else [node]:
             if not isinstance(one, yaml.MappingNode):
-                raise InputError("<< takes a mapping or a list of mappings", "quote it if it is an ordinary key", line=line_of(one))
+                raise TextFileReadError("<< takes a mapping or a list of mappings", "quote it if it is an ordinary key", line=line_of(one))
             yield self._object(one)

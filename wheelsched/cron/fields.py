@@ -55,7 +55,7 @@ FIELDS: Final = (MINUTE, HOUR, DAY, MONTH, WEEKDAY)
 
 
 class DayRuleKind(Enum):
-    """The kinds of `DayRule`. Each value is the rule's cron syntax."""
+    """The kinds of `CronRelativeDayRule`. Each value is the rule's cron syntax."""
 
     BEFORE_LAST = "L-n"
     NEAREST_WEEKDAY = "nW"
@@ -65,7 +65,7 @@ class DayRuleKind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class DayRule:
+class CronRelativeDayRule:
     """A cron item that selects a different day in each month, such as the last Friday.
 
     `number` is the count of days in `L-3` (three days before the last), the day in `15W` (the weekday nearest the 15th), or the weekday in
@@ -114,7 +114,7 @@ class CronFieldValues:
     resolved: str
     column: int
     mask: int
-    rules: tuple[DayRule, ...] = ()
+    rules: tuple[CronRelativeDayRule, ...] = ()
 
     @property
     def begins_with_star(self) -> bool:
@@ -132,7 +132,9 @@ def day_masks(days: CronFieldValues, weekdays: CronFieldValues) -> tuple[int, ..
 
 # A million schedules have only a few hundred distinct pairs of day fields, so caching shares the tuples and keeps parsing cheap.
 @lru_cache(maxsize=4_096)
-def _day_masks(days: int, day_rules: tuple[DayRule, ...], weekdays: int, weekday_rules: tuple[DayRule, ...], both: bool) -> tuple[int, ...]:
+def _day_masks(
+    days: int, day_rules: tuple[CronRelativeDayRule, ...], weekdays: int, weekday_rules: tuple[CronRelativeDayRule, ...], both: bool
+) -> tuple[int, ...]:
     masks = [0] * (len(LENGTHS) * 7)
     for length in LENGTHS:
         for first in range(7):
@@ -283,21 +285,21 @@ def _rule_advice(field: CronFieldDefinition, item: str) -> str:
     return "L, W and # belong in the day fields"
 
 
-def _day_rule(field: CronFieldDefinition, item: str, column: int) -> DayRule | None:
+def _day_rule(field: CronFieldDefinition, item: str, column: int) -> CronRelativeDayRule | None:
     """Parse an item such as `L`, `15W` or `MON#2`, whose day depends on the month. Return None for any other item."""
     if field is DAY and (found := _DAY_RULES.fullmatch(item)):
         if found["last_weekday"]:
-            return DayRule(DayRuleKind.LAST_WEEKDAY)
+            return CronRelativeDayRule(DayRuleKind.LAST_WEEKDAY)
         if found["nearest"]:
-            return DayRule(DayRuleKind.NEAREST_WEEKDAY, _within(field, item, int(found["nearest"]), 1, 31, column))
+            return CronRelativeDayRule(DayRuleKind.NEAREST_WEEKDAY, _within(field, item, int(found["nearest"]), 1, 31, column))
         if found["before_last"]:
-            return DayRule(DayRuleKind.BEFORE_LAST, _within(field, item, int(found["before_last"]), 1, 30, column))
-        return DayRule(DayRuleKind.BEFORE_LAST)
+            return CronRelativeDayRule(DayRuleKind.BEFORE_LAST, _within(field, item, int(found["before_last"]), 1, 30, column))
+        return CronRelativeDayRule(DayRuleKind.BEFORE_LAST)
     if field is WEEKDAY and (found := _WEEKDAY_RULES.fullmatch(item)):
         weekday = _value(field, found["weekday"], column, item) % 7
         if found["nth"] is None:
-            return DayRule(DayRuleKind.LAST, weekday)
-        return DayRule(DayRuleKind.NTH, weekday, _within(field, item, int(found["nth"]), 1, 5, column))
+            return CronRelativeDayRule(DayRuleKind.LAST, weekday)
+        return CronRelativeDayRule(DayRuleKind.NTH, weekday, _within(field, item, int(found["nth"]), 1, 5, column))
     return None
 
 

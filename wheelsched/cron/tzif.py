@@ -21,7 +21,7 @@ Change = tuple[int, int]  # (instant, offset from then on)
 
 
 @dataclass(frozen=True, slots=True)
-class ZoneFile:
+class ParsedTzifFile:
     """A parsed TZif time zone file.
 
     `changes` lists the changes of UTC offset. `first_offset_s` is the offset before the first change. `rule` gives the yearly DST changes
@@ -81,7 +81,7 @@ class YearlyDstRule:
         return (start, end) if start < end else (end, start)
 
 
-def read_tzif(data: bytes) -> ZoneFile:
+def read_tzif(data: bytes) -> ParsedTzifFile:
     """Parse a TZif file. Raise `ValueError` unless it has version 2 or later."""
     if data[:4] != b"TZif" or data[4:5] < b"2":
         raise ValueError("not a TZif file of version 2 or later")
@@ -94,7 +94,7 @@ def read_tzif(data: bytes) -> ZoneFile:
     types = list(struct.iter_unpack(">iBB", data[at + 9 * time_count : at + 9 * time_count + 6 * type_count]))
     footer = data[skipped + _HEADER.size + _block_bytes(data, skipped, instant_bytes=8) :].decode("ascii").strip("\n")
     changes = tuple(zip(instants, (types[index][0] for index in indices), strict=True))
-    return ZoneFile(types[0][0], changes, parse_footer(footer))
+    return ParsedTzifFile(types[0][0], changes, parse_footer(footer))
 
 
 def _block_bytes(data: bytes, at: int, *, instant_bytes: int) -> int:
@@ -143,7 +143,7 @@ def _seconds(text: str) -> int:
     return sign * sum(part * unit for part, unit in zip(parts, (3_600, 60, 1), strict=False))
 
 
-def changes_until(file: ZoneFile, year_end: int) -> Iterator[Change]:
+def changes_until(file: ParsedTzifFile, year_end: int) -> Iterator[Change]:
     """Yield every change of offset up to the end of `year_end`, in time order. Transitions that change only the zone's name are omitted."""
     offset_s = file.first_offset_s
     for at_s, to_s in _all_changes(file, year_end):
@@ -152,7 +152,7 @@ def changes_until(file: ZoneFile, year_end: int) -> Iterator[Change]:
             offset_s = to_s
 
 
-def _all_changes(file: ZoneFile, year_end: int) -> Iterator[Change]:
+def _all_changes(file: ParsedTzifFile, year_end: int) -> Iterator[Change]:
     yield from file.changes
     if file.rule is None:
         return

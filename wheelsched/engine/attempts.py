@@ -16,7 +16,7 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.model import keys
-from wheelsched.model.commands import Claim, Complete, Expire, Extend, Release, Reply
+from wheelsched.model.commands import Claim, Complete, ExpireAttempt, ExtendLease, ReleaseLease, Reply
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
 from wheelsched.model.rows import JobState, decode_attempt
 from wheelsched.model.states import Outcome, Status
@@ -127,7 +127,7 @@ def _complete_again(context: ApplyContext, command: Complete) -> Reply:
     return _stale(command)
 
 
-def extend(context: ApplyContext, command: Extend) -> Reply:
+def extend(context: ApplyContext, command: ExtendLease) -> Reply:
     """Renew a job's lease with a new length, counted from the log entry's timestamp.
 
     The job's version is unchanged, so the attempt's timers stay valid.
@@ -140,7 +140,7 @@ def extend(context: ApplyContext, command: Extend) -> Reply:
     return Reply(state=after)
 
 
-def expire(context: ApplyContext, command: Expire) -> Reply:
+def expire(context: ApplyContext, command: ExpireAttempt) -> Reply:
     """End an attempt whose lease or timeout has expired.
 
     If `command.attempt` is 0, the command is about a job that has not started: skip that job if it has missed its start deadline.
@@ -164,7 +164,7 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
     return Reply(state=_skip(context, before))
 
 
-def release(context: ApplyContext, command: Release) -> Reply:
+def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     """Return a leased job to its queue without counting the attempt, or make it CANCELLED if cancellation was requested.
 
     A job that reached a worker has met its start deadline, so the deadline no longer applies. If the claim never reached a worker

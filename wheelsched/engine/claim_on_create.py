@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from wheelsched.engine import attempts, jobs
 from wheelsched.engine.context import ApplyContext
-from wheelsched.model.commands import Claim, ClaimCreated, Fire, Reply
+from wheelsched.model.commands import Claim, ClaimJobsOnCreate, Fire, Reply
 from wheelsched.model.effects import JobsChanged
 
 
-def claim_created(context: ApplyContext, command: ClaimCreated) -> Reply:
+def claim_created(context: ApplyContext, command: ClaimJobsOnCreate) -> Reply:
     """Lease newly created jobs to a worker, in the same log entry that created them.
 
     A listed job is leased only if this entry created it, it is in the command's queue, and it is due. The reply's `states` has one item per

@@ -18,7 +18,7 @@ from wheelsched.core.limits import SINKS_MAX
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import DropSink, NoteSinkProgress, PutSink, Reply, ReportTrouble, SetFeedId, TrimFeed
-from wheelsched.model.effects import JobsChanged, SinkChanged, TroubleReported
+from wheelsched.model.effects import JobsChanged, QueueTroubleReported, SinkChanged
 from wheelsched.model.events import (
     EVENTS,
     FEED_ID_KEY,
@@ -128,7 +128,7 @@ def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
         context.txn.put(keys.META, key, encode(trouble))
     if command.is_event:
         _append(context, command.tenant, EventFeedRow([], {}, trouble), 1)
-        context.effects.append(TroubleReported(command.tenant))
+        context.effects.append(QueueTroubleReported(command.tenant))
     return Reply()
 
 

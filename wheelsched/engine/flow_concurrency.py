@@ -4,7 +4,7 @@ A flow has no lease for the dispatcher to count, so the state machine keeps the 
 slot when it starts and gives it back when it ends. Slots are counted even without a limit, because one that is set later must see them.
 A flow that finds no free slot is parked at the stage `FLOW_PARKED`, without a timer, in the order of its `fire_at` and creation.
 
-schedules   group g schedule_id                 `FlowRunCounts`, while the schedule has running or parked flows
+schedules   group g schedule_id                 `FlowConcurrencyCountsRow`, while the schedule has running or parked flows
 schedules   group g schedule_id r job_id        empty: this flow holds a slot
 schedules   group g schedule_id w place         empty: this flow is parked
 """
@@ -27,7 +27,7 @@ _WAKE_MAX: Final = 2
 _NO_LIMIT: Final = 1 << 62
 
 
-class FlowRunCounts(msgspec.Struct, array_like=True, gc=False):
+class FlowConcurrencyCountsRow(msgspec.Struct, array_like=True, gc=False):
     """The number of a schedule's flows that are running, and the number that are parked (due, but waiting because of `max_concurrency`).
 
     `first_place` is the sort key at which to start scanning for parked flows. No parked flow sorts before it, and starting there saves the
@@ -39,10 +39,10 @@ class FlowRunCounts(msgspec.Struct, array_like=True, gc=False):
     first_place: bytes = b""
 
 
-_decode_counts: Final = msgspec.msgpack.Decoder(FlowRunCounts).decode
+_decode_counts: Final = msgspec.msgpack.Decoder(FlowConcurrencyCountsRow).decode
 
 
-def slots_of(context: ApplyContext, flow: JobState) -> FlowRunSemaphore | None:
+def slots_of(context: ApplyContext, flow: JobState) -> ScheduleFlowConcurrencyLimiter | None:
     """Return the semaphore that enforces the `max_concurrency` of this flow's schedule.
 
     Return None if the job is not a flow, or was not created by a schedule. Also return None if the group still uses data format 1, which
@@ -51,10 +51,10 @@ def slots_of(context: ApplyContext, flow: JobState) -> FlowRunSemaphore | None:
     run = flow.run
     if run is None or not run.flow or not run.schedule_id or context.group_state.format < 2:
         return None
-    return FlowRunSemaphore(context, flow.tenant, run.schedule, run.schedule_id)
+    return ScheduleFlowConcurrencyLimiter(context, flow.tenant, run.schedule, run.schedule_id)
 
 
-class FlowRunSemaphore:
+class ScheduleFlowConcurrencyLimiter:
     """A persistent semaphore that limits how many flows of one schedule run at once (`max_concurrency`).
 
     Each running flow holds a slot. A flow that finds no free slot is "parked" on a waiting list. This object caches nothing: every method
@@ -132,9 +132,9 @@ class FlowRunSemaphore:
     def _parked_key(self, place: bytes) -> bytes:
         return self._key + b"w" + place
 
-    def _counts(self) -> FlowRunCounts:
+    def _counts(self) -> FlowConcurrencyCountsRow:
         row = self._context.txn.get(keys.SCHEDULES, self._key)
-        return FlowRunCounts() if row is None else _decode_counts(row_body(row))
+        return FlowConcurrencyCountsRow() if row is None else _decode_counts(row_body(row))
 
-    def _store(self, counts: FlowRunCounts) -> None:
+    def _store(self, counts: FlowConcurrencyCountsRow) -> None:
         self._context.txn.put(keys.SCHEDULES, self._key, FORMAT + encode_body(counts) if counts.running or counts.parked else None)

@@ -12,7 +12,17 @@ from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_fo
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.flows import FlowUpdater, flow_of, next_status
 from wheelsched.model.commands import ClearTasks, Reply
-from wheelsched.model.flows import BLOCKED, NOT_FAILED, NOT_NEEDED, STARTED, UNENDED, UPSTREAM_FAILED, TaskState, is_flow, is_running_flow
+from wheelsched.model.flows import (
+    BLOCKED,
+    NOT_FAILED,
+    NOT_NEEDED,
+    STARTED,
+    UNENDED,
+    UPSTREAM_FAILED,
+    FlowTaskProgressRecord,
+    is_flow,
+    is_running_flow,
+)
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
@@ -71,7 +81,7 @@ def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | N
             f"{format_job_id(flow.state.job_id)} instead, which then waits for its turn"
         )
         return Reply("concurrency-limit", detail, job)
-    flow.tasks[index] = TaskState(STARTED, job.job_id)
+    flow.tasks[index] = FlowTaskProgressRecord(STARTED, job.job_id)
     if not is_running_flow(flow.state):
         _resume(context, flow, actor, flow.state.change)
     flow.advance(_block(flow, ()))
@@ -118,7 +128,7 @@ def _block(flow: FlowUpdater, chosen: Collection[int]) -> list[int]:
     """
     for index, task in enumerate(flow.tasks):
         if index in chosen or task.status in (UPSTREAM_FAILED, NOT_NEEDED):
-            flow.tasks[index] = TaskState(BLOCKED, task.job_id)
+            flow.tasks[index] = FlowTaskProgressRecord(BLOCKED, task.job_id)
     return flow.decide(range(len(flow.tasks)))
 
 

@@ -27,8 +27,8 @@ from wheelsched.model.flows import (
     STARTED,
     UNENDED,
     UPSTREAM_FAILED,
-    FlowTask,
-    TaskState,
+    FlowTaskDefinition,
+    FlowTaskProgressRecord,
     decode_graph,
     encode_flow,
     flow_key,
@@ -36,10 +36,10 @@ from wheelsched.model.flows import (
     is_flow,
 )
 from wheelsched.model.rows import JobSpec, JobState, decode_attempt, decode_spec, encode_spec, is_final, split_job
-from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, RunPhase
+from wheelsched.model.schedules import FLOW_CANCELLING, FLOW_IDLE, FLOW_PARKED, FLOW_RUNS, NO_RUN, ScheduleRunPhase
 from wheelsched.model.states import Status
 
-_FREE: Final = int(RunPhase.FREE)
+_FREE: Final = int(ScheduleRunPhase.FREE)
 # How many history rows are searched for a task's last error, and how many characters of it the flow's error quotes.
 _VERSIONS_BACK, _ERROR_LENGTH_MAX = 8, 600
 
@@ -116,7 +116,7 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
         job = context.txn.state(task.job_id) if task.status == STARTED else None
         if job is None:
             if task.status in UNENDED:
-                flow.tasks[index] = TaskState(CANCELLED, task.job_id)
+                flow.tasks[index] = FlowTaskProgressRecord(CANCELLED, task.job_id)
         elif job.status != CANCEL_REQUESTED and is_final(job := context.cancel(job, actor=actor, detail="its flow was cancelled")):
             flow.tasks[index] = _ended(job)
     flow.store()
@@ -127,7 +127,7 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
     return flow.state
 
 
-def next_status(task: FlowTask, before: set[int]) -> int:
+def next_status(task: FlowTaskDefinition, before: set[int]) -> int:
     """Decide what happens to a flow's task, given the statuses of the tasks that it depends on (`before`). Return one of:
 
     - STARTED: the task may run now.
@@ -174,7 +174,7 @@ class FlowUpdater:
     def advance(self, indexes: Iterable[int]) -> None:
         """Start the tasks at these indexes that are ready, and end the flow if all its tasks have ended."""
         for index in self.decide(indexes):
-            self.tasks[index] = TaskState(STARTED, self._start(index).job_id)
+            self.tasks[index] = FlowTaskProgressRecord(STARTED, self._start(index).job_id)
         self.store()
         if self.is_over:
             self.end("ended", CANCELLED if self.is_being_cancelled else DEAD)
@@ -196,7 +196,7 @@ class FlowUpdater:
             if (status := next_status(task, before)) == STARTED:
                 ready.add(index)
             elif status != BLOCKED:
-                self.tasks[index] = TaskState(status, self.tasks[index].job_id)
+                self.tasks[index] = FlowTaskProgressRecord(status, self.tasks[index].job_id)
                 left += self.graph.following[index]
         return sorted(ready)
 
@@ -253,7 +253,7 @@ class FlowUpdater:
         _, due_ms = placed(last_id, context.stamp_ms, decode_spec(task.spec).window_ms)
         return context.revive(last, context.waiting_again(last, due_ms), actor="scheduler")
 
-    def _create(self, task: FlowTask) -> JobState:
+    def _create(self, task: FlowTaskDefinition) -> JobState:
         context, flow = self._context, self.state
         spec = replace(decode_spec(task.spec), traceparent=self._spec.traceparent)
         payload, run_link = task.payload, replace(self._run_link, flow_task=task.name)
@@ -270,8 +270,8 @@ class FlowUpdater:
         return state
 
 
-def _ended(job: JobState) -> TaskState:
-    return TaskState(job.status, job.job_id, job.first_started_at_ms, job.finished_at_ms)
+def _ended(job: JobState) -> FlowTaskProgressRecord:
+    return FlowTaskProgressRecord(job.status, job.job_id, job.first_started_at_ms, job.finished_at_ms)
 
 
 def _last_error(context: ApplyContext, job_id: bytes) -> bytes:

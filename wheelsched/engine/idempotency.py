@@ -8,11 +8,11 @@ from __future__ import annotations
 from wheelsched.core import limits
 from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.model import keys
-from wheelsched.model.commands import Reply, StoreBulkResponse
+from wheelsched.model.commands import PutIdempotentBulkResponse, Reply
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_done, done_key_of, encode_row
 
 
-def keep_answer(context: ApplyContext, command: StoreBulkResponse) -> Reply:
+def keep_answer(context: ApplyContext, command: PutIdempotentBulkResponse) -> Reply:
     """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.
 
     If `command.answer` is empty, only record that the request has started. The reply's `state` is the stored record, which includes the

@@ -8,7 +8,7 @@ from typing import Final
 from wheelsched.core.ids import key_digest
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
-from wheelsched.model.job_keys import UNFINISHED, JobKeyLinks, JobKeySummary, entries_of
+from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySummary, entries_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED
 
@@ -98,12 +98,12 @@ class JobKeyIndexUpdater:
 
     def _link(self, digest: bytes, state: JobState) -> None:
         row = self._rows[digest]
-        own = JobKeyLinks(older=row.newest)
+        own = JobKeyLinkedListNode(older=row.newest)
         if state.version > 1:
             for _, other in zip(range(_PASSED_MAX), self.newest_first(digest), strict=False):
                 if other.serial < state.serial:
                     break
-                own = JobKeyLinks(self._links(other.job_id).older, other.job_id)
+                own = JobKeyLinkedListNode(self._links(other.job_id).older, other.job_id)
         if row.counts[UNFINISHED]:
             self._put_links(state.job_id, own)
         self._join(row, own, after_older=state.job_id, before_newer=state.job_id)
@@ -111,27 +111,27 @@ class JobKeyIndexUpdater:
     def _unlink(self, row: JobKeySummary, job_id: bytes) -> None:
         if row.job_count > 1:
             own = self._links(job_id)
-            self._put_links(job_id, JobKeyLinks())
+            self._put_links(job_id, JobKeyLinkedListNode())
             self._join(row, own, after_older=own.newer, before_newer=own.older)
         else:
             row.newest = b""
 
-    def _join(self, row: JobKeySummary, neighbours: JobKeyLinks, *, after_older: bytes, before_newer: bytes) -> None:
+    def _join(self, row: JobKeySummary, neighbours: JobKeyLinkedListNode, *, after_older: bytes, before_newer: bytes) -> None:
         """Relink a job's two neighbours after the job is inserted into, or removed from, its job key's doubly linked list.
 
         `after_older`: the job id that the older neighbour must now point to.
         `before_newer`: the job id that the newer neighbour must now point to.
         """
         if neighbours.older:
-            self._put_links(neighbours.older, JobKeyLinks(self._links(neighbours.older).older, after_older))
+            self._put_links(neighbours.older, JobKeyLinkedListNode(self._links(neighbours.older).older, after_older))
         if neighbours.newer:
-            self._put_links(neighbours.newer, JobKeyLinks(before_newer, self._links(neighbours.newer).newer))
+            self._put_links(neighbours.newer, JobKeyLinkedListNode(before_newer, self._links(neighbours.newer).newer))
         else:
             row.newest = before_newer
 
-    def _links(self, job_id: bytes) -> JobKeyLinks:
+    def _links(self, job_id: bytes) -> JobKeyLinkedListNode:
         return job_keys.decode_links(self._txn.get(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id)))
 
-    def _put_links(self, job_id: bytes, links: JobKeyLinks) -> None:
+    def _put_links(self, job_id: bytes, links: JobKeyLinkedListNode) -> None:
         row = job_keys.encode(links) if links.older or links.newer else None
         self._txn.put(keys.SCHEDULES, job_keys.links_key(self._txn.group, job_id), row)

@@ -14,7 +14,7 @@ from wheelsched.engine import jobs
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, ApplyContext, created_again
 from wheelsched.engine.idempotency import keep_answer
-from wheelsched.model.commands import CreateWithKey, Reply, StoreBulkResponse
+from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request
 from wheelsched.model.job_keys import OnConflict
@@ -62,7 +62,9 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
 def _keep(context: ApplyContext, command: CreateWithKey, kept_id: bytes) -> Reply:
     if command.fingerprint:
         # Without this record, a retry that arrives after the kept job has finished would create a job.
-        keep_answer(context, StoreBulkResponse(command.job_id, command.tenant, command.queue, command.fingerprint, kept_id.hex().encode()))
+        keep_answer(
+            context, PutIdempotentBulkResponse(command.job_id, command.tenant, command.queue, command.fingerprint, kept_id.hex().encode())
+        )
     return Reply(others=(kept_id,))
 
 

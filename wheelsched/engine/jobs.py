@@ -26,7 +26,7 @@ from wheelsched.engine.context import (
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, ClearTasks, Create, CreateFlow, Discard, Fire, Redrive, Reply, RunNow, Update
+from wheelsched.model.commands import Cancel, ClearTasks, Create, CreateFlow, DiscardJob, Fire, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
 from wheelsched.model.flows import awaits_slot, is_flow
 from wheelsched.model.rows import (
@@ -41,10 +41,10 @@ from wheelsched.model.rows import (
     is_final,
     split_job,
 )
-from wheelsched.model.schedules import RunCause, RunPhase
+from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import Status
 
-_NEXT, _SET, _BUFFERED = int(RunPhase.NEXT), int(RunPhase.SET), int(RunPhase.BUFFERED)
+_NEXT, _SET, _BUFFERED = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.SET), int(ScheduleRunPhase.BUFFERED)
 _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "timeout_ms", "labels")
 _WAITING: Final = (SCHEDULED, RETRYING)
 
@@ -110,7 +110,7 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
     )
 
 
-def update(context: ApplyContext, command: Update) -> Reply:
+def update(context: ApplyContext, command: UpdateJob) -> Reply:
     """Change a job that clients see as SCHEDULED. Its rows move to new keys if its time or lane (precise or flexible) changes."""
     before = context.find(command.job_id, command.tenant)
     if before is None:
@@ -142,7 +142,7 @@ def update(context: ApplyContext, command: Update) -> Reply:
     if _has_moved(before, after) and schedules.is_ahead(context, before):
         before, waits_for_schedule = schedules.detach_ahead(context, before, _SET), True
     # `max_due_per_minute` never rejects an occurrence of a schedule.
-    is_manual = before.run is not None and before.run.cause == RunCause.MANUAL and context.group_state.format >= 2
+    is_manual = before.run is not None and before.run.cause == ScheduleRunCause.MANUAL and context.group_state.format >= 2
     is_counted = (
         command.minute_max and (is_manual or not waits_for_schedule) and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
     )
@@ -170,7 +170,7 @@ def _other_version(job: JobState, wanted: int) -> Reply:
     )
 
 
-def _is_retry(job: JobState, command: Update | RunNow | Redrive) -> bool:
+def _is_retry(job: JobState, command: UpdateJob | RunNow | Redrive) -> bool:
     """Return whether `command` is a resent copy of a command that was already applied to this job.
 
     The job remembers only the `dedup_id` of its latest change, so copies of older commands are not recognised. A claim or a completion in
@@ -183,7 +183,7 @@ def _has_moved(before: JobState, after: JobState) -> bool:
     return after.fire_at_ms != before.fire_at_ms or after.lane != before.lane or after.run_at_ms != before.run_at_ms
 
 
-def _changed_spec(spec: JobSpec, command: Update) -> JobSpec:
+def _changed_spec(spec: JobSpec, command: UpdateJob) -> JobSpec:
     changes: dict[str, object] = {name: command.spec_changes[name] for name in _CHANGEABLE if name in command.spec_changes}
     if command.window_ms != -1:
         changes["window_ms"] = command.window_ms
@@ -192,7 +192,7 @@ def _changed_spec(spec: JobSpec, command: Update) -> JobSpec:
     return replace(spec, **changes) if changes else spec
 
 
-def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_spec: JobSpec, command: Update) -> JobState:
+def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_spec: JobSpec, command: UpdateJob) -> JobState:
     """Return `before` with the command's changes applied. The version is not incremented yet."""
     after = replace(
         before,
@@ -324,7 +324,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     return Reply(state=after)
 
 
-def discard(context: ApplyContext, command: Discard) -> Reply:
+def discard(context: ApplyContext, command: DiscardJob) -> Reply:
     """Delete a DEAD job, or any finished job if `command.finished` is set.
 
     A job with an idempotency key leaves a tombstone, which rejects that key for up to 24 hours.

@@ -1,4 +1,4 @@
-"""The rule of the `Promote` command, which begins a new era in a group after the standby nodes have taken it over by force."""
+"""The rule of the `RecordForcedPromotion` command, which begins a new era in a group after standby nodes have taken it over by force."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model import cluster, keys, promotion
 from wheelsched.model.cluster import MemberState
-from wheelsched.model.commands import Promote, Reply
-from wheelsched.model.effects import Promoted
+from wheelsched.model.commands import RecordForcedPromotion, Reply
+from wheelsched.model.effects import StandbyNodesPromoted
 from wheelsched.model.events import FEED_ID_KEY
 
 _MEMBERS_MAX: Final = 100_000
 _HOLD_ROW: Final = b"\x01promotion"
 
 
-def promote(context: ApplyContext, command: Promote) -> Reply:
+def promote(context: ApplyContext, command: RecordForcedPromotion) -> Reply:
     """Record in this group that the standby nodes have taken over the cluster by force.
 
     The group's fencing token counter jumps ahead, so that new tokens are higher than any that the former leaders issued. Promotions are
@@ -39,11 +39,11 @@ def promote(context: ApplyContext, command: Promote) -> Reply:
         if command.hold:
             txn.put(keys.META, keys.HOLD_KEY, _HOLD_ROW)
         context.record_audit(command.author, "", f"era {command.era}")
-        context.effects.append(Promoted())
+        context.effects.append(StandbyNodesPromoted())
     return Reply()
 
 
-def _replace_members(context: ApplyContext, command: Promote) -> None:
+def _replace_members(context: ApplyContext, command: RecordForcedPromotion) -> None:
     """Make the promoted standby nodes the cluster's only members, and record the new replicas of every group."""
     txn = context.txn
     if (data := txn.get(keys.META, cluster.CLUSTER_KEY)) is not None:

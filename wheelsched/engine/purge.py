@@ -6,7 +6,7 @@ from typing import Final
 
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.model import keys
-from wheelsched.model.commands import Purge, Reply
+from wheelsched.model.commands import PurgeFinishedJobs, Reply
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_done
@@ -17,7 +17,7 @@ _VERSION_PLAIN: Final = 3
 _RANGE_ROWS_MIN: Final = 8
 
 
-def purge(context: ApplyContext, command: Purge) -> Reply:
+def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     """Examine up to `command.limit` finished jobs, and delete those that ended before `command.before_ms`.
 
     A job stays while its idempotency key must be remembered. The reply's `cursor` says where to continue, and is empty at the end.

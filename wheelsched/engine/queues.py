@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.engine.purge import forget_finished
 from wheelsched.model import keys
-from wheelsched.model.audit import Pause
-from wheelsched.model.commands import DropQueue, PauseQueue, PurgeQueueRemnants, PutQueue, RecordAudit, ReleaseHold, Reply
+from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.commands import DropQueue, PauseQueue, PurgeQueueRemnants, PutQueue, RecordAudit, Reply, ResumeDispatchAfterRestore
 from wheelsched.model.effects import QueueChanged, QueueDropped, RestoreHoldReleased
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import QueueSettings, decode_done, decode_queue, encode_row
@@ -32,7 +32,7 @@ def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
     """Pause or resume claims from a queue. Pausing also registers the queue, so it can be paused before its first job."""
     existing = _read(context, command.tenant, command.queue)
     settings = existing or QueueSettings()
-    pause = (settings.pause or Pause(context.time_ms, command.author.name, command.note)) if command.paused else None
+    pause = (settings.pause or PauseAuditInfo(context.time_ms, command.author.name, command.note)) if command.paused else None
     return _write(context, command, existing, replace(settings, pause=pause))
 
 
@@ -71,7 +71,7 @@ def wipe_queue(context: ApplyContext, command: PurgeQueueRemnants) -> Reply:
     return Reply(count=len(rows))
 
 
-def release_hold(context: ApplyContext, command: ReleaseHold) -> Reply:
+def release_hold(context: ApplyContext, command: ResumeDispatchAfterRestore) -> Reply:
     """Let a cluster that is on hold (dispatching no jobs, as after a restore) start dispatching.
 
     If the cluster is not on hold, nothing changes and the reply has `replayed` set.

@@ -18,7 +18,7 @@ class BlobUnavailable(Exception):
     """The node could not supply the blob (large payload) that a callback sends. The callback's receiver is not blamed for this failure."""
 
 
-class BlobSource:
+class ExecutorBlobReader:
     """A reader of any tenant's blobs over the node's socket. It must be created on the event loop."""
 
     def __init__(self, socket: str) -> None:
@@ -45,8 +45,8 @@ class BlobSource:
 class BlobBody(aiohttp.Payload):
     """An aiohttp request body that streams a blob (a large payload) of `size` bytes.
 
-    `read` fetches the blob, and passes each piece to the function that it is given. It is `BlobSource.read` with the first two arguments
-    bound.
+    `read` fetches the blob, and passes each piece to the function that it is given. It is `ExecutorBlobReader.read` with the first two
+    arguments bound.
     """
 
     def __init__(self, read: Callable[[Callable[[bytes], Awaitable[None]]], Awaitable[int]], size: int) -> None:

@@ -63,7 +63,7 @@ class _BoundedHandler(ResponseHandler):
         return 0 if self._payload is None else self._payload.total_bytes
 
 
-class BoundedConnector(aiohttp.TCPConnector):
+class ConnectionLimitingHttpConnector(aiohttp.TCPConnector):
     """An aiohttp connector that limits open connections, including idle ones, to roughly `open_max`.
 
     It relies on private attributes of aiohttp. The constructor raises `RuntimeError` if the installed version lacks any of them.

@@ -30,12 +30,12 @@ _NAME: Final = re.compile(NAME_PATTERN)
 _HOST: Final = re.compile(r"[a-z0-9:][a-z0-9:._-]{0,252}")
 
 
-class SecretMissing(Exception):
+class CallbackSecretError(Exception):
     """A secret or certificate that the request needs is missing or invalid."""
 
 
 @dataclass(frozen=True, slots=True)
-class HostSecrets:
+class CallbackHostCredentials:
     """The secret header values and TLS settings of one host.
 
     `tls` is None if the system's CAs are used without a client certificate. `fault` says why the files are unusable, if they are.
@@ -47,28 +47,28 @@ class HostSecrets:
     certificates: tuple[bytes | None, bytes | None] = (None, None)
 
     def value(self, name: str) -> str:
-        """Return the value of a secret, or raise `SecretMissing`."""
+        """Return the value of a secret, or raise `CallbackSecretError`."""
         if name not in self.values:
-            raise SecretMissing(f"there is no secret {name} for this host, or it is not one line of 1 to {VALUE_BYTES_MAX} bytes")
+            raise CallbackSecretError(f"there is no secret {name} for this host, or it is not one line of 1 to {VALUE_BYTES_MAX} bytes")
         return self.values[name]
 
 
-_NOTHING: Final = HostSecrets()
+_NOTHING: Final = CallbackHostCredentials()
 
 
-class HostSecretStore:
+class CallbackHostSecretCache:
     """A cache of the secrets directory, by tenant and host."""
 
     def __init__(self, folder: str, *, now_s: Callable[[], float] = time.monotonic) -> None:
         self._folder = Path(folder) if folder else None
         self._now_s = now_s
-        self._known: dict[tuple[str, str], tuple[float, HostSecrets]] = {}
+        self._known: dict[tuple[str, str], tuple[float, CallbackHostCredentials]] = {}
 
     def forget(self) -> None:
         """Expire all entries, so that their files are read again on next use."""
         self._known = {key: (0.0, host) for key, (_, host) in self._known.items()}
 
-    def get(self, tenant: str, host: str) -> HostSecrets:
+    def get(self, tenant: str, host: str) -> CallbackHostCredentials:
         """Return the secrets for a host, which must be in lower case. This reads a few small files, at most once every `FRESH_S`."""
         if self._folder is None or not _HOST.fullmatch(host):
             return _NOTHING
@@ -82,7 +82,7 @@ class HostSecretStore:
         return known
 
 
-def _read(folder: Path, before: HostSecrets) -> HostSecrets:
+def _read(folder: Path, before: CallbackHostCredentials) -> CallbackHostCredentials:
     """Load one host's secret header values and TLS certificates from `folder`.
 
     `before` is the result of the previous load. If the certificates are unchanged, its TLS context is reused. Connections are pooled by
@@ -101,21 +101,21 @@ def _read(folder: Path, before: HostSecrets) -> HostSecrets:
     try:
         certificates = (_content(folder / _CLIENT), _content(folder / _AUTHORITY))
         if certificates == before.certificates and not before.fault:
-            return HostSecrets(values, before.tls, certificates=certificates)
-        return HostSecrets(values, _context(folder, *certificates), "", certificates)
+            return CallbackHostCredentials(values, before.tls, certificates=certificates)
+        return CallbackHostCredentials(values, _context(folder, *certificates), "", certificates)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         return _unusable(folder, error)
 
 
-def _unusable(folder: Path, error: OSError | ValueError) -> HostSecrets:
-    """Log that a host's files cannot be read or used, and return a `HostSecrets` that makes every request to the host fail.
+def _unusable(folder: Path, error: OSError | ValueError) -> CallbackHostCredentials:
+    """Log that a host's files cannot be read or used, and return a `CallbackHostCredentials` that makes every request to the host fail.
 
     This happens, for example, when file descriptors run out. The host may have its own CA, so falling back to the system's CAs would be
     unsafe. The path appears in the log, but not in the job's error.
     """
     log.error("host_files_unusable", folder=str(folder), error=str(error))
     why = error.strerror if isinstance(error, OSError) else error
-    return HostSecrets(fault=f"{_CLIENT} or {_AUTHORITY} of this host cannot be used: {why}")
+    return CallbackHostCredentials(fault=f"{_CLIENT} or {_AUTHORITY} of this host cannot be used: {why}")
 
 
 @cache

@@ -12,14 +12,14 @@ from wheelsched.client.calls import decoded
 from wheelsched.client.pooled import PooledTransport
 from wheelsched.client.transport import Repeat
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.schemas.executor import CallbackClaim, ClaimedCallback
-from wheelsched.runtime.error_boundary import ErrorBoundary
+from wheelsched.core.schemas.executor import CallbackClaimRequest, ClaimedCallback
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 
 # How long a claim long-polls. On shutdown the executor lets it finish, because cancelling it could strand jobs that were just claimed.
 WAIT_S: Final = 1.0
 
 
-class UnreadableCallback(msgspec.Struct, frozen=True):
+class UndecodableCallbackJob(msgspec.Struct, frozen=True):
     """A claimed job that could not be decoded. Its attempt is reported as failed."""
 
     job_id: str
@@ -34,9 +34,9 @@ class _ClaimedRaw(msgspec.Struct):
     jobs: tuple[msgspec.Raw, ...]
 
 
-async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) -> tuple[ClaimedCallback | UnreadableCallback, ...]:
+async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) -> tuple[ClaimedCallback | UndecodableCallbackJob, ...]:
     """Claim up to `jobs_max` due callbacks. Return an empty tuple if none becomes due within `WAIT_S`."""
-    body = msgspec.json.encode(CallbackClaim(max=jobs_max, wait_s=WAIT_S, worker=worker))
+    body = msgspec.json.encode(CallbackClaimRequest(max=jobs_max, wait_s=WAIT_S, worker=worker))
     answer = await client.request("POST", "/v1/claims", body, repeat=Repeat.NEVER)
     try:
         return decoded(answer, _Claimed).jobs
@@ -44,13 +44,13 @@ async def claim_callbacks(client: AsyncClient, *, worker: str, jobs_max: int) ->
         return tuple(map(_decode_one, decoded(answer, _ClaimedRaw).jobs))
 
 
-def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UnreadableCallback:
-    with ErrorBoundary("callback decoding"):
+def _decode_one(raw: msgspec.Raw) -> ClaimedCallback | UndecodableCallbackJob:
+    with LogAndSuppressErrors("callback decoding"):
         return decoded(raw, ClaimedCallback)
-    return decoded(raw, UnreadableCallback)
+    return decoded(raw, UndecodableCallbackJob)
 
 
-class NodeTransport(PooledTransport):
+class ParentNodeHttpTransport(PooledTransport):
     """An SDK transport that sends requests to the parent node over its Unix socket."""
 
     def __init__(self, path: str) -> None:

@@ -31,7 +31,7 @@ _WITH_RETRY_AFTER: Final = (429, 503)
 _NOT_THE_RECEIVER: Final = ("address-refused", "secret-missing", "blob-unavailable", "internal")
 
 
-class HttpResponse(msgspec.Struct, frozen=True):
+class CallbackHttpResponse(msgspec.Struct, frozen=True):
     """A receiver's response. `body` is truncated to `BODY_BYTES_MAX`, and `retry_after` has the value of every Retry-After header."""
 
     status: int
@@ -41,7 +41,7 @@ class HttpResponse(msgspec.Struct, frozen=True):
     retry_after: Sequence[str] = ()
 
 
-class NoResponse(msgspec.Struct, frozen=True):
+class CallbackTransportFailure(msgspec.Struct, frozen=True):
     """The reason why a request got no complete response. `status` is set if the status line arrived but the rest did not."""
 
     trouble: Trouble
@@ -54,7 +54,7 @@ class NoResponse(msgspec.Struct, frozen=True):
         return self.message.encode(errors="replace").decode()
 
 
-INTERNAL_ERROR: Final = NoResponse("internal", "the executor failed unexpectedly; see the node's log for the reason")
+INTERNAL_ERROR: Final = CallbackTransportFailure("internal", "the executor failed unexpectedly; see the node's log for the reason")
 
 
 class CallbackOutcomeReport(Completion, frozen=True):
@@ -80,7 +80,7 @@ class CallbackOutcomeReport(Completion, frozen=True):
 
 
 def end_of(
-    token: str, response: HttpResponse | NoResponse, *, retry_on: Collection[int], now_s: float, jitter: float
+    token: str, response: CallbackHttpResponse | CallbackTransportFailure, *, retry_on: Collection[int], now_s: float, jitter: float
 ) -> CallbackOutcomeReport:
     """Decide from the HTTP response, or the lack of one, whether a callback succeeded, may be retried or failed for good.
 
@@ -89,7 +89,7 @@ def end_of(
     `now_s` is the Unix time, needed if Retry-After holds a date.
     `jitter` is a random number from 0 to 1, which lengthens a Retry-After delay by up to 10%.
     """
-    if isinstance(response, NoResponse):
+    if isinstance(response, CallbackTransportFailure):
         return _no_response_report(token, response)
     status = response.status
     if 200 <= status < 300:
@@ -113,7 +113,7 @@ def end_of(
     return CallbackOutcomeReport(token, outcome, error=error, http_status=status, endpoint="alive")
 
 
-def _no_response_report(token: str, response: NoResponse) -> CallbackOutcomeReport:
+def _no_response_report(token: str, response: CallbackTransportFailure) -> CallbackOutcomeReport:
     error = _error(response.trouble, response.text, response)
     endpoint: Endpoint | None = None if response.trouble in _NOT_THE_RECEIVER else "failure"
     # A missing secret may be added later, but a forbidden address will stay forbidden.
@@ -122,7 +122,7 @@ def _no_response_report(token: str, response: NoResponse) -> CallbackOutcomeRepo
     return CallbackOutcomeReport(token, outcome, error=error, http_status=response.status, endpoint=endpoint, has_timed_out=has_timed_out)
 
 
-def requested_wait_s(response: HttpResponse, *, now_s: float) -> int | None:
+def requested_wait_s(response: CallbackHttpResponse, *, now_s: float) -> int | None:
     """Return the seconds that a 429 or 503 response asks the sender to wait, if any."""
     return retry_after(response.retry_after, now_s=now_s) if response.status in _WITH_RETRY_AFTER else None
 
@@ -154,12 +154,12 @@ def _text(body: bytes) -> str:
     return codecs.getincrementaldecoder("utf-8")("replace").decode(body[:KEPT_BYTES_MAX], final=not is_cut)
 
 
-def _error(kind: str, message: str, response: HttpResponse | NoResponse) -> dict[str, Any]:
+def _error(kind: str, message: str, response: CallbackHttpResponse | CallbackTransportFailure) -> dict[str, Any]:
     """Build a job's error with `type`, `message`, `http_status` if known, and as much of the response `body` as fits."""
     error: dict[str, Any] = {"type": kind, "message": message[:1_000]}
     if response.status is not None:
         error["http_status"] = response.status
-    if isinstance(response, HttpResponse) and response.body:
+    if isinstance(response, CallbackHttpResponse) and response.body:
         capacity = ERROR_BYTES_MAX - len(msgspec.json.encode(error | {"body": ""}))
         text = _text(response.body)
         while (over := len(msgspec.json.encode(text)) - 2 - capacity) > 0:

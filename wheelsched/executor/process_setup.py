@@ -15,12 +15,12 @@ import structlog
 
 from wheelsched import tracing
 from wheelsched.client import AsyncClient
-from wheelsched.core.schemas.executor import ExecutorSettings
+from wheelsched.core.schemas.executor import ExecutorStartupMessage
 from wheelsched.executor.address_policy import networks
-from wheelsched.executor.blobs import BlobSource
+from wheelsched.executor.blobs import ExecutorBlobReader
 from wheelsched.executor.dns import DnsResolver
-from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.node_client import NodeTransport
+from wheelsched.executor.host_secrets import CallbackHostSecretCache
+from wheelsched.executor.node_client import ParentNodeHttpTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.runtime.logs import setup_logs
@@ -33,8 +33,8 @@ _OTHER_FILES: Final = 200
 
 
 def run(line: bytes) -> None:
-    """Send callbacks until SIGTERM. `line` is an `ExecutorSettings` in JSON."""
-    settings = msgspec.json.decode(line, type=ExecutorSettings)
+    """Send callbacks until SIGTERM. `line` is an `ExecutorStartupMessage` in JSON."""
+    settings = msgspec.json.decode(line, type=ExecutorStartupMessage)
     setup_logs(level=settings.log_level, format=settings.log_format)
     tracing.start_export("wheelsched")
     files_max = allow_open_files()  # each request in flight needs a file descriptor
@@ -52,18 +52,18 @@ def run(line: bytes) -> None:
         os._exit(0)  # do not wait for threads that are blocked in DNS lookups
 
 
-async def _run(settings: ExecutorSettings) -> None:
-    hosts = HostSecretStore(settings.secrets_dir)
+async def _run(settings: ExecutorStartupMessage) -> None:
+    hosts = CallbackHostSecretCache(settings.secrets_dir)
     caller = CallbackSender(
         allowed=networks(settings.allow_networks),
         hosts=hosts,
         names=DnsResolver(),
-        blobs=BlobSource(settings.socket),
+        blobs=ExecutorBlobReader(settings.socket),
         proxy=settings.proxy,
         version=settings.version,
         connections_max=settings.max_concurrency,
     )
-    executor = Executor(settings, AsyncClient(transport=NodeTransport(settings.socket)), caller)
+    executor = Executor(settings, AsyncClient(transport=ParentNodeHttpTransport(settings.socket)), caller)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, executor.stop)
     loop.add_signal_handler(signal.SIGHUP, hosts.forget)

@@ -17,12 +17,12 @@ from wheelsched.client import AsyncClient, Backoff, Completion, Heartbeat
 from wheelsched.core.errors import InvalidRequest, NotFound, StaleLease, WheelschedError
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.limits import LEASE_MS_DEFAULT, LEASE_S_MIN
-from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
-from wheelsched.executor.node_client import UnreadableCallback, claim_callbacks
+from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
+from wheelsched.executor.node_client import UndecodableCallbackJob, claim_callbacks
 from wheelsched.executor.outcomes import INTERNAL_ERROR, CallbackOutcomeReport, end_of
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.executor.sink_batches import send_batches
-from wheelsched.runtime.error_boundary import ErrorBoundary
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.worker.reporter import Answer, Reporter
 
 log = structlog.get_logger("wheelsched.executor")
@@ -54,7 +54,7 @@ class Executor:
     The node chooses the jobs. This class limits how many are in flight.
     """
 
-    def __init__(self, settings: ExecutorSettings, client: AsyncClient, caller: CallbackSender) -> None:
+    def __init__(self, settings: ExecutorStartupMessage, client: AsyncClient, caller: CallbackSender) -> None:
         self._settings = settings
         self._client = client
         self._caller = caller
@@ -102,7 +102,7 @@ class Executor:
                 return
             for job in jobs:
                 if isinstance(job, ClaimedCallback):
-                    with ErrorBoundary("callback", job_id=job.job_id):
+                    with LogAndSuppressErrors("callback", job_id=job.job_id):
                         self._begin(job, work)
                         continue
                 self._reporter.submit(_internal_failure(job.lease_token))
@@ -112,8 +112,8 @@ class Executor:
             failures += 1
             await self._wait_stopping(self._backoff.wait_s(failures, self._rng))
 
-    async def _claim_once(self, jobs_max: int) -> Sequence[ClaimedCallback | UnreadableCallback]:
-        with ErrorBoundary("callback claim"):
+    async def _claim_once(self, jobs_max: int) -> Sequence[ClaimedCallback | UndecodableCallbackJob]:
+        with LogAndSuppressErrors("callback claim"):
             try:
                 return await claim_callbacks(self._client, worker=self._worker, jobs_max=jobs_max)
             except WheelschedError as error:
@@ -138,7 +138,7 @@ class Executor:
 
     async def _work_on(self, call: _InFlightCallback) -> None:
         job, end = call.job, None
-        with ErrorBoundary("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
+        with LogAndSuppressErrors("callback", job_id=job.job_id), tracing.processing(job) if tracing.is_on() else nullcontext():
             response = await self._caller.call(job)
             end = end_of(job.lease_token, response, retry_on=job.target.retry_on, now_s=time.time(), jitter=self._rng.random())
             tracing.processed("timed_out" if end.has_timed_out else end.outcome, end.error)
@@ -153,7 +153,7 @@ class Executor:
             now_s = time.monotonic()
             due = [call for call in self._calls.values() if call.beat_at_s <= now_s]
             if due:
-                with ErrorBoundary("callback heartbeat"):
+                with LogAndSuppressErrors("callback heartbeat"):
                     await self._beat(due, now_s)
 
     async def _beat(self, calls: list[_InFlightCallback], now_s: float) -> None:
@@ -170,7 +170,7 @@ class Executor:
     # Reports
 
     async def _send_reports(self, completions: Sequence[Completion]) -> Sequence[Answer]:
-        with ErrorBoundary("callback report"):
+        with LogAndSuppressErrors("callback report"):
             return await self._client.complete_many(completions)
         # On this error the reporter sends each report alone, and then sends the bad one without its details.
         return [InvalidRequest("the executor could not send the report")] * len(completions)
@@ -204,13 +204,13 @@ class Executor:
         await self._release(call.job for call in interrupted)
         await self._wait_calls(_REPORTED_S)
 
-    async def _release(self, jobs: Iterable[ClaimedCallback | UnreadableCallback]) -> None:
+    async def _release(self, jobs: Iterable[ClaimedCallback | UndecodableCallbackJob]) -> None:
         async with asyncio.TaskGroup() as releasing:
             for job in jobs:
                 releasing.create_task(self._give_back(job), name=f"release {job.job_id}")
 
-    async def _give_back(self, job: ClaimedCallback | UnreadableCallback) -> None:
-        with ErrorBoundary("callback release", job_id=job.job_id):
+    async def _give_back(self, job: ClaimedCallback | UndecodableCallbackJob) -> None:
+        with LogAndSuppressErrors("callback release", job_id=job.job_id):
             try:
                 await self._client.release(job.lease_token)
             except WheelschedError as error:

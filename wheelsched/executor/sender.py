@@ -22,15 +22,15 @@ from yarl import URL
 
 from wheelsched import tracing
 from wheelsched.core.instants import format_instant, to_ms
-from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingCall, origin_of
+from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of
 from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.core.schemas.jobs import SecretHeader
 from wheelsched.executor.address_policy import Network, is_address, may_be_called, plain_host
-from wheelsched.executor.blobs import BlobBody, BlobSource, BlobUnavailable
-from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, BoundedConnector
+from wheelsched.executor.blobs import BlobBody, BlobUnavailable, ExecutorBlobReader
+from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, ConnectionLimitingHttpConnector
 from wheelsched.executor.dns import DnsResolver
-from wheelsched.executor.host_secrets import HostSecrets, HostSecretStore, SecretMissing, system_tls
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, HttpResponse, NoResponse, Trouble
+from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
+from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
@@ -62,7 +62,7 @@ class _HttpRequestProgress:
 _PROGRESS: ContextVar[_HttpRequestProgress] = ContextVar("progress")
 
 
-class AddressRefused(OSError):
+class CallbackAddressBlockedError(OSError):
     """The address is neither public nor in `executor.allow_networks`, so no connection is made."""
 
 
@@ -77,9 +77,9 @@ class CallbackSender:
         self,
         *,
         allowed: Sequence[Network],
-        hosts: HostSecretStore,
+        hosts: CallbackHostSecretCache,
         names: DnsResolver,
-        blobs: BlobSource | None = None,
+        blobs: ExecutorBlobReader | None = None,
         proxy: str = "",
         version: str = "",
         connections_max: int = 4_000,
@@ -108,7 +108,7 @@ class CallbackSender:
             await self._blobs.close()
 
     def _session(self, *, force_close: bool = False) -> aiohttp.ClientSession:
-        connector = BoundedConnector(
+        connector = ConnectionLimitingHttpConnector(
             self._connections_max,
             limit=0,
             force_close=force_close,
@@ -135,35 +135,37 @@ class CallbackSender:
         family, kind, protocol, _, at = address
         if self._proxy is None and not self._may_be_called(at[0]):
             progress.refused = at[0]
-            raise AddressRefused(f"{at[0]} is not an allowed address")
+            raise CallbackAddressBlockedError(f"{at[0]} is not an allowed address")
         progress.is_dialled = True
         return socket.socket(family=family, type=kind, proto=protocol)
 
-    async def call(self, job: OutgoingCall) -> HttpResponse | NoResponse:
-        """Send the request within the job's `timeout_s`. Every failure is returned as `NoResponse`; only `CancelledError` is raised."""
+    async def call(self, job: OutgoingWebhookRequest) -> CallbackHttpResponse | CallbackTransportFailure:
+        """Send the request within the job's `timeout_s`. Every failure is returned as `CallbackTransportFailure`; only `CancelledError` is
+        raised.
+        """
         progress = _HttpRequestProgress(job.tenant)
         _PROGRESS.set(progress)
         try:
             async with asyncio.timeout(job.timeout_s):
                 return await self._call(job, progress)
-        except SecretMissing as error:
-            return NoResponse("secret-missing", str(error))
+        except CallbackSecretError as error:
+            return CallbackTransportFailure("secret-missing", str(error))
         except Exception as error:
             if progress.is_signing_blob or isinstance(error.__cause__, BlobUnavailable):
-                return NoResponse(
+                return CallbackTransportFailure(
                     "blob-unavailable", f"{job.payload_ref} cannot be read: {str(error.__cause__ or error) or 'the read timed out'}"
                 )
             if progress.refused and not progress.is_dialled:
                 return _refused(progress.refused)
             return _classify_error(error, job, progress.status)
 
-    async def _call(self, job: OutgoingCall, progress: _HttpRequestProgress) -> HttpResponse | NoResponse:
+    async def _call(self, job: OutgoingWebhookRequest, progress: _HttpRequestProgress) -> CallbackHttpResponse | CallbackTransportFailure:
         place = _destination_of(job.target.url)
         if place.address and not self._may_be_called(place.address):
             return _refused(place.address)  # with a proxy, this is the only address check
         host = self._hosts.get(job.tenant, place.host) if place.url.scheme == "https" else None
         if host is not None and host.fault:
-            raise SecretMissing(host.fault)
+            raise CallbackSecretError(host.fault)
         now_s = self._wall_s()
         headers = self._headers(job, host, now_s)
         signer = Signer(idempotency_key=job.idempotency_key, at_s=int(now_s), secrets=job.signing_secrets)
@@ -190,7 +192,7 @@ class CallbackSender:
                 raise
         return await _exchange(self._fresh, request, progress)
 
-    async def _signed_body(self, job: OutgoingCall, signer: Signer, progress: _HttpRequestProgress) -> bytes | BlobBody:
+    async def _signed_body(self, job: OutgoingWebhookRequest, signer: Signer, progress: _HttpRequestProgress) -> bytes | BlobBody:
         if job.payload_ref is None:
             signer.update(body := job.target.body.encode() if isinstance(job.target.body, str) else bytes(job.payload))
             return body
@@ -205,11 +207,11 @@ class CallbackSender:
         progress.is_signing_blob = False
         return BlobBody(read, size)
 
-    def _headers(self, job: OutgoingCall, host: HostSecrets | None, now_s: float) -> CIMultiDict[str]:
+    def _headers(self, job: OutgoingWebhookRequest, host: CallbackHostCredentials | None, now_s: float) -> CIMultiDict[str]:
         """Build the HTTP headers of a callback or sink request.
 
         `host` supplies the values of secret headers. It is None if the connection is not encrypted, and a secret header then raises
-        `SecretMissing`.
+        `CallbackSecretError`.
         """
         headers = CIMultiDict({"User-Agent": self._agent})
         if job.target.method not in METHODS_WITHOUT_BODY:
@@ -217,7 +219,7 @@ class CallbackSender:
         for name, value in job.target.headers.items():
             if isinstance(value, SecretHeader):
                 if host is None:
-                    raise SecretMissing(f"the header {name} contains a secret, so the URL must use https")
+                    raise CallbackSecretError(f"the header {name} contains a secret, so the URL must use https")
                 headers[name] = host.value(value.secret)
             else:
                 headers[name] = value
@@ -228,7 +230,7 @@ class CallbackSender:
         return headers
 
 
-def _default_content_type(job: OutgoingCall) -> str:
+def _default_content_type(job: OutgoingWebhookRequest) -> str:
     if isinstance(job.target.body, str):
         return "text/plain; charset=utf-8"
     return "application/json" if job.payload_ref is None else "application/octet-stream"
@@ -284,7 +286,9 @@ async def _prevent_retry(request: aiohttp.ClientRequest, handler: aiohttp.Client
         raise _NotRetried(error) from None
 
 
-async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], progress: _HttpRequestProgress) -> HttpResponse | NoResponse:
+async def _exchange(
+    session: aiohttp.ClientSession, request: dict[str, Any], progress: _HttpRequestProgress
+) -> CallbackHttpResponse | CallbackTransportFailure:
     try:
         response = await session.request(**request)
     except _NotRetried as carried:
@@ -293,7 +297,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
         status = response.status
         if not 200 <= status <= 599:
             response.close()
-            return NoResponse("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status")
+            return CallbackTransportFailure("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status")
         progress.status = status
         body = bytearray()
         while len(body) < BODY_BYTES_MAX and (part := await response.content.read(BODY_BYTES_MAX - len(body))):
@@ -301,7 +305,7 @@ async def _exchange(session: aiohttp.ClientSession, request: dict[str, Any], pro
         if not response.content.at_eof():
             response.close()  # do not wait for the rest of the body
         headers = response.headers
-        return HttpResponse(
+        return CallbackHttpResponse(
             status,
             bytes(body),
             _plain(headers.get("Content-Type")),
@@ -315,42 +319,44 @@ def _plain(value: str | None) -> str | None:
     return None if value is None else value[:200].encode(errors="replace").decode()
 
 
-def _refused(address: str) -> NoResponse:
-    return NoResponse("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
+def _refused(address: str) -> CallbackTransportFailure:
+    return CallbackTransportFailure("address-refused", f"{address} is not a public address; add it to executor.allow_networks to allow it")
 
 
-def _classify_error(error: Exception, job: OutgoingCall, status: int | None) -> NoResponse:
+def _classify_error(error: Exception, job: OutgoingWebhookRequest, status: int | None) -> CallbackTransportFailure:
     match error:
         case aiohttp.ConnectionTimeoutError():
-            return NoResponse("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
+            return CallbackTransportFailure("connection", f"the connection attempt timed out after {CONNECT_S:g} s")
         case TimeoutError():
-            return NoResponse("timeout", f"the response was not complete after {job.timeout_s:g} s (timeout_s)", status)
+            return CallbackTransportFailure("timeout", f"the response was not complete after {job.timeout_s:g} s (timeout_s)", status)
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
-            return NoResponse("tls", f"the server's certificate was rejected: {getattr(cause, 'verify_message', cause)}")
+            return CallbackTransportFailure("tls", f"the server's certificate was rejected: {getattr(cause, 'verify_message', cause)}")
         case aiohttp.ClientConnectorError(os_error=cause):
             trouble: Trouble = "connection"
             if isinstance(error, aiohttp.ClientConnectorDNSError):
                 trouble = "dns"
             elif isinstance(error, aiohttp.ClientSSLError):
                 # This errno is OpenSSL's, and `os.strerror` would misreport it as "Operation not permitted".
-                return NoResponse(
+                return CallbackTransportFailure(
                     "tls", f"the TLS handshake with {error.host}:{error.port} failed: {getattr(cause, 'reason', None) or cause}"
                 )
             why = os.strerror(cause.errno) if cause.errno is not None and cause.errno > 0 else cause.strerror or str(cause)
-            return NoResponse(trouble, f"cannot connect to {error.host}:{error.port}: {why}")
+            return CallbackTransportFailure(trouble, f"cannot connect to {error.host}:{error.port}: {why}")
         case aiohttp.ClientHttpProxyError():
-            return NoResponse("connection", f"the proxy returned {error.status} {error.message}")
+            return CallbackTransportFailure("connection", f"the proxy returned {error.status} {error.message}")
         case aiohttp.ClientResponseError():
-            return NoResponse("invalid-answer", f"the response is not valid HTTP: {' '.join(error.message.split())[:200]}")
+            return CallbackTransportFailure("invalid-answer", f"the response is not valid HTTP: {' '.join(error.message.split())[:200]}")
         case aiohttp.ClientPayloadError():
-            return NoResponse("connection", "the connection closed before the response was complete", status)
+            return CallbackTransportFailure("connection", "the connection closed before the response was complete", status)
         case aiohttp.ServerDisconnectedError():
-            return NoResponse("connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response")
+            return CallbackTransportFailure(
+                "connection", f"the connection was closed without {'a' if _is_silent(error) else 'a complete'} response"
+            )
         case aiohttp.ClientError() | OSError():
-            return NoResponse("connection", f"the connection was lost: {error}", status)
+            return CallbackTransportFailure("connection", f"the connection was lost: {error}", status)
     # Anything else is a bug in the executor. It fails only this attempt.
     log.error("callback_failed", idempotency_key=job.idempotency_key, exc_info=error)
-    return NoResponse("internal", f"the request could not be sent: {error}", status)
+    return CallbackTransportFailure("internal", f"the request could not be sent: {error}", status)
 
 
 def _is_silent(error: aiohttp.ClientError) -> bool:

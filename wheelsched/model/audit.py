@@ -40,7 +40,7 @@ class AuditAuthor(msgspec.Struct, array_like=True, frozen=True, gc=False):
 NOBODY: Final = AuditAuthor()
 
 
-class Pause(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class PauseAuditInfo(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """When a queue or a schedule was paused, by whom and why. `by` and `note` are empty if they were not given."""
 
     at_ms: int

@@ -74,7 +74,7 @@ class MemberRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     standby: bool = False
 
 
-class GroupChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class PendingReplicaChange(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A pending change to a group's replicas.
 
     `enter`: the Raft id that becomes a voter, or a learner if `as_learner` is set; 0 for none.
@@ -98,7 +98,7 @@ class GroupPlacementRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     voters: tuple[int, ...]
     learners: tuple[int, ...] = ()
     preferred: int = 0
-    change: GroupChange | None = None
+    change: PendingReplicaChange | None = None
 
 
 class ClusterIdentityRow(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -11,7 +11,7 @@ import msgspec
 
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
-from wheelsched.model.events import QueueTroubleRow, SinkProgress, SinkRow
+from wheelsched.model.events import QueueTroubleRow, SinkCursorRow, SinkRow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NextOccurrence, SuccessorOccurrence
 from wheelsched.model.tenants import TenantRow
@@ -71,10 +71,10 @@ class ClearTasks(Command, frozen=True, tag="clear"):
     tasks: list[str] | None = None
     following: bool = True
     author: AuditAuthor = NOBODY
-    dedup_id: int = 0  # see `Update.dedup_id`
+    dedup_id: int = 0  # see `UpdateJob.dedup_id`
 
 
-class Update(Command, frozen=True, tag="u"):
+class UpdateJob(Command, frozen=True, tag="u"):
     """Change a SCHEDULED job. A field that is -1 or None leaves the job's value unchanged."""
 
     job_id: bytes
@@ -124,7 +124,7 @@ class Claim(Command, frozen=True, tag="l"):
     is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rate_limit_rows.py`)
 
 
-class ClaimCreated(Command, frozen=True, tag="new"):
+class ClaimJobsOnCreate(Command, frozen=True, tag="new"):
     """Lease jobs to a worker in the same log entry that creates them. This command needs format 2.
 
     A listed job is leased only if an earlier command of the entry created it in `queue`, and it is due.
@@ -141,7 +141,8 @@ class Complete(Command, frozen=True, tag="d"):
     """Report the outcome of an attempt.
 
     `jitter`: 32 random bits that choose the retry delay, between 0 and the current backoff limit.
-    `tenant`: the caller's tenant, which must own the job, or empty for the cluster itself. `Extend` and `Release` use it likewise.
+    `tenant`: the caller's tenant, which must own the job, or empty for the cluster itself. `ExtendLease` and `ReleaseLease` use it
+        likewise.
     """
 
     job_id: bytes
@@ -155,7 +156,7 @@ class Complete(Command, frozen=True, tag="d"):
     tenant: str = ""
 
 
-class Extend(Command, frozen=True, tag="e"):
+class ExtendLease(Command, frozen=True, tag="e"):
     """Change the length of a job's lease.
 
     Most heartbeats renew a lease only in the leader's memory. A heartbeat becomes this command only if it asks for a different length.
@@ -168,7 +169,7 @@ class Extend(Command, frozen=True, tag="e"):
     tenant: str = ""
 
 
-class Expire(Command, frozen=True, tag="o"):
+class ExpireAttempt(Command, frozen=True, tag="o"):
     """End an attempt whose lease expired or that timed out. `outcome` is LEASE_EXPIRED or TIMED_OUT.
 
     If `attempt` is 0, the command instead skips a job that missed its start deadline.
@@ -181,7 +182,7 @@ class Expire(Command, frozen=True, tag="o"):
     jitter: int
 
 
-class Release(Command, frozen=True, tag="r"):
+class ReleaseLease(Command, frozen=True, tag="r"):
     """Return a leased job to its queue without counting the attempt."""
 
     job_id: bytes
@@ -201,10 +202,10 @@ class Redrive(Command, frozen=True, tag="v"):
     delay_ms: int = 0
     author: AuditAuthor = NOBODY
     queue: str = ""
-    dedup_id: int = 0  # see `Update.dedup_id`
+    dedup_id: int = 0  # see `UpdateJob.dedup_id`
 
 
-class Discard(Command, frozen=True, tag="w"):
+class DiscardJob(Command, frozen=True, tag="w"):
     """Delete a DEAD job and its history. If `finished` is set, any finished job may be deleted."""
 
     job_id: bytes
@@ -214,7 +215,7 @@ class Discard(Command, frozen=True, tag="w"):
     finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
 
-class StoreBulkResponse(Command, frozen=True, tag="k"):
+class PutIdempotentBulkResponse(Command, frozen=True, tag="k"):
     """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.
 
     If `answer` is empty, only record that the request has started.
@@ -234,10 +235,10 @@ class RunNow(Command, frozen=True, tag="n"):
     tenant: str
     actor: str = ""
     successor: SuccessorOccurrence | None = None  # required when running a schedule's next occurrence
-    dedup_id: int = 0  # see `Update.dedup_id`
+    dedup_id: int = 0  # see `UpdateJob.dedup_id`
 
 
-class Purge(Command, frozen=True, tag="p"):
+class PurgeFinishedJobs(Command, frozen=True, tag="p"):
     """Delete a queue's finished jobs of one status that ended before `before_ms`.
 
     At most `limit` jobs are examined, starting after the key suffix `after`.
@@ -368,7 +369,7 @@ class DecideOccurrenceEarly(Command, frozen=True, tag="ahead"):
     next: NextOccurrence
 
 
-class ApplyZoneUpdate(Command, frozen=True, tag="Z"):
+class ApplyTimeZoneUpdate(Command, frozen=True, tag="Z"):
     """Update a schedule for new time zone data: record the data's version, and move the next occurrence from `at_ms` to `next`."""
 
     tenant: str
@@ -378,7 +379,7 @@ class ApplyZoneUpdate(Command, frozen=True, tag="Z"):
     next: NextOccurrence
 
 
-class StartRun(Command, frozen=True, tag="M"):
+class StartManualRun(Command, frozen=True, tag="M"):
     """Start a manual run of a schedule at `run_at_ms` or, if that is -1, `delay_ms` after the log entry's timestamp.
 
     `fingerprint` is a hash of the request body, and is set only if the request had an Idempotency-Key.
@@ -398,7 +399,7 @@ class StartRun(Command, frozen=True, tag="M"):
     minute_max: int = 0  # see `Create.minute_max`; ignored before format 2
 
 
-class Backfill(Command, frozen=True, tag="B"):
+class BackfillSchedule(Command, frozen=True, tag="B"):
     """Create runs of a schedule for up to 100 given occurrences. Occurrences that already have a job are left alone.
 
     Each item of `instants` is a tuple of:
@@ -432,7 +433,7 @@ class ChangeMembers(Command, frozen=True, tag="A"):
     era: int = 0
 
 
-class Promote(Command, frozen=True, tag="promote"):
+class RecordForcedPromotion(Command, frozen=True, tag="promote"):
     """Record in a group that the standby nodes have taken it over by force. Since format 2.
 
     `era`: the number of this promotion, which is higher than that of any earlier one.
@@ -460,7 +461,7 @@ class RaiseFormat(Command, frozen=True, tag="format"):
     if_version: int = 0
 
 
-class ReleaseHold(Command, frozen=True, tag="H"):
+class ResumeDispatchAfterRestore(Command, frozen=True, tag="H"):
     """Let a restored cluster that is on hold (dispatching no jobs) start dispatching. This command goes to the meta group."""
 
     author: AuditAuthor = NOBODY
@@ -532,7 +533,7 @@ class NoteSinkProgress(Command, frozen=True, tag="sent"):
 
     tenant: str
     name: str
-    progress: SinkProgress | None
+    progress: SinkCursorRow | None
 
 
 class PutTenant(Command, frozen=True, tag="tenant"):
@@ -615,19 +616,19 @@ class NoteTokensUsed(Command, frozen=True, tag="used"):
 
 AnyCommand = (
     Create
-    | Update
+    | UpdateJob
     | Cancel
     | Fire
     | Claim
-    | ClaimCreated
+    | ClaimJobsOnCreate
     | Complete
-    | Extend
-    | Expire
-    | Release
+    | ExtendLease
+    | ExpireAttempt
+    | ReleaseLease
     | Redrive
-    | Discard
+    | DiscardJob
     | RunNow
-    | Purge
+    | PurgeFinishedJobs
     | PutQueue
     | PauseQueue
     | DropQueue
@@ -637,12 +638,12 @@ AnyCommand = (
     | PauseSchedule
     | ProcessOccurrence
     | DecideOccurrenceEarly
-    | ApplyZoneUpdate
-    | StartRun
-    | Backfill
+    | ApplyTimeZoneUpdate
+    | StartManualRun
+    | BackfillSchedule
     | ChangeMembers
-    | ReleaseHold
-    | StoreBulkResponse
+    | ResumeDispatchAfterRestore
+    | PutIdempotentBulkResponse
     | PutSigningKey
     | CreateFlow
     | CreateWithKey
@@ -662,7 +663,7 @@ AnyCommand = (
     | NoteTokensUsed
     | RecordAudit
     | RaiseFormat
-    | Promote
+    | RecordForcedPromotion
 )
 
 

@@ -91,7 +91,7 @@ class RestoreHoldReleased(msgspec.Struct, frozen=True, gc=False):
     """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
 
-class Promoted(msgspec.Struct, frozen=True, gc=False):
+class StandbyNodesPromoted(msgspec.Struct, frozen=True, gc=False):
     """The standby nodes have taken the cluster over by force, and may have put it on hold."""
 
 
@@ -112,7 +112,7 @@ class TokenChanged(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
 
 
-class TroubleReported(msgspec.Struct, frozen=True, gc=False):
+class QueueTroubleReported(msgspec.Struct, frozen=True, gc=False):
     """An event about a problem in a queue was added to the tenant's feed. It needs its own effect, because no job changed."""
 
     tenant: str
@@ -135,10 +135,10 @@ Effect = (
     | MissedRunCreated
     | OverlapCancelDeferred
     | RestoreHoldReleased
-    | Promoted
+    | StandbyNodesPromoted
     | FormatRaised
     | TenantChanged
     | TokenChanged
     | SinkChanged
-    | TroubleReported
+    | QueueTroubleReported
 )

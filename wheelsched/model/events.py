@@ -4,7 +4,7 @@ All rows are in the `meta` family. After the group prefix, any group may have th
 
 - `e tenant position`: an `EventFeedRow` with all or some of the tenant's events of one log entry. The position is that of its last event.
 - `E tenant`: the position of the last event that was trimmed.
-- `K tenant sink`: a `SinkProgress`.
+- `K tenant sink`: a `SinkCursorRow`.
 - `u tenant queue code`: a `QueueTroubleRow` for trouble whose start has been reported and whose end has not.
 
 The meta group also has:
@@ -69,7 +69,7 @@ class EventFilter(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class SinkRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The definition of an event sink, a destination to which the cluster delivers a tenant's events.
 
-    `target`: the destination, a `StoredTarget` as JSON.
+    `target`: the destination, a `StoredCallbackTarget` as JSON.
     `starts`: for each group, its position in the event feed when the sink was created.
     """
 
@@ -79,7 +79,7 @@ class SinkRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     starts: list[Position]
 
 
-class SinkProgress(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class SinkCursorRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How far an event sink has delivered one group's events.
 
     If old events were deleted before the sink delivered them, `missed_until_ms` is the time at which that gap ends. Otherwise it is 0.
@@ -92,7 +92,7 @@ class SinkProgress(msgspec.Struct, array_like=True, frozen=True, gc=False):
 encode: Final = msgspec.msgpack.Encoder().encode
 decode: Final = msgspec.msgpack.Decoder(EventFeedRow).decode
 decode_sink: Final = msgspec.msgpack.Decoder(SinkRow).decode
-decode_progress: Final = msgspec.msgpack.Decoder(SinkProgress).decode
+decode_progress: Final = msgspec.msgpack.Decoder(SinkCursorRow).decode
 decode_trouble: Final = msgspec.msgpack.Decoder(QueueTroubleRow).decode
 
 

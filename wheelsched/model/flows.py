@@ -26,7 +26,7 @@ UNENDED: Final = (BLOCKED, STARTED)
 NOT_FAILED: Final = frozenset({int(Status.SUCCEEDED), NOT_NEEDED, *UNENDED})
 
 
-class FlowTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class FlowTaskDefinition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One task in a flow's graph. A task without its own payload or `payload_ref` gets the flow's."""
 
     name: str
@@ -39,7 +39,7 @@ class FlowTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
     when_failed: bool = False  # with `when_ended`: it starts only if one of them has failed
 
 
-class TaskState(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class FlowTaskProgressRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The progress of one task of a flow.
 
     The flow keeps this record even after the task's job is purged, which happens according to the retention of the task's own queue.
@@ -54,7 +54,7 @@ class TaskState(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class FlowProgressRow(msgspec.Struct, array_like=True, gc=False):
     """The progress of all tasks of a flow. The row exists from the flow's start until its job is purged."""
 
-    tasks: list[TaskState]
+    tasks: list[FlowTaskProgressRecord]
     job_count: int = 0  # the number of jobs created so far, from which the next job's id is derived
 
 
@@ -63,7 +63,7 @@ class FlowTaskGraph:
 
     __slots__ = ("following", "index_by_name", "tasks", "width")
 
-    def __init__(self, tasks: Sequence[FlowTask]) -> None:
+    def __init__(self, tasks: Sequence[FlowTaskDefinition]) -> None:
         self.tasks = tasks
         self.index_by_name = {task.name: index for index, task in enumerate(tasks)}
         self.width = sum(not task.after for task in tasks)  # the number of tasks that start immediately
@@ -73,11 +73,11 @@ class FlowTaskGraph:
                 self.following[earlier].append(index)
 
 
-_decode_tasks = msgspec.msgpack.Decoder(tuple[FlowTask, ...]).decode
+_decode_tasks = msgspec.msgpack.Decoder(tuple[FlowTaskDefinition, ...]).decode
 _decode_flow = msgspec.msgpack.Decoder(FlowProgressRow).decode
 
 
-def encode_graph(tasks: Sequence[FlowTask]) -> bytes:
+def encode_graph(tasks: Sequence[FlowTaskDefinition]) -> bytes:
     return encode_body([used_fields(task, "payload") for task in tasks])
 
 
@@ -114,7 +114,9 @@ def flow_row(flow: JobState, graph: FlowTaskGraph, stored: bytes | None) -> Flow
     """
     if stored is not None:
         return decode_flow(stored)
-    return FlowProgressRow([TaskState(BLOCKED if flow.status == Status.SCHEDULED else int(Status.CANCELLED))] * len(graph.tasks))
+    return FlowProgressRow(
+        [FlowTaskProgressRecord(BLOCKED if flow.status == Status.SCHEDULED else int(Status.CANCELLED))] * len(graph.tasks)
+    )
 
 
 def is_flow(state: JobState) -> bool:

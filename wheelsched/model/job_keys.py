@@ -57,7 +57,7 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
         return self.counts[UNFINISHED]
 
 
-class JobKeyLinks(msgspec.Struct, array_like=True, gc=False):
+class JobKeyLinkedListNode(msgspec.Struct, array_like=True, gc=False):
     """A job's links in the doubly linked list of unfinished jobs with its job key, in creation order. Each is a job id, or empty."""
 
     older: bytes = b""
@@ -97,10 +97,10 @@ def links_key(group: int, job_id: bytes) -> bytes:
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_key_row: Final = msgspec.msgpack.Decoder(JobKeySummary).decode
-_decode_links: Final = msgspec.msgpack.Decoder(JobKeyLinks).decode
+_decode_links: Final = msgspec.msgpack.Decoder(JobKeyLinkedListNode).decode
 
 
-def encode(row: JobKeySummary | JobKeyLinks) -> bytes:
+def encode(row: JobKeySummary | JobKeyLinkedListNode) -> bytes:
     return FORMAT + _encode(row)
 
 
@@ -109,6 +109,6 @@ def decode_key_row(row: bytes | None) -> JobKeySummary:
     return JobKeySummary() if row is None else _decode_key_row(row_body(row))
 
 
-def decode_links(row: bytes | None) -> JobKeyLinks:
+def decode_links(row: bytes | None) -> JobKeyLinkedListNode:
     """Decode a job's links to the next older and newer jobs with its job key. If `row` is None, the job has no such neighbours."""
-    return JobKeyLinks() if row is None else _decode_links(row_body(row))
+    return JobKeyLinkedListNode() if row is None else _decode_links(row_body(row))

@@ -15,7 +15,7 @@ PROMOTION_LETTER: Final = b"P"
 TERMS_PER_ERA: Final = 1_000_000_000
 
 
-class Seal(msgspec.Struct, array_like=True, frozen=True):
+class ForcedPromotionSeal(msgspec.Struct, array_like=True, frozen=True):
     """A standby node's durable promise to take part in a forced promotion, in which standby nodes take over the cluster.
 
     The node also promises to accept nothing more from any node that does not take part.
@@ -42,7 +42,7 @@ class Seal(msgspec.Struct, array_like=True, frozen=True):
         """Return the names of all members that do not take part, by raft id."""
         return self.old_side | self.left_out
 
-    def may_replace(self, earlier: Seal) -> bool:
+    def may_replace(self, earlier: ForcedPromotionSeal) -> bool:
         """Return whether a node may replace its existing promise, `earlier`, with this promise.
 
         A promise for a later promotion (a higher `era`) is always allowed, and a promise for an earlier promotion never is. Within the same

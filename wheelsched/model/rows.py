@@ -16,7 +16,7 @@ from wheelsched.core.invariants import broken, invariant
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
 from wheelsched.model import keys
 from wheelsched.model.appended_fields import used_fields
-from wheelsched.model.audit import Pause
+from wheelsched.model.audit import PauseAuditInfo
 from wheelsched.model.schedules import FLOW_RUNS, Course, Definition, Run, SkipRow
 from wheelsched.model.states import Outcome, Status
 
@@ -101,7 +101,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     run_at_ms: int = 0  # the requested time; `fire_at_ms` is the time chosen within the window
     serial: int = 0  # encodes the job's creation order and partition; see `core/ids.py`
     run: Run | None = None  # set for a schedule's run, a flow, a flow's task or a job with a key
-    change: int = 0  # the `dedup_id` of the last `Update`, `RunNow`, `Redrive` or `ClearTasks`
+    change: int = 0  # the `dedup_id` of the last `UpdateJob`, `RunNow`, `Redrive` or `ClearTasks`
     callback: bool = False  # the spec has an HTTP target, which the cluster calls
     stored_bytes: int = 0  # the size of spec and payload, plus result and error once finished
 
@@ -217,7 +217,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     lease_ms: int = LEASE_MS_DEFAULT
     retention_ms: int = RETENTION_MS_DEFAULT
     weights: tuple[int, int, int] = (70, 25, 5)
-    pause: Pause | None = None
+    pause: PauseAuditInfo | None = None
     late_after_ms: int = 60_000
     private: bool = False
     rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst

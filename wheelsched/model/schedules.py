@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.model.audit import Pause
+from wheelsched.model.audit import PauseAuditInfo
 
 
 class Overlap(IntEnum):
@@ -32,7 +32,7 @@ class MissedRunPolicy(IntEnum):
     SKIP = 2
 
 
-class RunPhase(IntEnum):
+class ScheduleRunPhase(IntEnum):
     """The stage of a schedule's run, which says whether the overlap policy has let it through yet.
 
     NEXT, SET and BUFFERED runs are still waiting. They are marked `held`, which keeps the watermark from firing them, so that a command can
@@ -47,7 +47,7 @@ class RunPhase(IntEnum):
     COUNTED = 5  # fired under another policy, and listed in `Course.runs` until it ends
 
 
-class RunCause(IntEnum):
+class ScheduleRunCause(IntEnum):
     """Why a run was created."""
 
     ON_TIME = 0
@@ -93,7 +93,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     schedule: str  # the schedule's name, or empty
     scheduled_for_ms: int  # the time of the occurrence; -1 for a manual run
     phase: int
-    cause: int = RunCause.ON_TIME
+    cause: int = ScheduleRunCause.ON_TIME
     from_ms: int = -1  # the interval the run covers is [from, to); -1: none
     nominal: str = ""  # the intended local time, such as `2026-03-08T02:30`, if a clock change skipped it
     to_ms: int = -1  # -1 to use `scheduled_for_ms`
@@ -105,7 +105,7 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload_queue: str = ""  # for a task that inherits its flow's payload, the flow's queue, which may be private
 
 
-NO_RUN: Final = Run(b"", "", -1, int(RunPhase.FREE))
+NO_RUN: Final = Run(b"", "", -1, int(ScheduleRunPhase.FREE))
 
 
 class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -138,11 +138,11 @@ class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload: bytes = b"null"
     key_digest: bytes = b""  # a hash of the Idempotency-Key that created the schedule
     fingerprint: bytes = b""  # a hash of that request's body
-    pause: Pause | None = None  # set while the schedule is paused
+    pause: PauseAuditInfo | None = None  # set while the schedule is paused
     skip_days: tuple[int, ...] = ()  # sorted days since 1970 without runs, in its zone
 
 
-class EarlyDecidedRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class EarlyOccurrenceJobRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A record of a schedule's occurrence that was turned into an ordinary waiting job shortly before it was due ("decided ahead").
 
     `decided_ms` and `covered_ms` save the values that the schedule's progress row (`Course`) had before, so that the decision can be
@@ -183,7 +183,7 @@ class Course(msgspec.Struct, array_like=True, gc=False):
     skip_count: int = 0
     skip_reason: int = 0
     first_from_ms: int = -1  # where the interval of the first run begins
-    ahead: EarlyDecidedRun | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
+    ahead: EarlyOccurrenceJobRecord | None = None  # the run before `next_job`, if it was decided ahead of its time (format 2)
 
     def note_time(self, now_ms: int) -> bool:
         """Update the schedule's progress for the passage of time up to `now_ms`, and return whether anything changed.

@@ -15,7 +15,7 @@ import structlog
 
 from wheelsched import __version__
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
-from wheelsched.cluster.membership.identity import LocalIdentity, check_single_node
+from wheelsched.cluster.membership.identity import NodeIdentityCache, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.membership.service import MembershipService, use_members
@@ -24,7 +24,7 @@ from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
 from wheelsched.cluster.promotion.participant import PromotionParticipant
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NullPeerSender
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
@@ -35,7 +35,7 @@ from wheelsched.model import keys
 from wheelsched.model.formats import offered_format
 from wheelsched.node.canaries import CanaryRunner
 from wheelsched.node.clock_skew_check import ClockSkewMonitor
-from wheelsched.node.components import ArchiveLine, NodeComponents, PeerNetwork
+from wheelsched.node.components import ArchiveLine, NodeComponents, PeerNetworkHooks
 from wheelsched.node.gauges import GaugeCollector
 from wheelsched.node.node import Node
 from wheelsched.node.peer_handler import PeerMessageHandler
@@ -44,7 +44,7 @@ from wheelsched.raft import make_configuration
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
-from wheelsched.store import Store, StoreCorrupt, StoreRefused
+from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt
 from wheelsched.store.data_directory import DirectoryIdentity
 from wheelsched.store.format import directory_format
 from wheelsched.store.memory import MemoryStore
@@ -114,7 +114,7 @@ async def open_alone(
                 on_replaced=node.on_replaced,
                 on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
                 commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
-                settings=ReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
+                settings=RaftReplicaSettings(voters_min=1, log_bytes_max=settings.store.log_bytes_max),
             )
 
         node = Node(
@@ -136,7 +136,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
     running: asyncio.Task[None] | None = None
     try:
         _check_format(store, settings)
-        identity = LocalIdentity.open(store, settings, rng)
+        identity = NodeIdentityCache.open(store, settings, rng)
         if identity.was_single_node:
             await identity.found(InitialCluster.of(settings, single_node=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
@@ -218,14 +218,15 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         raise
 
 
-async def _on_superseded(identity: LocalIdentity, peer_handler: PeerMessageHandler, reason: str) -> None:
+async def _on_superseded(identity: NodeIdentityCache, peer_handler: PeerMessageHandler, reason: str) -> None:
     """Stop this node, because the standby nodes have been promoted and have taken over the cluster without it.
 
-    `reason` is first recorded in the node's stored identity. If the node is still starting, raise `StoreRefused` instead of stopping it.
+    `reason` is first recorded in the node's stored identity. If the node is still starting, raise `DataDirectoryUnusable` instead of
+    stopping it.
     """
     await identity.record_superseded(reason)
     if peer_handler.node is None:
-        raise StoreRefused(reason)
+        raise DataDirectoryUnusable(reason)
     peer_handler.node.leave(reason, hands_over=False)
 
 
@@ -235,7 +236,7 @@ def _build_member(
     clock: Clock,
     rng: Rng,
     metrics: Metrics,
-    identity: LocalIdentity,
+    identity: NodeIdentityCache,
     transport: Transport,
     running: asyncio.Task[None],
     guard: ClockSkewMonitor,
@@ -260,7 +261,7 @@ def _build_member(
             on_replaced=node.on_replaced,
             on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
-            settings=ReplicaSettings(
+            settings=RaftReplicaSettings(
                 voters_min=settings.cluster.replication_factor,
                 log_bytes_max=settings.store.log_bytes_max,
                 processes=settings.cluster.processes,
@@ -270,7 +271,9 @@ def _build_member(
     def peers() -> list[int]:
         return roster.serving(transport.peer_ids())
 
-    network = PeerNetwork(transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format, roster)
+    network = PeerNetworkHooks(
+        transport.request, peers, running, guard, lambda: transport.statistics().peers, transport.require_format, roster
+    )
     node = Node(settings, store, clock, rng, metrics, lambda: read_zone_data(settings), make_replicas, network, archive_line)
     _add_monitoring(node)
     return node
@@ -300,7 +303,7 @@ async def _unless_ended(running: asyncio.Task[None], work: Coroutine[Any, Any, N
 
 def _check_format(store: Store, settings: Settings) -> None:
     if (found := directory_format(store)) > offered_format(settings):
-        raise StoreRefused(
+        raise DataDirectoryUnusable(
             f"the data of {settings.node.id} already has format {found}, but cluster.format_max is {settings.cluster.format_max}; "
             "remove that setting, or restore a backup taken before the upgrade"
         )

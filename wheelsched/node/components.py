@@ -39,7 +39,7 @@ from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
-from wheelsched.services.diagnostics.job_search import JobSearch
+from wheelsched.services.diagnostics.job_search import JobSearchService
 from wheelsched.services.diagnostics.overview import OverviewService
 from wheelsched.services.diagnostics.recent_jobs import RecentJobLister
 from wheelsched.services.diagnostics.wait_reasons import WaitExplainer
@@ -57,7 +57,7 @@ from wheelsched.services.tenants.audit import AuditLog
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import QuotaEnforcer
 from wheelsched.services.tenants.service import TenantService
-from wheelsched.services.time_zones import TimeZoneService
+from wheelsched.services.time_zones import TimeZoneUpdateService
 from wheelsched.services.workers import WorkerRegistry
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
@@ -67,7 +67,7 @@ ArchiveLine = Callable[[JobService, JobState], bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class PeerNetwork:
+class PeerNetworkHooks:
     """A cluster member's connection to the other nodes.
 
     Args:
@@ -113,7 +113,7 @@ class NodeComponents:
     metrics: Metrics
     read_zones: Callable[[], ZoneData]
     make_replicas: Callable[[NodeComponents], MultiRaft]
-    network: PeerNetwork | None = None
+    network: PeerNetworkHooks | None = None
     archive_line: ArchiveLine | None = None
 
     def __post_init__(self) -> None:
@@ -163,7 +163,7 @@ class NodeComponents:
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
-        self.zones = TimeZoneService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
+        self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
         self.claim = attempts.claim
         self.give_back = attempts.give_back
@@ -187,7 +187,7 @@ class NodeComponents:
         # Bulk selection and diagnostics.
         self.selections = BulkJobSelector(store, replicas, jobs, leaders)
         self.recent_jobs = RecentJobLister(store, jobs, leaders)
-        self.job_search = JobSearch(store, dispatcher.queues, jobs, leaders)
+        self.job_search = JobSearchService(store, dispatcher.queues, jobs, leaders)
         self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)
         self.dead_letters = DeadLetterGrouper(dispatcher, jobs, queues, leaders)
         self.overviews = OverviewService(

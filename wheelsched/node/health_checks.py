@@ -11,7 +11,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.cluster.routing.reachability import LeaderConnectivityStatus
+from wheelsched.cluster.routing.reachability import NodeServingStatus
 from wheelsched.node.components import NodeComponents
 from wheelsched.store.fail_stop import exit_now
 
@@ -55,9 +55,7 @@ async def watch_leader_health(node: NodeComponents) -> None:
         if is_slow:
             cooldown_until_ms = now_ms + SLOW_COOLDOWN_MS
         is_clock_off = guard is not None and guard.is_off and node.dispatcher.led
-        if (
-            is_slow or is_clock_off or node.leaders.reach.connectivity is LeaderConnectivityStatus.BEHIND
-        ) and await node.replicas.hand_over():
+        if (is_slow or is_clock_off or node.leaders.reach.connectivity is NodeServingStatus.BEHIND) and await node.replicas.hand_over():
             # Pause after a failed transfer: a group accepts no proposals during one, and over a slow link it may fail repeatedly.
             await asyncio.sleep(HAND_OVER_RETRY_S)
         await asyncio.sleep(HEALTH_CHECK_INTERVAL_S)

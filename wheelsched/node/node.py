@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from wheelsched import __version__
 from wheelsched.cluster.membership.admin import ClusterAdmin, SingleNodeAdmin
-from wheelsched.cluster.membership.reconciler import NodeRemoved
+from wheelsched.cluster.membership.reconciler import NodeRemovedError
 from wheelsched.cluster.membership.rpcs import NodeHealthReport
 from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import STANDBY
@@ -26,7 +26,7 @@ from wheelsched.core.ids import StickyJobIdGenerator, new_job_id
 from wheelsched.core.settings import LimitSettings
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
-from wheelsched.model.commands import AnyCommand, ReleaseHold, Reply
+from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRestore
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
 from wheelsched.services.diagnostics.overview import HELD
@@ -173,7 +173,7 @@ class Node(NodeComponents):
         if self.membership is not None:
             try:
                 await self.membership.run()
-            except NodeRemoved as removed:
+            except NodeRemovedError as removed:
                 self.leave(str(removed))
 
     def leave(self, reason: str, *, hands_over: bool = True) -> None:
@@ -252,7 +252,7 @@ class Node(NodeComponents):
 
         The hold gives an operator time to check the data. `author` identifies the caller in the audit log.
         """
-        return not (await self.leaders.propose_meta(ReleaseHold(author))).replayed
+        return not (await self.leaders.propose_meta(ResumeDispatchAfterRestore(author))).replayed
 
     def use_limits(self, limits: LimitSettings) -> None:
         """Apply new limits to all later requests."""

@@ -4,7 +4,7 @@ A `Raft` takes ticks, messages and requests. It returns `Ready` batches that tel
 to send before and after the write is durable, what to apply and which reads to answer. It knows nothing of clocks, disks, networks or jobs;
 entries are bytes. The same inputs and random source give the same outputs, byte for byte.
 
-It guarantees the following. A violation that it detects raises `RaftFault`, and the node must stop.
+It guarantees the following. A violation that it detects raises `RaftInvariantBroken`, and the node must stop.
 
 - `one_leader_per_term`: no two nodes lead in the same term.
 - `committed_is_never_cut`: an entry that was handed out to be applied is never replaced, on any replica.
@@ -35,7 +35,7 @@ from wheelsched.raft.configuration import (
     encode_change,
     make_configuration,
 )
-from wheelsched.raft.errors import RaftFault
+from wheelsched.raft.errors import RaftInvariantBroken
 from wheelsched.raft.log import LogReader
 from wheelsched.raft.messages import (
     AnyMessage,
@@ -57,10 +57,10 @@ from wheelsched.raft.messages import (
     is_sound,
     make_entry,
 )
-from wheelsched.raft.progress import ReplicationMode
+from wheelsched.raft.progress import FollowerReplicationMode
 from wheelsched.raft.raft import Raft
 from wheelsched.raft.reads import ReadResult
-from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, RequestVerdict, RestoredState, Role
+from wheelsched.raft.ready import HardState, PeerProgressView, PersistedRaftState, RaftRequestVerdict, RaftStatus, Ready, Role
 
 __all__ = [
     "AnyMessage",
@@ -74,24 +74,24 @@ __all__ = [
     "ElectionTimeoutRng",
     "Entry",
     "EntryKind",
+    "FollowerReplicationMode",
     "HardState",
     "Heartbeat",
     "HeartbeatResponse",
     "InstallSnapshot",
     "LogReader",
-    "PeerStatus",
+    "PeerProgressView",
+    "PersistedRaftState",
     "PreVoteRequest",
     "PreVoteResponse",
     "Raft",
     "RaftConfig",
-    "RaftFault",
+    "RaftInvariantBroken",
+    "RaftRequestVerdict",
     "RaftStatus",
     "ReadMode",
     "ReadResult",
     "Ready",
-    "ReplicationMode",
-    "RequestVerdict",
-    "RestoredState",
     "Role",
     "TimeoutNow",
     "VoteRequest",

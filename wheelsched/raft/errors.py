@@ -7,13 +7,13 @@ from typing import NoReturn
 from wheelsched.core.invariants import InvariantBroken
 
 
-class RaftFault(InvariantBroken):
+class RaftInvariantBroken(InvariantBroken):
     """Raised if an invariant of Raft is broken. The driver must end the process without sending or writing anything else."""
 
 
 def fault(name: str, **facts: object) -> NoReturn:
-    """Raise `RaftFault` for the broken invariant `name`, with `facts` in its message.
+    """Raise `RaftInvariantBroken` for the broken invariant `name`, with `facts` in its message.
 
     Unlike an assertion, this takes no condition. The caller tests the condition, so that hot paths build `facts` only on failure.
     """
-    raise RaftFault(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))
+    raise RaftInvariantBroken(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))

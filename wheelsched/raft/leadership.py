@@ -37,7 +37,7 @@ from wheelsched.raft.messages import (
 from wheelsched.raft.progress import PROBE, REPLICATE, SNAPSHOT, InflightWindow, Progress
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 from wheelsched.raft.reads import ReadResult, WaitingReads
-from wheelsched.raft.ready import ACCEPTED, RequestVerdict
+from wheelsched.raft.ready import ACCEPTED, RaftRequestVerdict
 
 
 class RaftCoreProtocol(Protocol):
@@ -123,35 +123,35 @@ class Leadership:
 
     # ---- requests
 
-    def propose(self, payloads: Sequence[bytes]) -> RequestVerdict:
+    def propose(self, payloads: Sequence[bytes]) -> RaftRequestVerdict:
         if self.transferee or self._raft.node_id not in self.peers:
-            return RequestVerdict.DROPPED
+            return RaftRequestVerdict.DROPPED
         size = sum(map(len, payloads))
         limit = self._config.max_uncommitted
         # Any size is accepted if nothing is uncommitted; otherwise a large entry could never be proposed.
         if limit and self.uncommitted_bytes and self.uncommitted_bytes + size > limit:
-            return RequestVerdict.DROPPED
+            return RaftRequestVerdict.DROPPED
         self.uncommitted_bytes += size
         self._append(COMMANDS, payloads)
         return ACCEPTED
 
-    def propose_note(self, payload: bytes) -> RequestVerdict:
+    def propose_note(self, payload: bytes) -> RaftRequestVerdict:
         if self.transferee or self._raft.node_id not in self.peers:
-            return RequestVerdict.DROPPED
+            return RaftRequestVerdict.DROPPED
         self._append(EntryKind.EMPTY, (payload,))
-        return RequestVerdict.ACCEPTED
+        return RaftRequestVerdict.ACCEPTED
 
-    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode) -> RequestVerdict:
+    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode) -> RaftRequestVerdict:
         if self.transferee:
-            return RequestVerdict.DROPPED
+            return RaftRequestVerdict.DROPPED
         if self._raft.applied_index < self.pending_conf_index:
-            return RequestVerdict.REFUSED
+            return RaftRequestVerdict.REFUSED
         try:
             change = plan(self._raft.configuration, changes, mode)
         except ConfChangeRefused:
-            return RequestVerdict.REFUSED
+            return RaftRequestVerdict.REFUSED
         self._append_change(change)
-        return RequestVerdict.ACCEPTED
+        return RaftRequestVerdict.ACCEPTED
 
     def _append_change(self, change: ConfChange) -> None:
         self.pending_conf_index = self._raft.log.last_index + 1
@@ -170,16 +170,16 @@ class Leadership:
         self.beat_due = True
         self._answer_reads()
 
-    def transfer(self, to: int) -> RequestVerdict:
+    def transfer(self, to: int) -> RaftRequestVerdict:
         """Start to transfer the leadership to the voter `to`: bring its log up to date, then tell it to campaign (thesis 3.10).
 
         If `to` is this leader, cancel any transfer in progress and return `REFUSED`.
         """
         if to == self._raft.node_id:
             self._end_transfer()
-            return RequestVerdict.REFUSED
+            return RaftRequestVerdict.REFUSED
         if to == self.transferee or not self._raft.configuration.is_voter(to):
-            return RequestVerdict.REFUSED
+            return RaftRequestVerdict.REFUSED
         self.transferee = to
         self._transfer_elapsed = 0
         peer = self.peers[to]
@@ -187,7 +187,7 @@ class Leadership:
             self._order_campaign(to)
         else:
             self._send_append(to, peer, allow_empty=True)
-        return RequestVerdict.ACCEPTED
+        return RaftRequestVerdict.ACCEPTED
 
     def _order_campaign(self, to: int) -> None:
         # The target can now be elected even though every voter has just heard from this leader. The order may be delayed for any time, so

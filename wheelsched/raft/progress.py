@@ -13,7 +13,7 @@ from collections import deque
 from enum import StrEnum
 
 
-class ReplicationMode(StrEnum):
+class FollowerReplicationMode(StrEnum):
     """How the leader replicates to a peer: one append at a time (`PROBE`), a stream of appends (`REPLICATE`), or a snapshot."""
 
     PROBE = "probe"
@@ -22,7 +22,7 @@ class ReplicationMode(StrEnum):
 
 
 # Module constants for the hot path: looking up an enum member takes as long as three function calls.
-PROBE, REPLICATE, SNAPSHOT = ReplicationMode
+PROBE, REPLICATE, SNAPSHOT = FollowerReplicationMode
 
 
 class InflightWindow:
@@ -118,7 +118,7 @@ class Progress:
         self.snapshot_index = 0
         self.probe()
 
-    def _enter(self, state: ReplicationMode) -> None:
+    def _enter(self, state: FollowerReplicationMode) -> None:
         self.state = state
         self.is_waiting = False
         self.snapshot_index = 0

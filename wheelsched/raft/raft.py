@@ -30,11 +30,11 @@ from wheelsched.raft.messages import (
 )
 from wheelsched.raft.quorum import VoteResult, vote_result
 from wheelsched.raft.reads import ReadResult
-from wheelsched.raft.ready import HardState, PeerStatus, RaftStatus, Ready, RequestVerdict, RestoredState, Role
+from wheelsched.raft.ready import HardState, PeerProgressView, PersistedRaftState, RaftRequestVerdict, RaftStatus, Ready, Role
 
 
 class Raft:
-    """One replica of one Raft group. Its methods raise only `RaftFault`, and only if an invariant of Raft is broken."""
+    """One replica of one Raft group. Its methods raise only `RaftInvariantBroken`, and only if an invariant of Raft is broken."""
 
     __slots__ = (
         "_after",
@@ -67,7 +67,7 @@ class Raft:
     )
 
     def __init__(
-        self, node_id: int, config: RaftConfig, restored: RestoredState, rng: ElectionTimeoutRng, *, reader: LogReader | None = None
+        self, node_id: int, config: RaftConfig, restored: PersistedRaftState, rng: ElectionTimeoutRng, *, reader: LogReader | None = None
     ) -> None:
         self.node_id = node_id
         self.config = config
@@ -124,41 +124,41 @@ class Raft:
         if self._may_campaign():
             self._campaign()
 
-    def propose(self, payloads: Sequence[bytes]) -> RequestVerdict:
+    def propose(self, payloads: Sequence[bytes]) -> RaftRequestVerdict:
         """Append one log entry per payload. Either all payloads are appended, or none.
 
         `ACCEPTED` means only that the entries were appended. They may still fail to commit.
         """
         assert payloads, "nothing proposed"
-        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
+        return RaftRequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose(payloads)
 
-    def propose_note(self, payload: bytes) -> RequestVerdict:
+    def propose_note(self, payload: bytes) -> RaftRequestVerdict:
         """Append a no-op entry that carries `payload`, such as a checksum of the leader's state for the replicas to compare.
 
         The entry holds no commands, so a replica that does not understand the payload ignores it.
         """
-        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
+        return RaftRequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
-    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> RequestVerdict:
+    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> RaftRequestVerdict:
         """Propose a membership change. An empty `changes` proposes to leave the joint configuration.
 
         An entry is appended to the log only if the result is `ACCEPTED`.
         """
-        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
+        return RaftRequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_conf(changes, mode)
 
-    def read_index(self, ctx: object) -> RequestVerdict:
+    def read_index(self, ctx: object) -> RaftRequestVerdict:
         """Request the index at which a linearizable read may be served.
 
         The index arrives in a later `Ready`, unless leadership is lost first. `ctx` identifies the read, and is returned with the index.
         """
         if self.leadership is None:
-            return RequestVerdict.NOT_LEADER
+            return RaftRequestVerdict.NOT_LEADER
         self.leadership.read(ctx)
-        return RequestVerdict.ACCEPTED
+        return RaftRequestVerdict.ACCEPTED
 
-    def transfer(self, to: int) -> RequestVerdict:
+    def transfer(self, to: int) -> RaftRequestVerdict:
         """Start to transfer the leadership to another voter. The attempt is abandoned after one election timeout."""
-        return RequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.transfer(to)
+        return RaftRequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.transfer(to)
 
     def forget_leader(self) -> None:
         """Treat the leader as gone, so that this follower may vote at once. The term and the election timer do not change."""
@@ -284,7 +284,7 @@ class Raft:
         progress = {}
         if leadership is not None:
             for node_id, peer in leadership.peers.items():
-                progress[node_id] = PeerStatus(
+                progress[node_id] = PeerProgressView(
                     state=peer.state,
                     match=peer.match,
                     next=peer.next,

@@ -11,7 +11,7 @@ import msgspec
 
 from wheelsched.raft.configuration import Configuration
 from wheelsched.raft.messages import AnyMessage, Entry, InstallSnapshot
-from wheelsched.raft.progress import ReplicationMode
+from wheelsched.raft.progress import FollowerReplicationMode
 from wheelsched.raft.reads import ReadResult
 
 
@@ -24,7 +24,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-class RequestVerdict(StrEnum):
+class RaftRequestVerdict(StrEnum):
     """Whether `Raft` accepted a request, such as a proposal, a read or a leadership transfer.
 
     A request that is not `ACCEPTED` has no effect. The one exception is a transfer to the leader itself, which is `REFUSED` but cancels any
@@ -37,7 +37,7 @@ class RequestVerdict(StrEnum):
     NOT_LEADER = "not_leader"
 
 
-ACCEPTED: Final = RequestVerdict.ACCEPTED  # a module constant is faster to look up than an enum member
+ACCEPTED: Final = RaftRequestVerdict.ACCEPTED  # a module constant is faster to look up than an enum member
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
@@ -49,7 +49,7 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class RestoredState:
+class PersistedRaftState:
     """A replica's state as read from disk, from which `Raft` starts.
 
     All `entries` must be durable. Those after `applied` are handed out to be applied again, once they are known to be committed.
@@ -99,10 +99,10 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class PeerStatus:
+class PeerProgressView:
     """An immutable copy of the leader's `Progress` for one peer."""
 
-    state: ReplicationMode
+    state: FollowerReplicationMode
     match: int
     next: int
     paused: bool
@@ -133,7 +133,7 @@ class RaftStatus:
     last_index: int
     last_term: int
     configuration: Configuration
-    progress: dict[int, PeerStatus]
+    progress: dict[int, PeerProgressView]
     transferee: int
     waiting_reads: int
     uncommitted_bytes: int

@@ -36,7 +36,7 @@ from wheelsched.core.settings import (
     raft_ids,
     split_address,
 )
-from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, check_encoding, read_bytes, read_text
+from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, TextFileReadError, check_encoding, read_bytes, read_text
 from wheelsched.core.tokens import tokens_of
 from wheelsched.core.urls import check_store_url
 from wheelsched.core.yaml_documents import compose, is_null, line_of
@@ -51,14 +51,14 @@ _SERVICE_LINK: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class ListSettingElement:
+class RawSettingListItem:
     """One element of a list setting. `value` is a string or a mapping of strings, and `where` is its source location for errors."""
 
     where: str
     value: str | Mapping[str, str]
 
 
-Rows = tuple[ListSettingElement, ...]
+Rows = tuple[RawSettingListItem, ...]
 Value = str | int | float | Rows
 Check = Callable[[Settings], Iterator[tuple[str, str]]]  # yields (key, message)
 
@@ -283,7 +283,7 @@ def _from_file(path: Path | None, faults: list[SettingProblem]) -> Iterator[_Ite
         return
     try:
         text = read_text(path, bytes_max=SMALL_FILE_BYTES_MAX)
-    except (OSError, InputError) as error:
+    except (OSError, TextFileReadError) as error:
         faults.append(SettingProblem(str(path), f"cannot be read: {getattr(error, 'strerror', None) or error}"))
         return
     yield from _items_of(text, str(path), faults)
@@ -295,7 +295,7 @@ def _items_of(text: str, file: str, faults: list[SettingProblem]) -> Iterator[_I
 
     try:
         roots = _compose(text, lambda line, message: faults.append(SettingProblem(f"{file}:{line}", message)))
-    except InputError as error:
+    except TextFileReadError as error:
         faults.append(SettingProblem(f"{file}:{error.line}", re.sub(r"^not YAML \((.*)\)", r"is not valid YAML: \1", error.message)))
         return
     for root in roots[1:]:
@@ -346,7 +346,7 @@ def _rows(node: yaml.Node, key: SettingDefinition, file: str, fault: _Fault) -> 
         for place, text in errors:
             fault(place, text)
         if not errors:
-            rows.append(ListSettingElement(f"{file}:{element.start_mark.line + 1}", value))
+            rows.append(RawSettingListItem(f"{file}:{element.start_mark.line + 1}", value))
     return tuple(rows)
 
 
@@ -390,7 +390,7 @@ def _rows_of_text(key: SettingDefinition, text: str, where: str, faults: list[Se
     if node is None:
         return ()
     rows = _rows(node, key, where, lambda _, message: faults.append(SettingProblem(where, message)))
-    return tuple(ListSettingElement(where, row.value) for row in rows)
+    return tuple(RawSettingListItem(where, row.value) for row in rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -443,7 +443,7 @@ def _from_environment(environment: Mapping[str, str], faults: list[SettingProble
                 text = given if variable in known else read_text(given, bytes_max=SMALL_FILE_BYTES_MAX)
                 if variable not in known:
                     check_encoding(text)
-            except (OSError, InputError) as error:
+            except (OSError, TextFileReadError) as error:
                 faults.append(SettingProblem(where, f"{given} cannot be read: {getattr(error, 'strerror', None) or error}"))
                 continue
             if f"{variable}_FILE" in environment:

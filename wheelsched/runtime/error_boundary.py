@@ -1,9 +1,9 @@
 """The rule for shared loops and processes: one bad value or one failing dependency affects only its own job.
 
 The executor serves all tenants, and a node stops when one of its background tasks raises. So every unit of work in them (one callback,
-one batch of a sink, one sweep of object storage) runs inside `ErrorBoundary`. An unexpected exception then fails that unit alone, and the
-code after the block records the failure or schedules a retry. Expected failures are still handled where they occur; this is the last
-resort.
+one batch of a sink, one sweep of object storage) runs inside `LogAndSuppressErrors`. An unexpected exception then fails that unit alone,
+and the code after the block records the failure or schedules a retry. Expected failures are still handled where they occur; this is the
+last resort.
 
 Values that arrive together are also decoded and encoded one by one if they fail together, so that a bad one does not fail its neighbours.
 """
@@ -19,7 +19,7 @@ from wheelsched.core.invariants import InvariantBroken
 log = structlog.get_logger()
 
 
-class ErrorBoundary:
+class LogAndSuppressErrors:
     """A context manager that logs and suppresses an unexpected exception, so that one failed unit of work does not stop the others.
 
     Cancellation and `InvariantBroken` are not suppressed. `work` is the name under which the failure is logged, and `fields` are extra log

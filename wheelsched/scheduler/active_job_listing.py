@@ -65,7 +65,7 @@ class ActiveJobLister:
         """
         # Copy both lists without awaiting in between, so that a job that moves from one to the other is not missed.
         leased = [] if LEASED.isdisjoint(statuses) else [*self._leases.states(), *self._timers.flows.states(groups)]
-        wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # indexed by `TimerDetails.retry`
+        wanted_of = (Status.SCHEDULED in statuses, Status.RETRYING in statuses)  # indexed by `OverflowTimerRecord.retry`
         all_details = {group: self._timers.all_details(group) for group in groups} if any(wanted_of) else {}
         is_any = Status.RUNNING in statuses
         for start in range(0, len(leased), _AT_ONCE):

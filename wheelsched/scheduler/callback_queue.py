@@ -30,8 +30,14 @@ from wheelsched.model.rows import (
     split_job,
 )
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.callback_targets import PACE_MS, CallbackHost, CallbackSlot, CallbackTargetLimiter, Target
-from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
+from wheelsched.scheduler.callback_targets import (
+    PACE_MS,
+    CallbackConcurrencySlot,
+    CallbackHostState,
+    CallbackRouteState,
+    CallbackTargetLimiter,
+)
+from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parked_jobs import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, ReadyJobReservation
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
@@ -43,7 +49,7 @@ SWEEP_S: Final = 1.0
 _FEW: Final = 16  # this many jobs can be parked in a quarter of a millisecond
 
 
-class CallbackClaimer(Protocol):
+class ClaimBrokerInterface(Protocol):
     """The part of `claims.Claims` that the callback queue uses."""
 
     @property
@@ -64,11 +70,15 @@ class _QueueCandidate(NamedTuple):
     taken: CallbackReservation
 
 
-class CallbackQueue:
+class CallbackJobDispatcher:
     """Hands ready callback jobs from all queues to the executor (the process that makes HTTP calls), and tracks the calls in flight."""
 
     def __init__(
-        self, claims: CallbackClaimer, slot_count: int, weight_of: Callable[[str], int], yield_to_due_jobs: Callable[[], Awaitable[None]]
+        self,
+        claims: ClaimBrokerInterface,
+        slot_count: int,
+        weight_of: Callable[[str], int],
+        yield_to_due_jobs: Callable[[], Awaitable[None]],
     ) -> None:
         """Create an empty callback queue.
 
@@ -88,8 +98,10 @@ class CallbackQueue:
         self._fair_queues = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
         self._shares: dict[str, PriorityRoundRobin] = {}  # by tenant
         self._waiters: dict[asyncio.Future[None], None] = {}
-        self._chosen: dict[bytes, CallbackSlot] = {}  # by job id: slots of jobs whose claims are in flight
-        self._calls: dict[tuple[bytes, int], CallbackSlot] = {}  # by (job id, fencing token): slots of jobs handed to the executor
+        self._chosen: dict[bytes, CallbackConcurrencySlot] = {}  # by job id: slots of jobs whose claims are in flight
+        self._calls: dict[
+            tuple[bytes, int], CallbackConcurrencySlot
+        ] = {}  # by (job id, fencing token): slots of jobs handed to the executor
         self._in_turn: set[str] = set()  # tenants whose next claim takes from their queues round robin
         self._parked_surplus: Counter[str] = Counter()  # by tenant: jobs parked minus jobs admitted in the last claim
         self._delayed: set[str] = set()
@@ -309,7 +321,7 @@ class CallbackQueue:
     def on_unclaimed(self, job_id: bytes) -> None:
         """Free the call slot that `try_acquire_slot` took for a job, because the job's claim failed."""
         if (call := self._chosen.pop(job_id, None)) is not None:
-            self._end(call, CallHealthSignal.UNKNOWN)
+            self._end(call, CircuitBreakerCallOutcome.UNKNOWN)
 
     def on_claimed(self, state: JobState) -> None:
         """Move the call slot that `try_acquire_slot` took for a job to its new attempt, which keeps the slot until `end`."""
@@ -327,7 +339,7 @@ class CallbackQueue:
         self,
         job_id: bytes,
         fencing: int,
-        endpoint: CallHealthSignal = CallHealthSignal.UNKNOWN,
+        endpoint: CircuitBreakerCallOutcome = CircuitBreakerCallOutcome.UNKNOWN,
         *,
         retry_after_ms: int = -1,
         error: str = "",
@@ -342,7 +354,7 @@ class CallbackQueue:
             return True, 0
         return self._end(call, endpoint, retry_after_ms, error), self.now_ms() - call.began_at_ms
 
-    def _end(self, call: CallbackSlot, endpoint: CallHealthSignal, retry_after_ms: int = -1, error: str = "") -> bool:
+    def _end(self, call: CallbackConcurrencySlot, endpoint: CircuitBreakerCallOutcome, retry_after_ms: int = -1, error: str = "") -> bool:
         epochs = [(breaker, breaker.epoch) for breaker in (call.target.breaker, call.target.host.breaker)]
         counts = self.targets.end(call, endpoint, retry_after_ms=retry_after_ms, error=error)
         for breaker, epoch in epochs:
@@ -352,7 +364,7 @@ class CallbackQueue:
         self._unpark_soon()
         return counts
 
-    def _look_at(self, target: Target) -> None:
+    def _look_at(self, target: CallbackRouteState) -> None:
         """Requeue one of the jobs waiting for an endpoint, to test whether the endpoint has recovered.
 
         This is called once the endpoint's circuit breaker has been open for long enough.
@@ -360,7 +372,7 @@ class CallbackQueue:
         self.targets.touch(target)
         self._unpark()
 
-    def reset(self, tenant: str, name: str) -> CallbackHost | None:
+    def reset(self, tenant: str, name: str) -> CallbackHostState | None:
         """Close a host's circuit breakers and requeue the jobs that they held back. Return the host, or None if it is unknown."""
         host = self.targets.reset(tenant, name)
         self._unpark_soon()

@@ -1,9 +1,9 @@
 """Limits the concurrent calls to each callback target, and *parks* the jobs that must wait: keeps them out of their ready queues.
 
-A `CallbackHost` is a tenant's `scheme://host:port`, and a `Target` is one route of it: a URL, or URLs that differ only in ids. Each has a
-circuit breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a broken URL, and the host's
-spares a host that is down. So that a broken route does not hold up the others, a route that has not failed may make one trial call
-regardless of the host's breaker.
+A `CallbackHostState` is a tenant's `scheme://host:port`, and a `CallbackRouteState` is one route of it: a URL, or URLs that
+differ only in ids. Each has a circuit breaker (`circuit_breaker.py`), and a call needs capacity in both. The route's breaker holds back a
+broken URL, and the host's spares a host that is down. So that a broken route does not hold up the others, a route that has not failed may
+make one trial call regardless of the host's breaker.
 
 Each call also needs one of the node's *slots*. A call begins only while its tenant holds fewer slots than are free, and its host holds
 fewer than the free slots minus its tenant's. So a single tenant gets at most half of the slots and a single host a third, and slots remain
@@ -27,10 +27,10 @@ from itertools import islice
 from typing import Final
 
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.core.schemas.callbacks import Origin
+from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
 from wheelsched.model.states import Lane
-from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CallHealthSignal, CircuitBreaker
+from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityRoundRobin
@@ -71,10 +71,10 @@ _BYPASSED: Final = -1
 _ID_OR_QUERY: Final = re.compile(r"\?.*|(?<=/)(?!v[0-9]+/)[^/?0-9]*[0-9][^/?]*")
 
 
-class CallbackHost:
+class CallbackHostState:
     """A host (`scheme://host:port`) that receives a tenant's callbacks, with its circuit breaker and its routes.
 
-    A *route* (`Target`) is one URL, or a pattern for URLs that differ only in ids.
+    A *route* (`CallbackRouteState`) is one URL, or a pattern for URLs that differ only in ids.
 
     `routes` is keyed by URL or pattern, least recently called first. `failed` has the keys of the routes that have failed since the host
     last responded.
@@ -85,7 +85,7 @@ class CallbackHost:
     def __init__(self, name: str) -> None:
         self.name = name
         self.breaker = CircuitBreaker()
-        self.routes: dict[str, Target] = {}
+        self.routes: dict[str, CallbackRouteState] = {}
         self.failed: set[str] = set()
         self.in_flight = 0
         self.last_error = ""
@@ -106,7 +106,7 @@ class CallbackHost:
             return " *", " *"
         return (url if sum(route.pattern == pattern for route in self.routes.values()) < OWN_ROUTES else pattern), pattern
 
-    def allows_trial(self, target: Target) -> bool:
+    def allows_trial(self, target: CallbackRouteState) -> bool:
         """Return whether one of this host's URLs (`target`) may get a single trial call while the host's circuit breaker blocks calls.
 
         The host's failures may all come from one broken URL, and that should not hold up its other URLs.
@@ -120,7 +120,7 @@ class CallbackHost:
         return max((self.breaker, *(route.breaker for route in self.routes.values())), key=lambda one: (one.state, one.failures))
 
 
-class Target:
+class CallbackRouteState:
     """A callback endpoint, with its circuit breaker and the jobs that are waiting to call it. It is also called a *route*.
 
     An endpoint is a single URL, or several URLs of one host that differ only in ids.
@@ -147,10 +147,10 @@ class Target:
         "tenant",
     )
 
-    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False, host: CallbackHost | None = None) -> None:
+    def __init__(self, tenant: str, name: str, called_at_ms: int, *, answers: bool = False, host: CallbackHostState | None = None) -> None:
         self.tenant = tenant
         self.name = name
-        self.host = host or CallbackHost(name)
+        self.host = host or CallbackHostState(name)
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
         self.has_responded = False  # whether the most recently ended call got a response
@@ -171,12 +171,12 @@ class Target:
         return self.tenant, self.answers
 
 
-class CallbackSlot:
+class CallbackConcurrencySlot:
     """One of the node's limited slots for concurrent HTTP calls, held from when a job is chosen until its outcome is reported."""
 
     __slots__ = ("began_at_ms", "epoch", "host_epoch", "is_trial", "target", "url")
 
-    def __init__(self, target: Target, url: str, began_at_ms: int) -> None:
+    def __init__(self, target: CallbackRouteState, url: str, began_at_ms: int) -> None:
         self.target = target
         self.url = url
         self.epoch = self.host_epoch = _BYPASSED
@@ -194,36 +194,36 @@ class CallbackTargetLimiter:
     def __init__(self, slot_count: int, now_ms: Callable[[], int]) -> None:
         self._slot_count = slot_count
         self._now_ms = now_ms
-        self._hosts: dict[tuple[str, str], CallbackHost] = {}
-        self._known: dict[Target, None] = {}  # least recently called or checked first
-        self._unsorted: list[Target] = []  # shared routes that a URL has left; their jobs are to be assigned to routes again
+        self._hosts: dict[tuple[str, str], CallbackHostState] = {}
+        self._known: dict[CallbackRouteState, None] = {}  # least recently called or checked first
+        self._unsorted: list[CallbackRouteState] = []  # shared routes that a URL has left; their jobs are to be assigned to routes again
         self._held: Counter[str] = Counter()  # slots held, by tenant
         self._unanswered: Counter[str] = Counter()  # slots held by unresponsive targets, by tenant
-        self._touched: dict[Target, None] = {}  # targets that may have capacity again
-        self._returning: Counter[str] = Counter()  # the sum of `Target.returning`, by tenant
-        # Targets that are waiting for slots, by `Target.line`. In a single line, a target could wait for minutes behind thousands of
-        # another tenant's.
-        self._behind: dict[tuple[str, bool], dict[Target, None]] = {}
-        self._expected: dict[Target, None] = {}  # targets whose `returning` may be above 0
-        self._parked: dict[Target, None] = {}  # targets that have parked jobs
+        self._touched: dict[CallbackRouteState, None] = {}  # targets that may have capacity again
+        self._returning: Counter[str] = Counter()  # the sum of `CallbackRouteState.returning`, by tenant
+        # Targets that are waiting for slots, by `CallbackRouteState.line`. In a single line, a target could wait for minutes behind
+        # thousands of another tenant's.
+        self._behind: dict[tuple[str, bool], dict[CallbackRouteState, None]] = {}
+        self._expected: dict[CallbackRouteState, None] = {}  # targets whose `returning` may be above 0
+        self._parked: dict[CallbackRouteState, None] = {}  # targets that have parked jobs
         self._parked_count = 0
         # The due time and location of each queue's oldest parked job. There may be as many targets as jobs, so they are scanned in
         # incremental rounds. `_next_oldest` is built by the current round, and then replaces `_oldest`.
-        self._oldest: dict[QueueState, tuple[int, Target, ReadyQueueRef]] = {}
-        self._next_oldest: dict[QueueState, tuple[int, Target, ReadyQueueRef]] = {}
+        self._oldest: dict[QueueState, tuple[int, CallbackRouteState, ReadyQueueRef]] = {}
+        self._next_oldest: dict[QueueState, tuple[int, CallbackRouteState, ReadyQueueRef]] = {}
         self._left_in_round = 0
         self._last_tenant, self._alone_from_ms = "", 0
         self._paced: Counter[str] = Counter()  # paced calls since `next_step`, by tenant
         self._answered: Counter[str] = Counter()  # targets that began to answer since `sweep`, by tenant
         self.in_flight = 0
 
-    def __iter__(self) -> Iterator[Target]:
+    def __iter__(self) -> Iterator[CallbackRouteState]:
         return iter(self._known)
 
-    def hosts(self, tenant: str) -> list[CallbackHost]:
+    def hosts(self, tenant: str) -> list[CallbackHostState]:
         return [host for (owner, _), host in self._hosts.items() if owner == tenant]
 
-    def get(self, tenant: str, name: str, url: str | None = None) -> CallbackHost | Target | None:
+    def get(self, tenant: str, name: str, url: str | None = None) -> CallbackHostState | CallbackRouteState | None:
         """Return the host `name` or its endpoint for `url`, whichever has its circuit breaker in the worse state.
 
         If `url` is None, all the host's endpoints are considered. Return None if the host is unknown.
@@ -232,7 +232,7 @@ class CallbackTargetLimiter:
         if host is None:
             return None
         routes = host.routes.values() if url is None else filter(None, [host.routes.get(host.route_of(url)[0])])
-        candidates: list[CallbackHost | Target] = [host, *routes]
+        candidates: list[CallbackHostState | CallbackRouteState] = [host, *routes]
         return max(candidates, key=lambda one: one.breaker.state)
 
     @property
@@ -251,21 +251,23 @@ class CallbackTargetLimiter:
 
     # Calls.
 
-    def _route(self, tenant: str, origin: Origin, url: str) -> Target:
+    def _route(self, tenant: str, origin: CallbackUrlOrigin, url: str) -> CallbackRouteState:
         host = self._hosts.get((tenant, origin.name))
         if host is None:
-            host = self._hosts[tenant, origin.name] = CallbackHost(origin.name)
+            host = self._hosts[tenant, origin.name] = CallbackHostState(origin.name)
         key, pattern = host.route_of(url)
         return host.routes.get(key) or self._add_route(tenant, host, key, pattern)
 
-    def _add_route(self, tenant: str, host: CallbackHost, key: str, pattern: str) -> Target:
-        target = Target(tenant, host.name, self._now_ms(), answers=any(route.answers for route in host.routes.values()), host=host)
+    def _add_route(self, tenant: str, host: CallbackHostState, key: str, pattern: str) -> CallbackRouteState:
+        target = CallbackRouteState(
+            tenant, host.name, self._now_ms(), answers=any(route.answers for route in host.routes.values()), host=host
+        )
         target.key, target.pattern = key, pattern
         host.routes = {key: target} | host.routes
         self._known[target] = None
         return target
 
-    def begin(self, tenant: str, origin: Origin, url: str = "") -> CallbackSlot | None:
+    def begin(self, tenant: str, origin: CallbackUrlOrigin, url: str = "") -> CallbackConcurrencySlot | None:
         """Take a slot for a call to `url`, to be freed with `end`. Return None if a circuit breaker or a lack of slots forbids the call."""
         target = self._route(tenant, origin, url)
         if target.returning:
@@ -274,7 +276,7 @@ class CallbackTargetLimiter:
         if self._capacity(target) <= 0:
             return None
         now_ms = target.called_at_ms = self._now_ms()
-        host, call = target.host, CallbackSlot(target, url, now_ms)
+        host, call = target.host, CallbackConcurrencySlot(target, url, now_ms)
         # After a day of failures attempts count again. A breaker in that state overrides the other, which would keep jobs waiting.
         if host.breaker.state is not BreakerState.FAILING:
             call.epoch = target.breaker.begin()
@@ -290,7 +292,7 @@ class CallbackTargetLimiter:
             self._paced[tenant] += 1
         return call
 
-    def _is_paced(self, target: Target) -> bool:
+    def _is_paced(self, target: CallbackRouteState) -> bool:
         return not target.answers and self._now_ms() < self._alone_from_ms
 
     @property
@@ -305,7 +307,7 @@ class CallbackTargetLimiter:
         """Start a new interval of the rate limit on calls to unresponsive targets, so that every tenant may begin more of them."""
         self._paced.clear()
 
-    def acquire_slot(self, target: Target) -> bool:
+    def acquire_slot(self, target: CallbackRouteState) -> bool:
         """Take one of the node's call slots for `target`, ignoring circuit breakers, and return whether one was available.
 
         Free the slot with `release_slot`. This is for delivering events to their sinks, which have their own targets and backoff.
@@ -315,10 +317,10 @@ class CallbackTargetLimiter:
             self._hold(target, 1)
         return has_capacity
 
-    def release_slot(self, target: Target) -> None:
+    def release_slot(self, target: CallbackRouteState) -> None:
         self._hold(target, -1)
 
-    def _hold(self, target: Target, count: int) -> None:
+    def _hold(self, target: CallbackRouteState, count: int) -> None:
         """Add `count`, which may be negative, to the slots held by a target, its host and its tenant."""
         target.in_flight += count
         target.host.in_flight += count
@@ -328,7 +330,7 @@ class CallbackTargetLimiter:
             if not by_tenant[target.tenant]:
                 del by_tenant[target.tenant]
 
-    def _capacity(self, target: Target, promised: int = 0) -> int:
+    def _capacity(self, target: CallbackRouteState, promised: int = 0) -> int:
         """Return how many more calls to an endpoint may begin, given its circuit breakers and the free call slots.
 
         If only a lack of slots prevents a call, the endpoint is added to a wait list. `promised` is the part of the host's capacity that is
@@ -352,7 +354,7 @@ class CallbackTargetLimiter:
             self._behind.setdefault(target.line, {})[target] = None
         return min(capacity, left)
 
-    def _left(self, target: Target) -> int:
+    def _left(self, target: CallbackRouteState) -> int:
         """Return how many more call slots a target may take, ignoring its circuit breakers.
 
         Some slots must stay free for other hosts and tenants, and calls to unresponsive targets may be rate limited.
@@ -365,7 +367,7 @@ class CallbackTargetLimiter:
             return left
         return min(left, max(UNPACED - held, PACE_CALLS + self._answered[target.tenant] - self._paced[target.tenant]))
 
-    def end(self, call: CallbackSlot, endpoint: CallHealthSignal, *, retry_after_ms: int = -1, error: str = "") -> bool:
+    def end(self, call: CallbackConcurrencySlot, endpoint: CircuitBreakerCallOutcome, *, retry_after_ms: int = -1, error: str = "") -> bool:
         """Free a call's slot, and report its outcome to the circuit breakers of its URL and of its host.
 
         Return whether the attempt counts against the job's attempt limit. It does not if the call failed while only testing whether a
@@ -378,18 +380,18 @@ class CallbackTargetLimiter:
         now_ms = target.called_at_ms = self._now_ms()
         counts = target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
         counts &= host.breaker.end(call.host_epoch, endpoint, now_ms, retry_after_ms)
-        if endpoint is CallHealthSignal.FAILURE:
+        if endpoint is CircuitBreakerCallOutcome.FAILURE:
             counts &= not call.is_trial
             host.failed.add(target.key)
             target.has_responded = False
             target.failed_urls = (*target.failed_urls[1 - FAILURES_MAX :], call.url)
-        elif endpoint is not CallHealthSignal.UNKNOWN:
+        elif endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
             host.failed.clear()
             target.failed_urls, target.has_responded = (), True
             for breaker, epoch in ((target.breaker, call.epoch), (host.breaker, call.host_epoch)):
                 if (
                     epoch == _BYPASSED
-                    and (call.is_trial or endpoint is CallHealthSignal.SUCCESS)
+                    and (call.is_trial or endpoint is CircuitBreakerCallOutcome.SUCCESS)
                     and breaker.state is not BreakerState.CLOSED
                 ):
                     breaker.reset()
@@ -401,11 +403,11 @@ class CallbackTargetLimiter:
         self._touched[target] = None
         return counts
 
-    def _split(self, shared: Target) -> None:
+    def _split(self, shared: CallbackRouteState) -> None:
         """Isolate the failing URLs in a group of URLs that share one circuit breaker, after that breaker has opened.
 
-        Each URL that failed at least `SPLIT_AFTER` times becomes a separate `Target` with its own open breaker. The shared breaker then
-        closes, so that the other URLs can be called again.
+        Each URL that failed at least `SPLIT_AFTER` times becomes a separate `CallbackRouteState` with its own open breaker. The shared
+        breaker then closes, so that the other URLs can be called again.
         """
         host = shared.host
         urls = [url for url, count in Counter(shared.failed_urls).items() if count >= SPLIT_AFTER and url not in host.routes]
@@ -419,13 +421,13 @@ class CallbackTargetLimiter:
         host.failed.discard(shared.key)
         self._unsorted.append(shared)
 
-    def _judge(self, target: Target, endpoint: CallHealthSignal) -> None:
+    def _judge(self, target: CallbackRouteState, endpoint: CircuitBreakerCallOutcome) -> None:
         """Mark a target as responsive or unresponsive after a call has ended.
 
         Call slots held by unresponsive targets are counted separately, so its calls in flight are recounted if its status changes.
         """
         answers = target.answers
-        if endpoint in (CallHealthSignal.SUCCESS, CallHealthSignal.ALIVE):
+        if endpoint in (CircuitBreakerCallOutcome.SUCCESS, CircuitBreakerCallOutcome.ALIVE):
             answers = True
         elif target.breaker.failures >= DOUBTED_AFTER:
             answers = False
@@ -436,11 +438,11 @@ class CallbackTargetLimiter:
             self._answered[target.tenant] += answers
             self._hold(target, under_way)
 
-    def touch(self, target: Target) -> None:
+    def touch(self, target: CallbackRouteState) -> None:
         """Note that an endpoint may have capacity again, so that the next `unpark` tries to requeue the jobs that are waiting for it."""
         self._touched[target] = None
 
-    def reset(self, tenant: str, name: str) -> CallbackHost | None:
+    def reset(self, tenant: str, name: str) -> CallbackHostState | None:
         """Close the breakers of a host and its routes. Return None if there is no such host."""
         host = self._hosts.get((tenant, name))
         if host is not None:
@@ -459,7 +461,7 @@ class CallbackTargetLimiter:
             self._parked_count -= target.parked.count
             target.parked = ParkedJobs()
 
-    def _forget(self, target: Target) -> None:
+    def _forget(self, target: CallbackRouteState) -> None:
         del self._known[target], target.host.routes[target.key]
         target.host.failed.discard(target.key)
         if not target.host.routes:
@@ -467,7 +469,7 @@ class CallbackTargetLimiter:
 
     # Parked jobs.
 
-    def park(self, tenant: str, origin: Origin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
+    def park(self, tenant: str, origin: CallbackUrlOrigin, ref: ReadyQueueRef, record: bytes, url: str = "") -> None:
         """Set a callback job aside because its endpoint has no capacity. `unpark` later returns its `record` to the ready queue `ref`."""
         target = self._route(tenant, origin, url)
         target.parked.add(ref, record)
@@ -499,13 +501,13 @@ class CallbackTargetLimiter:
                 self._behind[line] = behind
         return list(queues)
 
-    def _unpark_all(self, target: Target, queues: dict[QueueState, None]) -> None:
+    def _unpark_all(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> None:
         for ref in list(target.parked):
             self._parked_count -= target.parked.unpark(ref, len(target.parked[ref]) // TIMER_BYTES)
             queues[ref.queue] = None
         self._parked.pop(target, None)
 
-    def _unpark(self, target: Target, queues: dict[QueueState, None]) -> bool:
+    def _unpark(self, target: CallbackRouteState, queues: dict[QueueState, None]) -> bool:
         if not target.parked:
             return False
         promised = sum(route.returning for route in target.host.routes.values()) - target.returning
@@ -531,7 +533,7 @@ class CallbackTargetLimiter:
         return count > 0
 
     @staticmethod
-    def _unpark_probe(target: Target, queues: dict[QueueState, None]) -> int:
+    def _unpark_probe(target: CallbackRouteState, queues: dict[QueueState, None]) -> int:
         """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
 
         Successive probes come from different ready queues in turn. Otherwise a job that itself makes the receiver fail could be used for
@@ -547,7 +549,7 @@ class CallbackTargetLimiter:
         return 0
 
     @staticmethod
-    def _unpark_lane(target: Target, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
+    def _unpark_lane(target: CallbackRouteState, lane: int, capacity: int, queues: dict[QueueState, None]) -> int:
         """Requeue up to `capacity` of the jobs that are waiting for a target in one lane (precise or flexible). Return how many.
 
         The capacity is divided among the priorities by weight, and the earliest jobs of a priority go first. A job keeps waiting if its own
@@ -623,7 +625,7 @@ class CallbackTargetLimiter:
         """Return whether a queue has callbacks that are waiting for their targets. The answer may lag by about a second."""
         return queue in self._oldest
 
-    def _find_oldest(self, count: int) -> list[Target]:
+    def _find_oldest(self, count: int) -> list[CallbackRouteState]:
         """Continue the search for each queue's oldest callback that is waiting for its endpoint. Return the endpoints visited.
 
         One call visits the next `count` endpoints that have waiting jobs. Once all have been visited, `oldest_parked` starts to report the

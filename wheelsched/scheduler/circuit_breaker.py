@@ -30,7 +30,7 @@ class BreakerState(IntEnum):
     FAILING = 3
 
 
-class CallHealthSignal(IntEnum):
+class CircuitBreakerCallOutcome(IntEnum):
     """What the outcome of an HTTP callback shows about the health of the endpoint that was called."""
 
     UNKNOWN = 0  # the call was deliberately not made, or its outcome was never reported
@@ -79,7 +79,7 @@ class CircuitBreaker:
         self._is_probed = self.state is BreakerState.PROBING
         return self.epoch
 
-    def end(self, epoch: int, endpoint: CallHealthSignal, now_ms: int, retry_after_ms: int = -1) -> bool:
+    def end(self, epoch: int, endpoint: CircuitBreakerCallOutcome, now_ms: int, retry_after_ms: int = -1) -> bool:
         """Record a call's outcome, and return whether the attempt counts against the job's attempt limit.
 
         Every attempt counts except a failed probe of a half-open breaker. `epoch` is the number that `begin` returned for the call.
@@ -88,20 +88,20 @@ class CircuitBreaker:
             return True
         if self.state is BreakerState.PROBING:
             return self._end_probe(endpoint, now_ms, retry_after_ms)
-        if endpoint is CallHealthSignal.FAILURE:
+        if endpoint is CircuitBreakerCallOutcome.FAILURE:
             self._fail(now_ms, retry_after_ms)
-        elif endpoint is not CallHealthSignal.UNKNOWN:
+        elif endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
             self.failures, self._down_since_ms = 0, -1
-            if endpoint is CallHealthSignal.SUCCESS:
+            if endpoint is CircuitBreakerCallOutcome.SUCCESS:
                 if self.state is BreakerState.FAILING:
                     self._close()
                 self.window += 1
         return True
 
-    def _end_probe(self, endpoint: CallHealthSignal, now_ms: int, retry_after_ms: int) -> bool:
-        if endpoint is CallHealthSignal.UNKNOWN:
+    def _end_probe(self, endpoint: CircuitBreakerCallOutcome, now_ms: int, retry_after_ms: int) -> bool:
+        if endpoint is CircuitBreakerCallOutcome.UNKNOWN:
             self._is_probed = False  # allow another probe
-        elif endpoint is CallHealthSignal.FAILURE:
+        elif endpoint is CircuitBreakerCallOutcome.FAILURE:
             self.failures += 1
             self._note_retry_after(now_ms, retry_after_ms)
             self._open(now_ms)

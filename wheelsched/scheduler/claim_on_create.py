@@ -17,7 +17,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.errors import Unavailable
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import ClaimCreated, Complete, Create, Reply
+from wheelsched.model.commands import ClaimJobsOnCreate, Complete, Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec
 from wheelsched.scheduler.claims import ClaimBroker
@@ -35,7 +35,7 @@ Inboxes = Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]]  # the comm
 class ClaimOnCreate:
     """Leases new jobs to waiting workers in the same log entry that creates the jobs, if they are due at once.
 
-    It adds one `ClaimCreated` command per worker to the entry. `on_started(queue, states)` is called with the jobs that were leased.
+    It adds one `ClaimJobsOnCreate` command per worker to the entry. `on_started(queue, states)` is called with the jobs that were leased.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class ClaimOnCreate:
             return
         for waiter, share in shares:
             lease_ms = queue.settings.lease_ms if waiter.lease_ms is None else waiter.lease_ms
-            command = ClaimCreated([create.job_id for create in share], queue.tenant, queue.name, lease_ms, waiter.worker)
+            command = ClaimJobsOnCreate([create.job_id for create in share], queue.tenant, queue.name, lease_ms, waiter.worker)
             try:
                 future = self._replicas.propose(group, command, urgent=True).future
             except Unavailable:

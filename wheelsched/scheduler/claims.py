@@ -15,10 +15,10 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.replication import MultiRaft, ReplyBatch
+from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
-from wheelsched.model.commands import AnyCommand, Claim, Release, Reply
+from wheelsched.model.commands import AnyCommand, Claim, ReleaseLease, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.fast_path import find, hand_over
@@ -71,7 +71,9 @@ class RemoteClaimHook(Protocol):
 
 
 class CallbackAdmissionHook(Protocol):
-    """The interface through which `ClaimBroker` asks the `CallbackQueue` whether a callback may start, and reports the claim's outcome."""
+    """The interface through which `ClaimBroker` asks the `CallbackJobDispatcher` whether a callback may start, and reports the claim's
+    outcome.
+    """
 
     def on_capacity(self, queue: QueueState) -> None:
         """Note that a queue has newly ready callbacks, or has capacity for them again."""
@@ -623,7 +625,7 @@ class ClaimBroker:
         else:
             self.release([job.state for job in jobs])
 
-    def release(self, states: Sequence[JobState]) -> ReplyBatch | None:
+    def release(self, states: Sequence[JobState]) -> ProposalReplyCollector | None:
         """Propose to release leased jobs that never reached a worker, without counting the attempt.
 
         Return the pending replies, or None if nothing was proposed. A job that is not released returns to its queue when its lease expires.
@@ -631,7 +633,7 @@ class ClaimBroker:
         if not states:
             return None
         commands: list[tuple[int, AnyCommand]] = [
-            (self._group_of(state.job_id), Release(state.job_id, state.attempt, state.fencing, undelivered=True)) for state in states
+            (self._group_of(state.job_id), ReleaseLease(state.job_id, state.attempt, state.fencing, undelivered=True)) for state in states
         ]
         try:
             return self._replicas.propose_many(commands, urgent=True)

@@ -17,11 +17,11 @@ from wheelsched.core.ids import format_job_id
 from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index_of, status_of
-from wheelsched.model.schedules import RunPhase
+from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import LEASED, Lane, Status
 from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
-from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.occurrences import OccurrenceLoop
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -50,7 +50,7 @@ class MemoryConsistencyCheck:
         timers: Timers,
         queues: QueueRegistry,
         caps: ConcurrencyLimitRegistry,
-        large_keys: JobKeyBacklogFilter,
+        large_keys: JobKeyBacklogParker,
         targets: CallbackTargetLimiter,
         leases: LeaseTracker,
         loader: TimerLoader,
@@ -136,7 +136,7 @@ class MemoryConsistencyCheck:
             if self._caps.has_parked(state) or self._large_keys.has_unsorted(group):
                 return False  # parked behind its cap, or about to be
             return due_at_ms(state) < self._settled_ms(group) and self._was_passed_over(state)
-        is_buffered = state.run is not None and state.run.phase == RunPhase.BUFFERED
+        is_buffered = state.run is not None and state.run.phase == ScheduleRunPhase.BUFFERED
         if state.held and (is_buffered or is_running_flow(state) or state.job_id in self._occurrences):
             return False  # it needs no timer, or `OccurrenceLoop` is already handling it
         if self._settled_ms(group) <= due_at_ms(state) <= self._timers.hand_ms:

@@ -25,11 +25,11 @@ from wheelsched.model.effects import (
     MissedRunCreated,
     OccurrencesSkipped,
     OverlapCancelDeferred,
-    Promoted,
     QueueChanged,
     QueueDropped,
     RestoreHoldReleased,
     ScheduleChanged,
+    StandbyNodesPromoted,
     TenantChanged,
     WatermarkAdvanced,
 )
@@ -55,16 +55,16 @@ from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler import claim_on_fire
 from wheelsched.scheduler.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import BacklogInspector
-from wheelsched.scheduler.callback_queue import CallbackQueue
+from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
-from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceLoop
+from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceJobCreator
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.job_changes import Ready
-from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter, JobKeyIndexReader
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.leases import Lease, LeaseTracker
@@ -77,7 +77,7 @@ from wheelsched.scheduler.ready_queue_refill import ReadyQueueRefiller, unpark_k
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.structures import split_by_queue
 from wheelsched.scheduler.timer_loader import TimerLoader
-from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers, pack
+from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers, pack
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.scanning import scan_rows
@@ -87,7 +87,7 @@ _CELLS = {status: slice(status * 3, status * 3 + 3) for status in Status if stat
 
 
 @dataclass(frozen=True, slots=True)
-class DispatchStatistics:
+class SchedulerSizeStatistics:
     """A snapshot of the sizes of the scheduler's in-memory structures, for status pages and metrics."""
 
     timers: int
@@ -145,10 +145,10 @@ class Dispatcher:
             store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
-        self._large_keys = JobKeyBacklogFilter(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
+        self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
         self.claims = ClaimBroker(store, replicas, group_count, self.caps, recorder.on_started)
-        self.callbacks = self.claims.callback_hook = CallbackQueue(
+        self.callbacks = self.claims.callback_hook = CallbackJobDispatcher(
             self.claims, callback_slots, weight_of, lambda: self.firing.yield_to_due_jobs()
         )
         self.loader = TimerLoader(
@@ -190,7 +190,7 @@ class Dispatcher:
             on_named=self._hold_again,
             occurrences=self.occurrences,
         )
-        self.ahead = EarlyOccurrenceLoop(
+        self.ahead = EarlyOccurrenceJobCreator(
             replicas,
             clock,
             self.timers.upcoming,
@@ -388,7 +388,7 @@ class Dispatcher:
                     self._metrics.catch_up_runs += 1
                 case OverlapCancelDeferred():
                     self._propose(effect.command.job_id, effect.command)
-                case RestoreHoldReleased() | Promoted():
+                case RestoreHoldReleased() | StandbyNodesPromoted():
                     self._refresh_hold()
                 case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
                     self.callbacks.targets.forget_tenant(effect.tenant)
@@ -464,7 +464,7 @@ class Dispatcher:
     def _on_fired(self, group: int, lane: int, records: bytes) -> None:
         self._ready(group, lane, records, is_fired=True)
 
-    def _hold_again(self, group: int, named: Sequence[TimerDetails]) -> None:
+    def _hold_again(self, group: int, named: Sequence[OverflowTimerRecord]) -> None:
         """Set new timers for the jobs that a `Fire` command was meant to fire by id but did not, so that a later `Fire` tries again.
 
         `named` has all the jobs that the command listed.
@@ -545,9 +545,9 @@ class Dispatcher:
 
     # Statistics.
 
-    def statistics(self) -> DispatchStatistics:
+    def statistics(self) -> SchedulerSizeStatistics:
         ready = [ready for queue in self.queues for _, _, ready in queue.ready_queues()]
-        return DispatchStatistics(
+        return SchedulerSizeStatistics(
             timers=len(self.timers),
             timer_bytes=self.timers.reserved_bytes,
             ready=sum(map(len, ready)),

@@ -19,7 +19,7 @@ from wheelsched.model.commands import DecideOccurrenceEarly
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import SLICE
-from wheelsched.scheduler.upcoming_occurrences import OccurrenceBucket, UpcomingOccurrences
+from wheelsched.scheduler.upcoming_occurrences import OccurrenceBucketKey, UpcomingOccurrenceIndex
 
 # Fewer occurrences than this in one second are decided at their time, which then takes under 30 ms.
 CROWD_MIN = 200
@@ -29,7 +29,7 @@ _TIME_SHARE: Final = 0.6
 _PAUSE_S_MAX: Final = 0.02
 
 
-class EarlyOccurrenceLoop:
+class EarlyOccurrenceJobCreator:
     """The loop that decides ahead of time whether to run or skip schedule occurrences, if many of them are due in the same second.
 
     Each decision is a command in the log, and a burst of those at the due time would make the runs late. So they are proposed beforehand,
@@ -44,7 +44,7 @@ class EarlyOccurrenceLoop:
         self,
         replicas: MultiRaft,
         clock: Clock,
-        upcoming: UpcomingOccurrences,
+        upcoming: UpcomingOccurrenceIndex,
         timetable: OccurrenceCalculator,
         *,
         yield_to_due_jobs: Callable[[], Awaitable[None]],
@@ -58,7 +58,7 @@ class EarlyOccurrenceLoop:
         self._is_automatic = is_automatic
         self._inflight: InflightProposals[None] = InflightProposals(replicas, on_late=lambda: None)
         self._crowded_s: set[int] = set()  # a second stays crowded while its occurrences are being decided
-        self._slices: deque[OccurrenceBucket] = deque()  # one item for each planned slice, earliest first
+        self._slices: deque[OccurrenceBucketKey] = deque()  # one item for each planned slice, earliest first
         self._planned_mono_ms = 0
         self.on_hold = False
 

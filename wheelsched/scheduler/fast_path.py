@@ -48,7 +48,7 @@ def find(
     return found_in(reservation, job_cache.by_serial, group_count, ReservedJob)
 
 
-class BatchedJobChangeHandler(JobChangeHandler):
+class BulkJobEffectHandler(JobChangeHandler):
     """A `JobChangeHandler` that handles batches of creates, claims and successful completions in bulk, using compiled code."""
 
     def on_change(
@@ -128,4 +128,4 @@ class BatchedJobChangeHandler(JobChangeHandler):
         return self._queues.ensure(tenant, name).number
 
 
-Tracker: type[JobChangeHandler] = JobChangeHandler if _ROWS is None else BatchedJobChangeHandler
+Tracker: type[JobChangeHandler] = JobChangeHandler if _ROWS is None else BulkJobEffectHandler

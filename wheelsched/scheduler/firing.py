@@ -19,7 +19,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.precise_timer import alarm
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import OUTAGE_MS, OccurrenceLoop
-from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
+from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers
 from wheelsched.scheduler.wakeup import InterruptibleSleep
 
 HELD_MAX = 100  # the most held jobs that one `Fire` names
@@ -64,7 +64,7 @@ class FireLoop:
         on_swept: Callable[[Sequence[DueTimers]], None],
         on_ready: Callable[[int, int, bytes], None],
         on_step_back: Callable[[], Awaitable[None]],
-        on_named: Callable[[int, Sequence[TimerDetails]], None],
+        on_named: Callable[[int, Sequence[OverflowTimerRecord]], None],
         occurrences: OccurrenceLoop,
     ) -> None:
         self._clock = clock
@@ -77,14 +77,14 @@ class FireLoop:
         self._occurrences = occurrences
         self._swept_ms = clock.wall_ms()
         self._pending: dict[int, deque[_JobsAwaitingWatermark]] = {}
-        self._unnamed: dict[int, list[TimerDetails]] = {}  # by group: due held jobs that no `Fire` has named yet
-        self._flows: dict[int, deque[TimerDetails]] = {}  # by group: due flows, which are fired a few at a time
+        self._unnamed: dict[int, list[OverflowTimerRecord]] = {}  # by group: due held jobs that no `Fire` has named yet
+        self._flows: dict[int, deque[OverflowTimerRecord]] = {}  # by group: due flows, which are fired a few at a time
         self._lock = asyncio.Lock()
         self._next_ms = 0
         self._yield_limit_ms = YIELD_MS
         self.on_hold = False
         self.wakeup = InterruptibleSleep(clock)
-        self._inflight: InflightProposals[list[TimerDetails]] = InflightProposals(
+        self._inflight: InflightProposals[list[OverflowTimerRecord]] = InflightProposals(
             replicas, on_late=self.wakeup.wake
         )  # the context is the held jobs that the proposal names
         self.swept_at_mono_ms = clock.mono_ms()
@@ -247,7 +247,7 @@ class FireLoop:
             self._pending.setdefault(group, deque()).append(_JobsAwaitingWatermark(now_ms, lane, records))
 
     @staticmethod
-    def _fire_held(held: list[TimerDetails]) -> list[Fire]:
+    def _fire_held(held: list[OverflowTimerRecord]) -> list[Fire]:
         """Return `Fire` commands that fire these jobs by id, at most `HELD_MAX` each, without moving the watermark."""
         return [
             Fire(0, [(details.job_id, details.version) for details in held[start : start + HELD_MAX]])

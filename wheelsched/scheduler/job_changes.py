@@ -13,10 +13,10 @@ from wheelsched.model.rows import JobState, due_at_ms, job_key_of, place_of, rea
 from wheelsched.model.states import Lane, Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.scheduler.callback_queue import CallbackQueue
+from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -43,10 +43,10 @@ class JobChangeHandler:
         timers: Timers,
         leases: LeaseTracker,
         caps: ConcurrencyLimitRegistry,
-        large_keys: JobKeyBacklogFilter,
+        large_keys: JobKeyBacklogParker,
         loader: TimerLoader,
         firing: FireLoop,
-        callbacks: CallbackQueue,
+        callbacks: CallbackJobDispatcher,
         recorder: JobMetrics,
         metrics: Metrics,
         *,

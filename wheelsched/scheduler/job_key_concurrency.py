@@ -185,7 +185,7 @@ class _JobsAwaitingKeyCheck(NamedTuple):
     records: memoryview
 
 
-class JobKeyBacklogFilter:
+class JobKeyBacklogParker:
     """Keeps the backlog of a job key with many jobs out of the ready queues, where other keys' jobs would have to wait behind it.
 
     A key is *large* if it has more than `LARGE_KEY_JOBS` unfinished jobs. Its due jobs are *parked*: they stay on disk until the key's

@@ -15,7 +15,7 @@ import msgspec
 
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import BY_CODE, OutcomeUnknown, Unavailable
-from wheelsched.model.commands import AnyCommand, Expire
+from wheelsched.model.commands import AnyCommand, ExpireAttempt
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
@@ -54,7 +54,7 @@ class Lease(msgspec.Struct, gc=False):
     cancel_requested: bool
     state: JobState  # the job's state when it was claimed or loaded
     progress: bytes = b""
-    ending: bool = False  # an `Expire` has been proposed, so heartbeats are rejected
+    ending: bool = False  # an `ExpireAttempt` has been proposed, so heartbeats are rejected
     check_at_ms: int = -1  # the time of its live heap entry; entries with other times are stale
     schedule: tuple[str, str] | None = None  # (tenant, schedule name), if the job is a run of a schedule
 
@@ -63,7 +63,9 @@ class Lease(msgspec.Struct, gc=False):
 
 
 class LeaseTracker:
-    """Tracks the leases of running jobs and the start deadlines of waiting jobs. It proposes an `Expire` command for each that runs out."""
+    """Tracks the leases of running jobs and the start deadlines of waiting jobs. It proposes an `ExpireAttempt` command for each that runs
+    out.
+    """
 
     def __init__(
         self,
@@ -265,7 +267,7 @@ class LeaseTracker:
         return min(nexts, default=None)
 
     def run_once(self) -> int:
-        """Propose an `Expire` for overdue leases and start deadlines, at most `EXPIRIES_MAX` of each. Return how many were proposed."""
+        """Propose an `ExpireAttempt` for overdue leases and start deadlines, at most `EXPIRIES_MAX` of each. Return their number."""
         if self.on_hold:
             return 0
         now_ms = self._clock.mono_ms()
@@ -284,7 +286,7 @@ class LeaseTracker:
         timed_out = lease.timeout_at_ms <= now_ms
         outcome = Outcome.TIMED_OUT if timed_out else Outcome.LEASE_EXPIRED
         jitter = self._rng.getrandbits(32)
-        self._propose(lease.job_id, Expire(lease.job_id, lease.attempt, lease.fencing, int(outcome), jitter))
+        self._propose(lease.job_id, ExpireAttempt(lease.job_id, lease.attempt, lease.fencing, int(outcome), jitter))
 
     def _skip_unstarted(self) -> int:
         now_wall = self._clock.wall_ms()
@@ -293,7 +295,7 @@ class LeaseTracker:
         while (start_ms := self._next_start_ms()) is not None and start_ms < now_wall and count < EXPIRIES_MAX:
             _, job_id = heapq.heappop(self._starts)
             del self._unstarted[job_id]
-            self._propose(job_id, Expire(job_id, 0, 0, int(Outcome.NONE), 0))
+            self._propose(job_id, ExpireAttempt(job_id, 0, 0, int(Outcome.NONE), 0))
             count += 1
         return count
 

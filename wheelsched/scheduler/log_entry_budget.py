@@ -23,7 +23,7 @@ from wheelsched.model.flows import task_queues
 from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
 from wheelsched.model.schedules import Definition, Overlap
-from wheelsched.scheduler.running_flows import RunningFlows
+from wheelsched.scheduler.running_flows import RunningFlowTracker
 from wheelsched.store import Store
 
 WORK_MAX: Final = FLOW_TASKS_MAX
@@ -36,23 +36,23 @@ _SCAN: Final = 10
 _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.CreateFlow: lambda command: command.width,
     c.Claim: lambda command: len(command.jobs) * _ROW,
-    c.ClaimCreated: lambda command: len(command.job_ids) * _ROW,
+    c.ClaimJobsOnCreate: lambda command: len(command.job_ids) * _ROW,
     c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
-    c.Purge: lambda command: command.limit / 2,
+    c.PurgeFinishedJobs: lambda command: command.limit / 2,
     c.WipeTenant: lambda command: command.limit,
     c.PurgeQueueRemnants: lambda command: command.limit / 2,
     c.TrimFeed: lambda command: len(command.tenants),
     c.NoteTokensUsed: lambda command: len(command.tokens) * _ROW,
     c.ChangeMembers: lambda command: (len(command.members) + len(command.groups)) * _ROW,
-    c.Promote: lambda _: WORK_MAX,
+    c.RecordForcedPromotion: lambda _: WORK_MAX,
     c.DropTenant: lambda _: WORK_MAX,
     c.CreateToken: lambda _: _SCAN,
     c.RotateToken: lambda _: _SCAN,
     c.PutSink: lambda _: _SCAN,
 }
-_ENDS: Final = (c.Complete, c.Expire, c.Release)
+_ENDS: Final = (c.Complete, c.ExpireAttempt, c.ReleaseLease)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
-_OF_A_SCHEDULE: Final = (c.StartRun, c.Backfill, c.ProcessOccurrence)
+_OF_A_SCHEDULE: Final = (c.StartManualRun, c.BackfillSchedule, c.ProcessOccurrence)
 WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey})
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
@@ -61,7 +61,7 @@ _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 class LogEntryWorkBudget:
     """Estimates the work of a group's pending commands, to limit how many of them go into one log entry."""
 
-    def __init__(self, store: Store, job_cache: JobCache, flows: RunningFlows) -> None:
+    def __init__(self, store: Store, job_cache: JobCache, flows: RunningFlowTracker) -> None:
         self._store = store
         self._job_cache = job_cache
         self._flows = flows
@@ -107,7 +107,13 @@ class LogEntryWorkBudget:
             # Changing a schedule's overlap policy away from `allow` scans its last 1,000 runs.
             return WORK_MAX if existing is not None and existing.overlap == Overlap.ALLOW else 0
         if isinstance(command, _OF_A_SCHEDULE):
-            runs = command.instants if isinstance(command, c.Backfill) else command.runs if isinstance(command, c.ProcessOccurrence) else ()
+            runs = (
+                command.instants
+                if isinstance(command, c.BackfillSchedule)
+                else command.runs
+                if isinstance(command, c.ProcessOccurrence)
+                else ()
+            )
             return self._work_of_runs(group, command.tenant, command.name, max(len(runs), 1))
         assert type(command) in _OF_ONE_JOB
         if (cached := self._job_cache.by_id.get(command.job_id)) is not None:

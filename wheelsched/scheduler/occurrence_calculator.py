@@ -19,7 +19,7 @@ from wheelsched.model.schedules import (
     Definition,
     MissedRunPolicy,
     NextOccurrence,
-    RunPhase,
+    ScheduleRunPhase,
     SkipReason,
 )
 from wheelsched.store import Store
@@ -35,7 +35,7 @@ EXISTING_MAX: Final = 100_000
 OVERLAPPING_MAX: Final = 2_000
 
 _HOUR_MS: Final = 3_600_000
-_NEXT: Final = int(RunPhase.NEXT)
+_NEXT: Final = int(ScheduleRunPhase.NEXT)
 
 _Key = tuple[str, str, str, int, int, int, int, tuple[int, ...]]
 

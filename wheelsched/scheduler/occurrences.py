@@ -28,7 +28,7 @@ from wheelsched.model.rows import TIMER, JobState
 from wheelsched.model.schedules import Course, Definition, Overlap
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
-from wheelsched.scheduler.timers import TimerDetails, Timers
+from wheelsched.scheduler.timers import OverflowTimerRecord, Timers
 from wheelsched.scheduler.wakeup import InterruptibleSleep
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
@@ -53,7 +53,7 @@ class _DueOccurrence:
     """A due occurrence of a schedule that is waiting for the decision to run or skip it."""
 
     group: int
-    details: TimerDetails
+    details: OverflowTimerRecord
     tries: int = 0
     was_delayed: bool = False
 

@@ -85,7 +85,7 @@ class SlidingWindowCounter:
         return max((count for _, last_ms, count in self._buckets[-2:] if last_ms >= from_ms), default=0)
 
 
-class QueueHistory:
+class QueueActivityTimeSeries:
     """One queue's last hour of activity, in ten-second steps: how many jobs were ready and running, and how many started, failed or died.
 
     There may be 100,000 queues, so only the steps in which something happened are stored: none for an idle queue, and 9 KB for a busy one.
@@ -131,7 +131,7 @@ class QueueHistory:
         return [list(series) for series in zip(*steps, strict=True)]
 
 
-class QueueStats:
+class QueueActivityTracker:
     """The recent activity of one queue. A time of 0 means never."""
 
     __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_capacity_at_ms", "starts")
@@ -139,7 +139,7 @@ class QueueStats:
     def __init__(self) -> None:
         self.last_claim_at_ms = 0  # when a worker last claimed or stopped waiting
         self.no_capacity_at_ms = 0  # when this node's share of `max_concurrency` was last found exhausted
-        self.history = QueueHistory()
+        self.history = QueueActivityTimeSeries()
         self.lateness = LatenessSamples()
         self.starts = SlidingWindowCounter(STARTS_WINDOW_MS)
         self.deaths = SlidingWindowCounter(DEATHS_WINDOW_MS)

@@ -17,7 +17,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
-from wheelsched.scheduler.queue_stats import QueueStats
+from wheelsched.scheduler.queue_stats import QueueActivityTracker
 from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictTokenBucket
 from wheelsched.scheduler.structures import PriorityRoundRobin, ReadyQueue, without_partitions
 
@@ -169,7 +169,7 @@ class QueueState:
         self.waiters: dict[ClaimWaiter, None] = {}  # in order of arrival
         self.wanted_jobs = 0  # the sum of the waiters' `jobs_max`
         self.remote_demand = 0  # how many other nodes have waiters that could be offered jobs of this queue
-        self.activity = QueueStats()
+        self.activity = QueueActivityTracker()
         self._ready: list[ReadyQueue | None] = [None] * (2 * PRIORITY_COUNT)  # ready queues of tasks, by lane and priority
         self.has_callbacks = False  # stays True once the queue has had a callback
         self._callbacks: list[ReadyQueue | None] = []

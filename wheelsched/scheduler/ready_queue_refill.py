@@ -10,7 +10,7 @@ import asyncio
 from wheelsched.model.rows import CALLBACK_INDEX_BASE
 from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.firing import FireLoop
-from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogFilter
+from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.leases import Lease
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -27,14 +27,14 @@ IDLE_INTERVAL_S = 0.06
 class ReadyQueueRefiller:
     """The background loop that reads QUEUED jobs back from disk into the ready queues that had no room for them.
 
-    It also looks up the jobs that `JobKeyBacklogFilter` has set aside because their job key may have a large backlog.
+    It also looks up the jobs that `JobKeyBacklogParker` has set aside because their job key may have a large backlog.
     """
 
     def __init__(
         self,
         queues: QueueRegistry,
         loader: TimerLoader,
-        large_keys: JobKeyBacklogFilter,
+        large_keys: JobKeyBacklogParker,
         claims: ClaimBroker,
         firing: FireLoop,
         suspended: LeaseDeadlineStash[Lease],
@@ -86,7 +86,7 @@ class ReadyQueueRefiller:
         self._claims.serve(queue)
 
 
-def unpark_keys(large_keys: JobKeyBacklogFilter, claims: ClaimBroker) -> None:
+def unpark_keys(large_keys: JobKeyBacklogParker, claims: ClaimBroker) -> None:
     """Requeue the next waiting jobs of the job keys whose jobs have changed, as far as their concurrency limits allow.
 
     Waiting workers get the requeued jobs at the end of this loop iteration.

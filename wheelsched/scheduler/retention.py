@@ -1,4 +1,4 @@
-"""Finds finished jobs that have outlived their queue's retention, and proposes `Purge` commands for them in slices.
+"""Finds finished jobs that have outlived their queue's retention, and proposes `PurgeFinishedJobs` commands for them in slices.
 
 Finished jobs are stored in one key range per group, queue and status, and there may be millions of jobs or of ranges. To avoid useless
 scans, each scan works out the earliest time at which the next could find an expired job. Until then the queue costs nothing.
@@ -17,7 +17,7 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.limits import DEAD_RETENTION_MS, KEEP_KEYED_MS
 from wheelsched.model import keys
-from wheelsched.model.commands import Purge
+from wheelsched.model.commands import PurgeFinishedJobs
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done
 from wheelsched.model.states import FINAL, Status
@@ -184,7 +184,7 @@ class JobPurger:
                 _append(stretches, known)
                 continue
             after = stretches[-1].end if stretches else b""
-            command = Purge(queue.tenant, queue.name, status, now_ms - retention_ms, SLICE_JOBS, after)
+            command = PurgeFinishedJobs(queue.tenant, queue.name, status, now_ms - retention_ms, SLICE_JOBS, after)
             removed += await self._scan_stretch(group, command, known.end, retention_ms, stretches)
         if len(stretches) > 1 and group in self._led:
             # A single stretch is not worth keeping: it is quick to rescan, and every queue may have one.
@@ -193,7 +193,9 @@ class JobPurger:
         at_ms = [keys.parse_place(key[-keys.PLACE_BYTES :])[0] + retention_ms + 1 for key, _ in later]
         return removed, min((*at_ms, *(stretch.check_at_ms for stretch in stretches)), default=_NEVER_MS)
 
-    async def _scan_stretch(self, group: int, command: Purge, end: bytes, retention_ms: int, stretches: list[_ScannedRange]) -> int:
+    async def _scan_stretch(
+        self, group: int, command: PurgeFinishedJobs, end: bytes, retention_ms: int, stretches: list[_ScannedRange]
+    ) -> int:
         """Remove the expired jobs with keys between `command.after` and `end`, and return how many were removed.
 
         Append the key ranges of the remaining jobs to `stretches`, each with the time at which to scan it again.
@@ -232,14 +234,14 @@ class JobPurger:
         # A discarded job's tombstone has its own expiry (`keep_until`), until which its idempotency key is rejected.
         return 0 if status == Status.DISCARDED else queue.settings.retention_ms
 
-    async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
+    async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
         """Remove a batch of expired jobs by proposing `command`, and return how many were handled.
 
         `over` has the jobs that `command` currently selects. It is for subclasses, which override this method.
         """
         return await self._propose(group, command)
 
-    async def _propose(self, group: int, command: Purge) -> int:
+    async def _propose(self, group: int, command: PurgeFinishedJobs) -> int:
         """Propose a purge and return how many jobs it removed.
 
         Return 0 if the purge does not complete within `PATIENCE_S`. If the group's previous purge is still pending, propose nothing and

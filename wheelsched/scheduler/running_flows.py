@@ -13,7 +13,7 @@ from wheelsched.model.rows import JobState, status_of
 from wheelsched.scheduler.queues import QueueState
 
 
-class RunningFlows:
+class RunningFlowTracker:
     """The running flows of the groups that this node leads. It keeps the counts in `QueueState.flows` current."""
 
     def __init__(self) -> None:

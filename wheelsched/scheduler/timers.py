@@ -1,7 +1,7 @@
 """The timers of waiting jobs: timing wheels for each group, plus tables for the timers that need more data than a record holds.
 
 A plain job's record identifies its row by (fire_at, serial). That is not enough for a retry, which is due at a different time than its
-row's `fire_at`, or for a held job, which must be fired by id. These are few, and have a `TimerDetails` keyed by serial. The next
+row's `fire_at`, or for a held job, which must be fired by id. These are few, and have an `OverflowTimerRecord` keyed by serial. The next
 occurrences of schedules are held too, but may be very many. They are swept as packed records and looked up later, a slice at a time.
 """
 
@@ -13,17 +13,17 @@ from typing import NamedTuple
 
 from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, due_at_ms, timer_flags
-from wheelsched.model.schedules import RunPhase
+from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.running_flows import RunningFlows
+from wheelsched.scheduler.running_flows import RunningFlowTracker
 from wheelsched.scheduler.structures import TimingWheel, WheelSet
-from wheelsched.scheduler.upcoming_occurrences import UpcomingOccurrences
+from wheelsched.scheduler.upcoming_occurrences import UpcomingOccurrenceIndex
 
 # The most records that one sweep returns. About 64 wheels share this budget, precise ones first.
 SWEEP_RECORDS_MAX = 32_768
 SWEEP_DETAILS_MAX = 2_048
-_NEXT, _BUFFERED = int(RunPhase.NEXT), int(RunPhase.BUFFERED)
+_NEXT, _BUFFERED = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.BUFFERED)
 # The timer's kind is in the low byte of the record's flags, at this offset.
 _FLAGS_AT = 20
 _KINDS = bytes(byte & 7 for byte in range(256))
@@ -36,7 +36,7 @@ _PRECISE, _RETRIES, _FLEXIBLE = range(3)
 LANE_OF_RANK = (0, 0, 1)
 
 
-class TimerDetails(NamedTuple):
+class OverflowTimerRecord(NamedTuple):
     """The data of a timer that does not fit in the timing wheel's packed record.
 
     Only retries and *held* jobs need this. A held job does not fire when the watermark passes it; a `Fire` command must list its id.
@@ -65,7 +65,7 @@ class DueTimers(NamedTuple):
     group: int
     lane: int
     records: bytes
-    held: list[TimerDetails]
+    held: list[OverflowTimerRecord]
     occurrences: bytes
 
 
@@ -82,11 +82,11 @@ class Timers:
         self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
         self._precise = [self._wheels.wheel(group) for group in range(group_count)]
         self.precise_swept_ms = 0  # when a precise timer was last swept
-        self._details: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
-        self._next: list[dict[int, TimerDetails]] = [{} for _ in range(group_count)]
+        self._details: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
+        self._next: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
         self.loaded_ms: list[list[int]] = [[0] * group_count, [0] * group_count]
-        self.flows = RunningFlows()
-        self.upcoming = UpcomingOccurrences(occurrence_lead_s)
+        self.flows = RunningFlowTracker()
+        self.upcoming = UpcomingOccurrenceIndex(occurrence_lead_s)
 
     def __len__(self) -> int:
         return len(self._wheels)
@@ -145,7 +145,7 @@ class Timers:
             self._forget_details(group, state.serial)
             retry = kind == KIND_RETRY
             width = 0 if run is None else run.flow_width
-            details = TimerDetails(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
+            details = OverflowTimerRecord(state.job_id, state.version, state.fire_at_ms, state.priority, queue, retry, state.serial, width)
             if run is not None and run.phase == _NEXT:
                 self._next[group][state.serial] = details
                 self.upcoming.add(group, state)
@@ -195,15 +195,15 @@ class Timers:
         if details is not None and details.retry:
             details.queue.retrying[details.priority] -= 1
 
-    def details_of(self, group: int, serial: int) -> TimerDetails | None:
+    def details_of(self, group: int, serial: int) -> OverflowTimerRecord | None:
         """Return the extra timer data of a retry or of a job that must be fired by id, or None for any other job."""
         return self._details[group].get(serial) or self._next[group].get(serial)
 
-    def all_details(self, group: int) -> list[TimerDetails]:
+    def all_details(self, group: int) -> list[OverflowTimerRecord]:
         """Return the extra timer data of a group's retries that are not due yet, and of its jobs that must be fired by id."""
         return [*self._details[group].values(), *self._next[group].values()]
 
-    def take_next(self, group: int, records: bytes) -> list[TimerDetails]:
+    def take_next(self, group: int, records: bytes) -> list[OverflowTimerRecord]:
         """Remove and return the extra timer data of the due schedule occurrences in `records`.
 
         An occurrence is skipped if its job has changed since its timer was set.
@@ -247,7 +247,7 @@ class Timers:
         if not table and not self._next[group]:
             return DueTimers(group, lane, records, [], b"")
         plain: list[bytes] = []
-        held: list[TimerDetails] = []
+        held: list[OverflowTimerRecord] = []
         occurrences: list[bytes] = []
         # Handle runs of records of the same kind in bulk. Going record by record takes 33 ms for a full sweep.
         for run in _RUNS_OF_KIND.finditer(records[_FLAGS_AT :: TIMER.size].translate(_KINDS)):
@@ -261,7 +261,7 @@ class Timers:
                 self._look_up(group, part, plain, held)
         return DueTimers(group, lane, b"".join(plain), held, b"".join(occurrences))
 
-    def _look_up(self, group: int, records: bytes, plain: list[bytes], held: list[TimerDetails]) -> None:
+    def _look_up(self, group: int, records: bytes, plain: list[bytes], held: list[OverflowTimerRecord]) -> None:
         table = self._details[group]
         for _, serial, version, flags in TIMER.iter_unpack(records):
             details = table.get(serial)

@@ -10,7 +10,7 @@ from wheelsched.model.rows import JobState
 from wheelsched.model.states import Lane
 
 
-class OccurrenceBucket(NamedTuple):
+class OccurrenceBucketKey(NamedTuple):
     """Identifies the schedule occurrences of one group that are due in the same second, `due_s`.
 
     From `from_s` on, the leader may decide ahead of time whether to run or skip them. Both times are Unix seconds.
@@ -21,18 +21,18 @@ class OccurrenceBucket(NamedTuple):
     group: int
 
 
-class UpcomingOccurrences:
+class UpcomingOccurrenceIndex:
     """An index of upcoming schedule occurrences, by the second in which they are due.
 
-    `EarlyOccurrenceLoop` uses it to decide ahead of time whether to run or skip them. That may happen up to `lead_s` before an occurrence
-    is due, but at most half of its schedule's period before. The second limit keeps a frequent schedule's next occurrence from being
-    decided while its previous run is starting.
+    `EarlyOccurrenceJobCreator` uses it to decide ahead of time whether to run or skip them. That may happen up to `lead_s` before an
+    occurrence is due, but at most half of its schedule's period before. The second limit keeps a frequent schedule's next occurrence from
+    being decided while its previous run is starting.
     """
 
     def __init__(self, lead_s: int) -> None:
         self._lead_s = lead_s
-        self._job_ids: dict[int, dict[OccurrenceBucket, dict[int, bytes]]] = {}  # by `due_s`; the innermost keys are serial numbers
-        self._seconds: dict[int, OccurrenceBucket] = {}  # by serial number
+        self._job_ids: dict[int, dict[OccurrenceBucketKey, dict[int, bytes]]] = {}  # by `due_s`; the innermost keys are serial numbers
+        self._seconds: dict[int, OccurrenceBucketKey] = {}  # by serial number
 
     def add(self, group: int, state: JobState) -> None:
         """Index the job of a schedule's next occurrence."""
@@ -41,7 +41,7 @@ class UpcomingOccurrences:
         lead_s = min(self._lead_s, (run.scheduled_for_ms - run.from_ms) // 2_000)
         if lead_s > 0 and state.lane == Lane.PRECISE:
             due_s = state.fire_at_ms // 1_000
-            second = self._seconds[state.serial] = OccurrenceBucket(due_s, due_s - lead_s, group)
+            second = self._seconds[state.serial] = OccurrenceBucketKey(due_s, due_s - lead_s, group)
             self._job_ids.setdefault(due_s, {}).setdefault(second, {})[state.serial] = state.job_id
 
     def remove(self, serial: int) -> None:
@@ -62,13 +62,13 @@ class UpcomingOccurrences:
             if not parts:
                 del self._job_ids[due_s]
 
-    def within_lead(self, now_ms: int) -> Counter[OccurrenceBucket]:
+    def within_lead(self, now_ms: int) -> Counter[OccurrenceBucketKey]:
         """Count, by bucket, the occurrences that are not due yet but are close enough to decide now whether to run or skip them."""
         now_s = now_ms // 1_000
         near = [self._job_ids[due_s] for due_s in range(now_s + 1, now_s + self._lead_s + 1) if due_s in self._job_ids]
         return Counter({second: len(job_ids) for parts in near for second, job_ids in parts.items() if second.from_s <= now_s})
 
-    def take(self, second: OccurrenceBucket, count: int) -> list[bytes]:
+    def take(self, second: OccurrenceBucketKey, count: int) -> list[bytes]:
         """Remove up to `count` occurrences from the bucket `second`, and return their job ids."""
         taken = list(islice(self._job_ids.get(second.due_s, {}).get(second, {}).items(), count))
         for serial, _ in taken:

@@ -13,7 +13,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.ids import format_job_id, group_of
-from wheelsched.model.commands import AnyCommand, Complete, Extend, Release, Reply
+from wheelsched.model.commands import AnyCommand, Complete, ExtendLease, ReleaseLease, Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
@@ -66,7 +66,7 @@ class AttemptService:
         for job in jobs:
             state = job.state
             group = group_of(state.job_id, self._group_count)
-            self._leaders.propose_later(group, Release(state.job_id, state.attempt, state.fencing, undelivered=True))
+            self._leaders.propose_later(group, ReleaseLease(state.job_id, state.attempt, state.fencing, undelivered=True))
 
     async def heartbeat_many(self, beats: Sequence[Beat], *, tenant: str = "") -> list[HeartbeatReply]:
         """Renew leases at their groups' leaders and return the replies in order.
@@ -92,7 +92,7 @@ class AttemptService:
         for index, (job_id, attempt, fencing, lease_ms, _) in enumerate(beats):
             lease = None if lease_ms is None else self._live_lease(job_id, attempt, fencing, tenant)
             if lease is not None and lease_ms is not None and lease_ms > lease.lease_ms:
-                longer.append((group_of(job_id, self._group_count), Extend(job_id, attempt, fencing, lease_ms, tenant)))
+                longer.append((group_of(job_id, self._group_count), ExtendLease(job_id, attempt, fencing, lease_ms, tenant)))
                 indexes.append(index)
         # Renew all leases in memory first, because the extensions below may have to wait for the log.
         replies = [self._beat(tenant, *beat) for beat in beats]

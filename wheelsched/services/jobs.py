@@ -19,8 +19,8 @@ from wheelsched.core.invariants import invariant
 from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, Reply, RunNow, Update
-from wheelsched.model.flows import STARTED, TaskState, decode_graph, flow_key, flow_row
+from wheelsched.model.commands import Cancel, Reply, RunNow, UpdateJob
+from wheelsched.model.flows import STARTED, FlowTaskProgressRecord, decode_graph, flow_key, flow_row
 from wheelsched.model.rows import (
     AttemptRow,
     FinishedJobRow,
@@ -101,18 +101,18 @@ class JobService:
     def status_here(self, state: JobState) -> Status:
         return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count)))
 
-    def _tasks(self, flow: JobRecord) -> tuple[TaskState, ...]:
+    def _tasks(self, flow: JobRecord) -> tuple[FlowTaskProgressRecord, ...]:
         group = group_of(flow.state.job_id, self._group_count)
         stored = self._store.get(keys.SCHEDULES, flow_key(group, flow.state.job_id))
         tasks = flow_row(flow.state, decode_graph(flow.spec.graph), stored).tasks
         return tuple(self._started_task(group, task.job_id) if task.status == STARTED else task for task in tasks)
 
-    def _started_task(self, group: int, job_id: bytes) -> TaskState:
+    def _started_task(self, group: int, job_id: bytes) -> FlowTaskProgressRecord:
         row = self._store.get(keys.STATE, keys.state_key(group, job_id))
         if row is None:
-            return TaskState(Status.CANCELLED, job_id)  # the task was deleted with its tenant, and the flow will be next
+            return FlowTaskProgressRecord(Status.CANCELLED, job_id)  # the task was deleted with its tenant, and the flow will be next
         job = decode_state(row)
-        return TaskState(status_of(job, self._replicas.watermark_ms(group)), job_id, job.first_started_at_ms)
+        return FlowTaskProgressRecord(status_of(job, self._replicas.watermark_ms(group)), job_id, job.first_started_at_ms)
 
     async def attempts(self, tenant: str, job_id: bytes) -> tuple[JobRecord, list[tuple[int, AttemptRow]]] | None:
         """Return a job and its recorded transitions, oldest first, as (resulting version, row). Return None if there is no such job."""
@@ -199,7 +199,7 @@ class JobService:
 
     # Changing one job.
 
-    async def change(self, command: Cancel | RunNow | Update) -> Reply:
+    async def change(self, command: Cancel | RunNow | UpdateJob) -> Reply:
         """Cancel, update or immediately run a job, and return the state machine's reply. This node must lead the job's group.
 
         A schedule's next occurrence is stored as a job. If a command removes that job, the schedule needs the time of the following

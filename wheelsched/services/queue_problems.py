@@ -1,6 +1,6 @@
 """Diagnoses a queue's problems ("trouble"), such as having no worker. Queue responses, the overview and events all use these rules.
 
-The diagnosis is not stored. It is derived from the queue's `QueueLoad`, summed over all nodes, so every node reports the same.
+The diagnosis is not stored. It is derived from the queue's `QueueBacklogReport`, summed over all nodes, so every node reports the same.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Trouble(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.code in _WARNINGS, self.since_ms, self.queue
 
 
-class QueueLoad(msgspec.Struct, array_like=True, gc=False):
+class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
     """A queue's backlog and worker activity, on one node or summed over several. The figures come from `scheduler/queue_stats.py`."""
 
     name: str
@@ -64,7 +64,7 @@ class QueueLoad(msgspec.Struct, array_like=True, gc=False):
         if is_precise and at_ms < self.precise_due_at_ms:
             self.precise_due_at_ms = at_ms
 
-    def add(self, part: QueueLoad) -> None:
+    def add(self, part: QueueBacklogReport) -> None:
         """Merge in another node's load of the same queue."""
         self.ready += part.ready
         self.running += part.running
@@ -101,7 +101,7 @@ class QueueLoad(msgspec.Struct, array_like=True, gc=False):
         return not self.waiting_workers and now_ms - self.last_claim_at_ms >= settings.late_after_ms
 
 
-def trouble_of(load: QueueLoad, settings: QueueSettings, now_ms: int) -> list[Trouble]:
+def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[Trouble]:
     """Return a queue's current problems, of which there are at most two.
 
     One is reported if queued jobs are not starting for a reason that needs attention. The other is reported if jobs have recently died.
@@ -118,7 +118,7 @@ def trouble_of(load: QueueLoad, settings: QueueSettings, now_ms: int) -> list[Tr
     return found
 
 
-def _cause(load: QueueLoad, settings: QueueSettings, now_ms: int) -> tuple[TroubleCode, int, str] | None:
+def _cause(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> tuple[TroubleCode, int, str] | None:
     if settings.pause is not None:
         return "paused", max(settings.pause.at_ms, 0 if load.due_at_ms == NEVER else load.due_at_ms), format_pause(settings)
     if now_ms - load.due_at_ms >= AT_CAP_MS:
@@ -146,7 +146,7 @@ def format_pause(settings: QueueSettings) -> str:
     return "the queue is paused" + (pause.by and f" by {pause.by}") + (pause.note and f": {pause.note}")
 
 
-def format_concurrency_limit(load: QueueLoad, settings: QueueSettings) -> str:
+def format_concurrency_limit(load: QueueBacklogReport, settings: QueueSettings) -> str:
     return f"the queue is running {load.running:,} of at most {settings.max_concurrency:,} jobs (max_concurrency)"
 
 

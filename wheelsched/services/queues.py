@@ -25,7 +25,7 @@ from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.jobs import JobService
-from wheelsched.services.queue_problems import LIMIT_GRACE_MS, QueueLoad, Trouble, trouble_of
+from wheelsched.services.queue_problems import LIMIT_GRACE_MS, QueueBacklogReport, Trouble, trouble_of
 from wheelsched.services.result_types import QueueView
 from wheelsched.store import Store
 
@@ -42,7 +42,7 @@ _RATE_SPAN_MS_MIN: Final = 10_000
 BEST_EFFORT_TIMEOUT_MS: Final = 500
 
 QUEUE_VIEWS: Rpc[list[QueueView]] = Rpc("queue_views", tuple[str, list[str]], list[QueueView], is_safe=True)
-QUEUE_LOADS: Rpc[list[QueueLoad]] = Rpc("queue_loads", tuple[str], list[QueueLoad], is_safe=True)
+QUEUE_LOADS: Rpc[list[QueueBacklogReport]] = Rpc("queue_loads", tuple[str], list[QueueBacklogReport], is_safe=True)
 QUEUE_NAMES: Rpc[list[str]] = Rpc("queue_names", tuple[str, str, str, int], list[str], is_safe=True)
 
 
@@ -152,7 +152,7 @@ class QueueService:
         """Return the problems of a tenant's queues, such as having no worker, worst first. Raise `Unavailable` if a group has no leader."""
         return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
 
-    async def find_trouble(self, tenant: str, parts: Sequence[list[QueueLoad]]) -> list[Trouble]:
+    async def find_trouble(self, tenant: str, parts: Sequence[list[QueueBacklogReport]]) -> list[Trouble]:
         """Diagnose a tenant's queues, and return their problems, such as having no worker, in no particular order.
 
         `parts` has one list per node, with each queue's backlog and worker activity on that node. The figures of all nodes are summed for
@@ -168,15 +168,15 @@ class QueueService:
             found += [trouble for load in loads for trouble in trouble_of(load, self.settings(tenant, load.name), now_ms)]
         return found
 
-    async def loads_here(self, tenant: str) -> list[QueueLoad]:
+    async def loads_here(self, tenant: str) -> list[QueueBacklogReport]:
         loads, now_ms = [], self._clock.wall_ms()
         async for queues in in_slices(list(self._dispatcher.queues.of_tenant(tenant)), _LOADS_AT_ONCE):
             loads += [await self._load(queue, now_ms) for queue in queues]
         return loads
 
-    async def _load(self, queue: QueueState, now_ms: int) -> QueueLoad:
+    async def _load(self, queue: QueueState, now_ms: int) -> QueueBacklogReport:
         activity = queue.activity
-        load = QueueLoad(
+        load = QueueBacklogReport(
             queue.name, max(sum(queue.queued), 0), queue.running, len(queue.waiters), activity.last_claim_at_ms, activity.starts.last_at_ms
         )
         if queue.settings.rate_per_s >= 0:

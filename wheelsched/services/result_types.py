@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 import msgspec
 
-from wheelsched.model.flows import TaskState
+from wheelsched.model.flows import FlowTaskProgressRecord
 from wheelsched.model.rows import JobSpec, JobState, QueueSettings
 from wheelsched.model.schedules import Course, Definition, SkipRow
 from wheelsched.model.states import Status
 from wheelsched.scheduler.queue_stats import Quantiles
-from wheelsched.services.queue_problems import QueueLoad, age_s
+from wheelsched.services.queue_problems import QueueBacklogReport, age_s
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):
@@ -24,7 +24,7 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     error: bytes = b""
     result: bytes = b""
     progress: bytes = b""
-    tasks: tuple[TaskState, ...] = ()  # a flow's tasks with their current statuses; not filled in listings
+    tasks: tuple[FlowTaskProgressRecord, ...] = ()  # a flow's tasks with their current statuses; not filled in listings
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class QueueView:
     now_ms: int
     settings: QueueSettings
     depth: dict[Status, tuple[int, int, int]]
-    load: QueueLoad
+    load: QueueBacklogReport
     lateness: Quantiles | None
     starts_per_s: float
 
@@ -83,7 +83,7 @@ class Preview:
 
 
 @dataclass(frozen=True, slots=True)
-class RecentRun:
+class ScheduleRunOutcome:
     """The outcome of one occurrence or manual run of a schedule.
 
     `scheduled_for_ms` is -1 for a manual run. `reason` says why a run was skipped. `job_id` is empty if no job was created.
@@ -109,7 +109,7 @@ class ScheduleRecord:
     preview: Preview
     last_run: JobRecord | None
     words: str
-    recent_runs: list[RecentRun]
+    recent_runs: list[ScheduleRunOutcome]
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ class MinuteForecast(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class ZonesReloaded:
+class TimeZoneReloadResult:
     """The result of reloading time-zone data: its version, the zones that changed, and how many pending occurrences moved."""
 
     version: str

@@ -30,15 +30,15 @@ from wheelsched.cron.descriptions import in_words
 from wheelsched.engine.schedules import OCCURRENCE_DUE, OUTDATED, backfill_room
 from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
-from wheelsched.model.commands import AnyCommand, Backfill, DropSchedule, PauseSchedule, PutSchedule, Reply, StartRun
+from wheelsched.model.commands import AnyCommand, BackfillSchedule, DropSchedule, PauseSchedule, PutSchedule, Reply, StartManualRun
 from wheelsched.model.flows import task_queues
 from wheelsched.model.rows import JobState, decode_course, decode_definition, decode_skip, decode_state, encode_row
-from wheelsched.model.schedules import REASONS, Course, Definition, NextOccurrence, RunPhase, SkipRow, same_timing
+from wheelsched.model.schedules import REASONS, Course, Definition, NextOccurrence, ScheduleRunPhase, SkipRow, same_timing
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.forecast import MINUTE_MS, due_in_minute
 from wheelsched.services.jobs import TRIES_MAX, schedule_busy
-from wheelsched.services.result_types import BackfillCounts, JobRecord, Preview, RecentRun, RunPage, ScheduleRecord
+from wheelsched.services.result_types import BackfillCounts, JobRecord, Preview, RunPage, ScheduleRecord, ScheduleRunOutcome
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -362,7 +362,7 @@ class ScheduleService:
             minute_max: The group's share of the tenant's `max_due_per_minute` quota, or 0 for no limit.
         """
         job_id = keyed_run_id(tenant, name, key) if key else new_run_id(tenant, name, self._clock.wall_ms(), self._rng)
-        command = StartRun(
+        command = StartManualRun(
             job_id, tenant, name, run_at_ms, delay_ms, payload, fingerprint if key else b"", actor, interval, payload_ref, traceparent
         )
         return await self._propose(self._group(tenant, name), replace(command, minute_max=minute_max))
@@ -394,7 +394,7 @@ class ScheduleService:
             if not instants:
                 return BackfillCounts(*totals)
             try:
-                reply = await self._propose(group, Backfill(tenant, name, definition.version, instants, author))
+                reply = await self._propose(group, BackfillSchedule(tenant, name, definition.version, instants, author))
             except Unavailable as error:
                 if not totals[0]:
                     raise
@@ -489,7 +489,7 @@ class ScheduleService:
 
 def _recent_runs(
     store: Store, complete: Complete, group: int, schedule_id: bytes, timing: ScheduleTiming, *, now_ms: int, count: int
-) -> list[RecentRun]:
+) -> list[ScheduleRunOutcome]:
     """Return the last `count` runs whose time has come, newest first, including occurrences skipped without a job. Takes O(count)."""
     runs = [
         *_runs_with_job(store, complete, group, schedule_id, now_ms, count),
@@ -498,19 +498,27 @@ def _recent_runs(
     return sorted(runs, key=lambda run: (run.fire_at_ms, run.scheduled_for_ms), reverse=True)[:count]
 
 
-def _runs_with_job(store: Store, complete: Complete, group: int, schedule_id: bytes, now_ms: int, count: int) -> Iterator[RecentRun]:
+def _runs_with_job(
+    store: Store, complete: Complete, group: int, schedule_id: bytes, now_ms: int, count: int
+) -> Iterator[ScheduleRunOutcome]:
     start, end = keys.runs_prefix(group, schedule_id), keys.run_key(group, schedule_id, now_ms + 1, 0, b"")
     # Read one extra row, because the pending occurrence may be due but not yet started or skipped.
     for key, _ in store.scan_back(keys.SCHEDULES, start, end, count + 1):
         row = store.get(keys.STATE, keys.state_key(group, keys.parse_run_key(key)[1]))
         record = None if row is None else complete(decode_state(row))
-        if record is None or (run := record.state.run) is None or (run.phase == RunPhase.NEXT and record.status is Status.SCHEDULED):
+        if (
+            record is None
+            or (run := record.state.run) is None
+            or (run.phase == ScheduleRunPhase.NEXT and record.status is Status.SCHEDULED)
+        ):
             continue
         reason = msgspec.json.decode(record.error)["code"] if record.status is Status.SKIPPED and record.error else ""
-        yield RecentRun(record.state.fire_at_ms, run.scheduled_for_ms, record.status, reason, record.state.job_id, record.state.queue)
+        yield ScheduleRunOutcome(
+            record.state.fire_at_ms, run.scheduled_for_ms, record.status, reason, record.state.job_id, record.state.queue
+        )
 
 
-def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: ScheduleTiming, count: int) -> Iterator[RecentRun]:
+def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: ScheduleTiming, count: int) -> Iterator[ScheduleRunOutcome]:
     prefix = keys.skips_prefix(group, schedule_id)
     for _, row in store.scan_back(keys.SCHEDULES, prefix, keys.prefix_end(prefix), count):
         skip = decode_skip(row)
@@ -518,7 +526,7 @@ def _skipped_runs(store: Store, group: int, schedule_id: bytes, timing: Schedule
         is_same = timing.count(skip.from_ms, skip.to_ms + 1) == skip.count
         between = timing.last_few(skip.to_ms, count, skip.from_ms) if is_same else []
         for at_ms in sorted({skip.from_ms, *between, skip.to_ms}, reverse=True):
-            yield RecentRun(at_ms, at_ms, Status.SKIPPED, REASONS[skip.reason])
+            yield ScheduleRunOutcome(at_ms, at_ms, Status.SKIPPED, REASONS[skip.reason])
 
 
 def _no_schedule(name: str) -> NotFound:

@@ -17,11 +17,11 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidSchedule, OutcomeUnknown, Unavailable
 from wheelsched.cron import ZoneData
 from wheelsched.model import keys
-from wheelsched.model.commands import ApplyZoneUpdate
+from wheelsched.model.commands import ApplyTimeZoneUpdate
 from wheelsched.model.rows import decode_course
 from wheelsched.model.schedules import Course
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.result_types import ZonesReloaded
+from wheelsched.services.result_types import TimeZoneReloadResult
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -31,12 +31,12 @@ SETTLE_S: Final = 2.0
 _TRIES_MAX: Final = 50
 _SCAN: Final = 200
 
-RELOAD_ZONES: Final[Rpc[ZonesReloaded]] = Rpc("reload_zones", tuple[()], ZonesReloaded, is_safe=True)
+RELOAD_ZONES: Final[Rpc[TimeZoneReloadResult]] = Rpc("reload_zones", tuple[()], TimeZoneReloadResult, is_safe=True)
 
 log = structlog.get_logger()
 
 
-class TimeZoneService:
+class TimeZoneUpdateService:
     """Keeps schedules correct when the installed time-zone data changes.
 
     It reloads the data on this node, and recomputes the next occurrence of the affected schedules in the groups that this node leads.
@@ -85,14 +85,14 @@ class TimeZoneService:
             except (OSError, ValueError) as error:
                 log.warning("zones_unreadable", error=str(error), remedy="repair the time zone data; the previous data is still in use")
 
-    async def reload_everywhere(self) -> ZonesReloaded:
+    async def reload_everywhere(self) -> TimeZoneReloadResult:
         """Reload the time-zone data on every node, and recompute the next occurrence of each schedule whose zone's rules have changed."""
         nodes = [self._leaders.own_id, *self._leaders.peers()]
         found = await asyncio.gather(*(self._leaders.ask_node(node, RELOAD_ZONES) for node in nodes))
         zones = sorted({zone for each in found for zone in each.zones})
-        return ZonesReloaded(found[0].version, tuple(zones), sum(each.moved for each in found))
+        return TimeZoneReloadResult(found[0].version, tuple(zones), sum(each.moved for each in found))
 
-    async def reload(self) -> ZonesReloaded:
+    async def reload(self) -> TimeZoneReloadResult:
         """Switch to the installed data, even if it is older or has the same version. Raise `Unavailable` if it cannot be read."""
         try:
             fresh = await asyncio.to_thread(self._read)
@@ -117,7 +117,7 @@ class TimeZoneService:
         self._unseen = dict.fromkeys(self._led, True)
         log.info("zones_loaded", version=zones.version)
 
-    async def _follow(self) -> ZonesReloaded:
+    async def _follow(self) -> TimeZoneReloadResult:
         """Recompute the next occurrence of each schedule whose time zone's rules have changed.
 
         This covers the groups that this node leads and has not yet checked against the current time-zone data.
@@ -139,7 +139,7 @@ class TimeZoneService:
                     log.warning("zones_not_followed", group=group, error=str(error), remedy="none; it is retried automatically")
         if moved:
             log.info("occurrences_moved", version=self.version, zones=sorted(changed), moved=moved)
-        return ZonesReloaded(self.version, tuple(sorted(changed)), moved)
+        return TimeZoneReloadResult(self.version, tuple(sorted(changed)), moved)
 
     async def _courses(self, group: int) -> AsyncIterator[tuple[str, str, Course]]:
         for rows in scan_slices(self._store, keys.SCHEDULES, keys.courses_prefix(group), size=_SCAN):
@@ -170,7 +170,7 @@ class TimeZoneService:
             except InvalidSchedule as error:  # the expression was accepted by a release with a grammar that this one lacks
                 log.error("occurrence_not_moved", schedule=name, error=str(error), remedy="run the newest release on all nodes")
                 return False
-            reply = await self._propose(group, ApplyZoneUpdate(tenant, name, definition.version, course.next_at_ms, following))
+            reply = await self._propose(group, ApplyTimeZoneUpdate(tenant, name, definition.version, course.next_at_ms, following))
             if not reply.refusal:  # a rejection means that the schedule changed, so retry
                 return not reply.replayed
         raise Unavailable(f"schedule {name} kept changing while its next run was being recomputed; retry the reload", retry_after_s=1)

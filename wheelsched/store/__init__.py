@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
+from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 
-__all__ = ["Cursor", "Rows", "Store", "StoreCorrupt", "StoreError", "StoreFailed", "StoreRefused", "StoreStatistics"]
+__all__ = ["DataDirectoryUnusable", "Rows", "Store", "StoreCorrupt", "StoreCursor", "StoreError", "StoreFailed", "StoreStatistics"]
 
 Rows = list[tuple[bytes, bytes]]
 
@@ -39,7 +39,7 @@ class StoreStatistics:
     sync_ms_recent: tuple[float, ...]
 
 
-class Cursor(Protocol):
+class StoreCursor(Protocol):
     """An iterator over a snapshot of one column family, in key order."""
 
     def seek(self, key: bytes) -> tuple[bytes, bytes] | None:
@@ -77,7 +77,7 @@ class Store(Protocol):
         """Return at most `limit` rows with start <= key < end, in descending order."""
         ...
 
-    def cursor(self, family: str) -> Cursor:
+    def cursor(self, family: str) -> StoreCursor:
         """Return a cursor over a snapshot of the family."""
         ...
 

@@ -22,7 +22,7 @@ import msgspec
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.store.disk_space import BALLAST_NAME
-from wheelsched.store.errors import StoreCorrupt, StoreError, StoreRefused
+from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError
 
 DB_NAME = "db"
 CREATING_NAME = "db.creating"
@@ -57,7 +57,7 @@ def sync_directory(folder: Path) -> None:
 class DataDirectory:
     """A data directory that this process has locked until it calls `release`.
 
-    The constructor creates the directory if necessary, and raises `StoreRefused` if another process holds the lock.
+    The constructor creates the directory if necessary, and raises `DataDirectoryUnusable` if another process holds the lock.
     """
 
     def __init__(self, path: Path) -> None:
@@ -75,7 +75,7 @@ class DataDirectory:
         except OSError as error:
             owner = os.pread(self._lock, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(self._lock)
-            raise StoreRefused(
+            raise DataDirectoryUnusable(
                 f"data directory {path} is in use by process {owner} ({path / PID_NAME}); stop that node, or choose another node.data_dir"
             ) from error
         os.ftruncate(self._lock, 0)
@@ -101,7 +101,7 @@ class DataDirectory:
             return
         foreign_files = sorted(entry for entry in os.listdir(self.path) if entry not in _OURS and not entry.startswith("."))
         if foreign_files:
-            raise StoreRefused(
+            raise DataDirectoryUnusable(
                 f"data directory {self.path} contains {', '.join(foreign_files[:3])} but no wheelsched database;"
                 " choose an empty directory, or restore a backup"
             )
@@ -114,8 +114,8 @@ class DataDirectory:
     def check_identity(self, row: bytes | None, expected: DirectoryIdentity) -> DirectoryIdentity:
         """Decode the directory's identity row, which says whose data it holds, check it against `expected`, and return it.
 
-        Raise `StoreCorrupt` if the row is missing or unreadable. Raise `StoreRefused` if the data format is unknown, or if the cluster
-        name, group count or node id differs.
+        Raise `StoreCorrupt` if the row is missing or unreadable. Raise `DataDirectoryUnusable` if the data format is unknown, or if the
+        cluster name, group count or node id differs.
         """
         if row is None:
             raise StoreCorrupt(
@@ -127,7 +127,7 @@ class DataDirectory:
         except (msgspec.DecodeError, TypeError, IndexError, KeyError) as error:
             raise StoreCorrupt(f"the identity row of {self.path} cannot be read: {error}; restore a backup") from error
         if format_version not in range(OLDEST_SERVED, NEWEST_FORMAT + 1):
-            raise StoreRefused(
+            raise DataDirectoryUnusable(
                 f"{self.path} has format {format_version}, but this release reads formats up to {NEWEST_FORMAT}; start the release that "
                 "wrote it, or restore a backup taken before the upgrade"
             )
@@ -138,7 +138,7 @@ class DataDirectory:
             ("node.id", expected.node_id, found.node_id),
         ):
             if ours != theirs:
-                raise StoreRefused(
+                raise DataDirectoryUnusable(
                     f"{self.path} was created with {name} {theirs}, but the configuration says {ours};"
                     " correct the configuration, or choose another node.data_dir"
                 )

@@ -7,7 +7,7 @@ class StoreError(Exception):
     """The base class of store errors. The message names the directory, the cause and the remedy."""
 
 
-class StoreRefused(StoreError):
+class DataDirectoryUnusable(StoreError):
     """The data directory is in use, belongs to another node or has an unknown format. Nothing in it was changed."""
 
 

@@ -179,7 +179,7 @@ class MemoryStore(WriteBufferedStore):
 
 
 class MemoryCursor:
-    """A `Cursor` on a snapshot of `SortedRows`."""
+    """A `StoreCursor` on a snapshot of `SortedRows`."""
 
     __slots__ = ("_chunk", "_row", "_rows", "_store")
 

@@ -32,7 +32,7 @@ from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, R
 from wheelsched.store import Rows, StoreStatistics, wal_check
 from wheelsched.store.data_directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
-from wheelsched.store.errors import StoreCorrupt, StoreError, StoreFailed, StoreRefused
+from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
@@ -67,8 +67,8 @@ class RocksStore(WriteBufferedStore):
     ) -> None:
         """Open the database in `data_dir`, or create it if the directory is empty. Nothing is repaired silently.
 
-        Raise `StoreRefused` if the directory is in use, does not match `identity` or has an unknown format. Raise `StoreCorrupt` if data is
-        damaged or missing, and `StoreError` for any other failure.
+        Raise `DataDirectoryUnusable` if the directory is in use, does not match `identity` or has an unknown format. Raise `StoreCorrupt`
+        if data is damaged or missing, and `StoreError` for any other failure.
         """
         super().__init__()
         self._failure = DiskErrorHandler(fatal)
@@ -393,7 +393,7 @@ class RocksStore(WriteBufferedStore):
 
 
 class RocksCursor:
-    """A `Cursor` on a RocksDB iterator."""
+    """A `StoreCursor` on a RocksDB iterator."""
 
     __slots__ = ("__weakref__", "_iterator", "_on_error")
 
@@ -522,7 +522,9 @@ def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
 
 def _open_error(path: Path, message: str) -> StoreError:
     if "Column families not opened" in message:
-        return StoreRefused(f"{path} has column families that this release does not know ({message}); start the release that wrote it")
+        return DataDirectoryUnusable(
+            f"{path} has column families that this release does not know ({message}); start the release that wrote it"
+        )
     if "Corruption" in message or "Invalid argument" in message:
         return StoreCorrupt(
             f"{path} cannot be read back: {message} (WAL files: {_wal_files(path)}); synced data may be lost. {_REMEDY.format(path.parent)}"

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from wheelsched.model.keys import RAFT_META, STATE_FAMILIES, group_prefix
-from wheelsched.store import Cursor, Rows
+from wheelsched.store import Rows, StoreCursor
 
 # A flush holds the GIL for about 2 µs per row and 2 µs per KiB. These limits bound that to 2 ms for one group and 30 ms for all. With a
 # third of `ROWS_MAX`, each of 32 groups would buffer so little that most intermediate states were written, making a job 10 % more
@@ -90,7 +90,7 @@ class WriteBufferedStore(ABC):
         self._flush_range(family, start, end)
         return self._scan_back(family, start, end, limit)
 
-    def cursor(self, family: str) -> Cursor:
+    def cursor(self, family: str) -> StoreCursor:
         self._flush_range(family, b"", b"")
         return self._cursor(family)
 
@@ -177,7 +177,7 @@ class WriteBufferedStore(ABC):
     def _scan_back(self, family: str, start: bytes, end: bytes, limit: int) -> Rows: ...
 
     @abstractmethod
-    def _cursor(self, family: str) -> Cursor: ...
+    def _cursor(self, family: str) -> StoreCursor: ...
 
     @abstractmethod
     def _write(self, puts: Changes, ranges: Sequence[tuple[str, bytes, bytes]]) -> None: ...

@@ -19,7 +19,7 @@ from wheelsched.core.errors import BY_CODE, NotFound, WheelschedError
 from wheelsched.core.ids import CreationSequenceCounter, keyed_job_id
 from wheelsched.cron import ZoneData, jitter_of
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import AnyCommand, Cancel, Create, Discard, Redrive, Release, Reply, RunNow, Update
+from wheelsched.model.commands import AnyCommand, Cancel, Create, DiscardJob, Redrive, ReleaseLease, Reply, RunNow, UpdateJob
 from wheelsched.model.rows import AttemptRow, ClaimedJob, JobSpec, JobState, QueueSettings, encode_spec
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, SkipRow
 from wheelsched.model.states import Outcome, Priority, Status
@@ -160,7 +160,7 @@ class EarlierTestNode(ABC):
         return await self.while_running(self.node.propose_many([self.command(**job) for job in jobs]))
 
     async def propose(self, command: AnyCommand) -> Reply:
-        if isinstance(command, (Cancel, RunNow, Update)):
+        if isinstance(command, (Cancel, RunNow, UpdateJob)):
             return await self.while_running(self.node.jobs.change(command))
         return await self.while_running(self.node.propose(command))
 
@@ -179,8 +179,8 @@ class EarlierTestNode(ABC):
         payload: bytes | None = None,
         if_version: int = 0,
         **spec_changes: Any,
-    ) -> Update:
-        return Update(
+    ) -> UpdateJob:
+        return UpdateJob(
             job_id,
             self.tenant,
             -1 if run_at_ms is None else run_at_ms,
@@ -202,7 +202,7 @@ class EarlierTestNode(ABC):
         return _state(await self.propose(Redrive(_id(job), self.tenant, _ms(delay_s))))
 
     async def discard(self, job: Job) -> None:
-        _state(await self.propose(Discard(_id(job), self.tenant)))
+        _state(await self.propose(DiscardJob(_id(job), self.tenant)))
 
     async def get(self, job: Job) -> JobRecord:
         """The job as seen now. Raises `NotFound`."""
@@ -286,7 +286,7 @@ class EarlierTestNode(ABC):
 
     async def release(self, job: ClaimedJob) -> JobState:
         """Give the job back, its attempt uncounted."""
-        return _state(await self.propose(Release(job.state.job_id, job.state.attempt, job.state.fencing)))
+        return _state(await self.propose(ReleaseLease(job.state.job_id, job.state.attempt, job.state.fencing)))
 
     # Queues.
 

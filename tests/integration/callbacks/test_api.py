@@ -16,10 +16,10 @@ from structlog.testing import capture_logs
 
 from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
-from wheelsched.core.schemas.callbacks import StoredTarget, decode_target
-from wheelsched.model.commands import Expire
+from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target
+from wheelsched.model.commands import ExpireAttempt
 from wheelsched.services.callbacks import executor_handoff as node_callbacks
-from wheelsched.services.callbacks.executor_handoff import CallbackService
+from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession
 from wheelsched.webhooks import signed, verify
 
 URL = "https://api.example.com/paid?x=%2F"
@@ -109,9 +109,9 @@ class Socket:
 
 
 @asynccontextmanager
-async def executor(api: Serving, propose_later: Callable[[Expire], None] = lambda _: None) -> AsyncIterator[Socket]:
+async def executor(api: Serving, propose_later: Callable[[ExpireAttempt], None] = lambda _: None) -> AsyncIterator[Socket]:
     node = api.node.direct.node
-    service = CallbackService(node, node.dispatcher.callbacks, node.metrics, propose_later)
+    service = CallbackExecutorSession(node, node.dispatcher.callbacks, node.metrics, propose_later)
     with tempfile.TemporaryDirectory() as folder:
         path = f"{folder}/executor.sock"
         server = await serve_executor(node, service, path)
@@ -269,13 +269,13 @@ async def test_a_call_that_nobody_speaks_of_any_more_holds_no_place(monkeypatch:
 
 
 async def test_a_callback_that_cannot_be_encoded_uses_an_attempt_and_the_others_are_handed_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail_for_one(row: bytes) -> StoredTarget:
+    def fail_for_one(row: bytes) -> StoredCallbackTarget:
         if b"/bad" in row:
             raise ValueError("a bad value")
         return decode_target(row)
 
     monkeypatch.setattr("wheelsched.api.executor_api.decode_target", fail_for_one)
-    expired: list[Expire] = []
+    expired: list[ExpireAttempt] = []
     async with serving() as api, executor(api, expired.append) as socket:
         bad = await create(api, target={"url": "https://api.example.com/bad"})
         good = await create(api)

@@ -24,11 +24,11 @@ from tests.support.receivers import OK, FakeNode, Receiver, a_callback, answer
 from wheelsched.api import ExecutorProcessPool
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import format_instant
-from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorSettings
+from wheelsched.core.schemas.executor import ClaimedCallback, ExecutorStartupMessage
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import DnsResolver
-from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.node_client import NodeTransport
+from wheelsched.executor.host_secrets import CallbackHostSecretCache
+from wheelsched.executor.node_client import ParentNodeHttpTransport
 from wheelsched.executor.runner import Executor
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.node.build import open_alone
@@ -36,15 +36,17 @@ from wheelsched.services.callbacks.supervisor import SILENT_CHECKS_MAX, Executor
 from wheelsched.store.memory import MemoryStore
 
 
-def settings(node: FakeNode, **changes: Any) -> ExecutorSettings:
-    return ExecutorSettings(**{"socket": node.socket, "node": "n1", "max_concurrency": 1_000, "allow_networks": ("127.0.0.0/8",)} | changes)
+def settings(node: FakeNode, **changes: Any) -> ExecutorStartupMessage:
+    return ExecutorStartupMessage(
+        **{"socket": node.socket, "node": "n1", "max_concurrency": 1_000, "allow_networks": ("127.0.0.0/8",)} | changes
+    )
 
 
 @asynccontextmanager
 async def executing(node: FakeNode, **changes: Any) -> AsyncIterator[Executor]:
     """An executor in this loop; it has ended when the block has."""
-    caller = CallbackSender(allowed=networks(["127.0.0.0/8"]), hosts=HostSecretStore(""), names=DnsResolver(threads=2))
-    executor = Executor(settings(node, **changes), AsyncClient(transport=NodeTransport(node.socket)), caller)
+    caller = CallbackSender(allowed=networks(["127.0.0.0/8"]), hosts=CallbackHostSecretCache(""), names=DnsResolver(threads=2))
+    executor = Executor(settings(node, **changes), AsyncClient(transport=ParentNodeHttpTransport(node.socket)), caller)
     async with asyncio.timeout(20), asyncio.TaskGroup() as running:
         running.create_task(executor.run())
         try:

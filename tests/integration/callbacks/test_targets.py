@@ -16,14 +16,14 @@ from tests.harness.http import open_api
 from tests.harness.process import size
 from wheelsched.cluster.replication import proposal_queue
 from wheelsched.core.errors import Unavailable
-from wheelsched.core.schemas.callbacks import Origin
+from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
 from wheelsched.model.commands import Cancel, Reply
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, ClaimedJob, QueueSettings
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import callback_targets, circuit_breaker
-from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal
+from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
 from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.callbacks.executor_handoff import CallbackResult
@@ -228,7 +228,7 @@ def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     """Once a target has grown its window, one alone gets a third of the places, and its tenant half, however many hang."""
 
     async def story() -> None:
-        slow = Answer(1_000, CallHealthSignal.SUCCESS, Outcome.SUCCEEDED)
+        slow = Answer(1_000, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
         async with open_calling(lambda host, job, now: OK if now < 60 or host == "fast.example" else slow) as calling:
             for number in range(4):
                 await calling.create(f"{number}.example", count=1_400, timeout_ms=10_000_000)
@@ -335,7 +335,7 @@ def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start()
 
 def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenant() -> None:
     async def story() -> None:
-        slow = Answer(1_000, CallHealthSignal.SUCCESS, Outcome.SUCCEEDED)
+        slow = Answer(1_000, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
         async with open_calling(lambda host, job, now: OK if now < 60 or host == "fast.example" else slow) as calling:
             for _ in ("answered", "held"):
                 for number in range(60):  # so many that they hold the last place there is for their tenant
@@ -475,15 +475,15 @@ def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatc
     now_ms = 0
     known = callback_targets.CallbackTargetLimiter(4_000, lambda: now_ms)
 
-    def call(number: int, endpoint: CallHealthSignal) -> None:
-        held = known.begin("a", Origin(f"http://{number}.example:80", f"{number}.example"))
+    def call(number: int, endpoint: CircuitBreakerCallOutcome) -> None:
+        held = known.begin("a", CallbackUrlOrigin(f"http://{number}.example:80", f"{number}.example"))
         assert held is not None
         known.end(held, endpoint)
 
     for number in range(10):
-        call(number, CallHealthSignal.SUCCESS)
+        call(number, CircuitBreakerCallOutcome.SUCCESS)
     for _ in range(circuit_breaker.FAILURES_MAX):
-        call(10, CallHealthSignal.FAILURE)
+        call(10, CircuitBreakerCallOutcome.FAILURE)
     known.sweep()
     assert [target.name for target in known] == [f"http://{number}.example:80" for number in range(6, 11)]
     now_ms = callback_targets.KNOWN_MS
@@ -508,7 +508,7 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     known = callback_targets.CallbackTargetLimiter(0, lambda: 0)
     queue = QueueState("a", "q", 0, VirtualClock(0), 100, {})
     for number in range(3 * callback_targets.SWEPT):
-        origin = Origin(f"http://{number}.example:80", f"{number}.example")
+        origin = CallbackUrlOrigin(f"http://{number}.example:80", f"{number}.example")
         assert known.begin("a", origin) is None
         known.park("a", origin, ReadyQueueRef(queue, 0, CALLBACK_INDEX_BASE), TIMER.pack(10_000 - number, number, 1, 0))
     monkeypatch.setattr(ParkedJobs, "first", counted)

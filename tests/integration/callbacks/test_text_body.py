@@ -13,7 +13,7 @@ from tests.harness.serving import serving
 from tests.integration.callbacks.test_api import executor
 from tests.support.scheduling import scheduling
 from wheelsched.cli.callback_options import callback_options
-from wheelsched.core.schemas.callbacks import StoredTarget
+from wheelsched.core.schemas.callbacks import StoredCallbackTarget
 from wheelsched.core.schemas.strict_json import encode
 
 TEXT = 'a=1&b="ü"\r\n\\ confidential'
@@ -84,7 +84,7 @@ async def test_a_private_queue_and_the_audit_log_hide_the_body(tmp_path: Path) -
 
 
 def test_a_target_without_a_body_is_stored_as_before() -> None:
-    assert encode(StoredTarget("http://h/")) == b'{"url":"http://h/","method":"POST","headers":{},"retry_on":[]}'
+    assert encode(StoredCallbackTarget("http://h/")) == b'{"url":"http://h/","method":"POST","headers":{},"retry_on":[]}'
 
 
 def test_the_cli_builds_the_target() -> None:

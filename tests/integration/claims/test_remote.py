@@ -17,7 +17,7 @@ from tests.harness.checks import check_audit
 from tests.harness.cluster import open_test_cluster
 from tests.harness.http import end
 from tests.harness.node import START_MS, DirectNode, open_test_node
-from wheelsched.cluster.replication.proposals import ReplyBatch
+from wheelsched.cluster.replication.proposals import ProposalReplyCollector
 from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
 from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.cluster.transport.errors import PeerNotConnected
@@ -661,16 +661,16 @@ class Moving:
         self._replicas = node.node.replicas
         self.refused: dict[int, Exception] = {}
         self.failed: dict[int, Exception] = {}
-        self.held: dict[int, tuple[ReplyBatch, list[tuple[int, AnyCommand]]]] = {}
+        self.held: dict[int, tuple[ProposalReplyCollector, list[tuple[int, AnyCommand]]]] = {}
 
-    def propose_many(self, commands: list, **options: bool) -> ReplyBatch:  # type: ignore[type-arg]
+    def propose_many(self, commands: list, **options: bool) -> ProposalReplyCollector:  # type: ignore[type-arg]
         if not all(isinstance(command, Claim) for _, command in commands):
             return self._replicas.propose_many(commands, **options)
         ((group, _),) = commands
         if group in self.refused:
             raise self.refused[group]
         if group in self.failed:
-            batch = ReplyBatch(1, asyncio.get_running_loop())
+            batch = ProposalReplyCollector(1, asyncio.get_running_loop())
             batch.fail(self.failed[group])
             return batch
         if group in self.held:
@@ -738,7 +738,7 @@ async def test_a_claim_whose_groups_all_moved_goes_on_waiting() -> None:
 async def test_a_group_without_a_quorum_does_not_hold_up_the_jobs_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.scheduler.claims.STRAGGLERS_S", 0.0)
     async with open_moving() as (node, moving):
-        moving.held[1] = (ReplyBatch(1, asyncio.get_running_loop()), [])
+        moving.held[1] = (ProposalReplyCollector(1, asyncio.get_running_loop()), [])
         claimed = await node.claim(jobs_max=40)
         assert 0 < len(claimed) < 40 and _memory(node) == (0, 40 - len(claimed))
         moving.held[1][0].fail(NotLeader("moved"))
@@ -749,7 +749,7 @@ async def test_a_group_without_a_quorum_does_not_hold_up_the_jobs_of_others(monk
 async def test_a_straggler_that_was_claimed_after_all_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.scheduler.claims.STRAGGLERS_S", 0.0)
     async with open_moving() as (node, moving):
-        moving.held[1] = (ReplyBatch(1, asyncio.get_running_loop()), [])
+        moving.held[1] = (ProposalReplyCollector(1, asyncio.get_running_loop()), [])
         claimed = await node.claim(jobs_max=40)
         (held, commands), moving.held = moving.held[1], {}
         reply = (await node.node.replicas.propose_many(commands).future)[0]

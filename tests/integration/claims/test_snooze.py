@@ -10,7 +10,7 @@ import pytest
 from wheelsched.core.errors import InvalidRequest, StaleLease, Unavailable
 from wheelsched.core.ids import parse_token
 from wheelsched.model import keys
-from wheelsched.model.commands import Release
+from wheelsched.model.commands import ReleaseLease
 from wheelsched.testing import open_test_node
 
 
@@ -67,7 +67,7 @@ async def test_the_history_keeps_the_newest_releases_and_every_counted_attempt(k
             elif kind == "snooze":
                 await client.release(claimed.lease_token, delay_s=1)
             else:
-                await node.node.propose(Release(*parse_token(claimed.lease_token), error=b'"refused"'))
+                await node.node.propose(ReleaseLease(*parse_token(claimed.lease_token), error=b'"refused"'))
             await node.advance(s=1)
         assert history_row_count(node) == 102
         assert [each.outcome for each in await client.jobs.attempts(job.job_id)] == ["retryable_failure"] * 2 + ["released"] * 100

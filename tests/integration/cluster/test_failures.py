@@ -31,7 +31,7 @@ from tests.harness.virtual_loop import LoopClock, VirtualLoop
 from tests.harness.world import SlowStore, Weather
 from tests.sim.simulate_node import quiet_logs
 from wheelsched import api
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.routing import router as node_leaders
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
@@ -74,7 +74,7 @@ class Story(Watcher):
     def __init__(self, loop: VirtualLoop) -> None:
         self.loop = loop
         settings = make_settings({"cluster": {"group_count": 1}})
-        self.cluster = VirtualCluster(1, loop, settings, ReplicaSettings(), Weather(), self)
+        self.cluster = VirtualCluster(1, loop, settings, RaftReplicaSettings(), Weather(), self)
         self.nodes = self.cluster.nodes
         self.network = self.cluster.network
         self.leaderships: list[tuple[int, int, bool]] = []

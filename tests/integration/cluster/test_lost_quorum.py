@@ -19,7 +19,7 @@ from tests.harness.virtual_cluster import VirtualCluster, VirtualNode
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import Weather
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.ids import group_of, keyed_job_id
 from wheelsched.model.commands import Create
 from wheelsched.model.rows import JobSpec, encode_spec
@@ -39,7 +39,7 @@ class Story:
     def __init__(self, loop: VirtualLoop) -> None:
         settings = make_settings({"cluster": {"group_count": GROUP_COUNT}})
         weather = Weather(sync_ms=(1,) * 5, clock_rates=(1.0,) * 5)
-        self.cluster = VirtualCluster(1, loop, settings, ReplicaSettings(), weather)
+        self.cluster = VirtualCluster(1, loop, settings, RaftReplicaSettings(), weather)
 
     @property
     def now_ms(self) -> int:

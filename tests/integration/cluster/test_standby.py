@@ -11,7 +11,7 @@ import pytest
 from tests.harness.http import call
 from tests.harness.socket_cluster import GROUPS, SocketCluster, all_there, cluster_of, create, in_memory, is_settled, member, metrics_of
 from tests.harness.virtual_loop import LoopClock
-from wheelsched.cluster.membership.admin import ClusterView
+from wheelsched.cluster.membership.admin import ClusterStatusReport
 from wheelsched.cluster.membership.rpcs import REPORT
 from wheelsched.core.errors import InvalidRequest, NameTaken, OutcomeUnknown, Unavailable
 from wheelsched.node import build
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.virtual_time
 ACTIVE, STANDBY = ("n1", "n2", "n3"), ("s1", "s2", "s3")
 
 
-def has_roles(view: ClusterView, voters: Sequence[str], learners: Sequence[str]) -> bool:
+def has_roles(view: ClusterStatusReport, voters: Sequence[str], learners: Sequence[str]) -> bool:
     wanted = [(name, "voter") for name in voters] + [(name, "learner") for name in learners]
     roles = [[(replica.name, replica.role) for replica in group.replicas] for group in view.groups]
     return view.is_settled and is_settled(view) and roles == [wanted] * (GROUPS + 1)
@@ -93,8 +93,8 @@ async def test_no_request_waits_for_a_standby_region_that_is_cut_off(monkeypatch
 
 async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_from_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overview, "BEHIND_MS", 15_000)
-    settings = build.ReplicaSettings
-    monkeypatch.setattr(build, "ReplicaSettings", lambda **fields: settings(compact_entries=10, **fields))
+    settings = build.RaftReplicaSettings
+    monkeypatch.setattr(build, "RaftReplicaSettings", lambda **fields: settings(compact_entries=10, **fields))
     async with two_regions(monkeypatch) as cluster:
         first, installed = cluster.nodes["n1"], []
         for name in STANDBY:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.http import call
 from tests.harness.socket_cluster import GROUPS, SocketCluster, all_there, cluster_of, create, in_memory, is_settled, metrics_of
-from wheelsched.cluster.membership.admin import ClusterView
+from wheelsched.cluster.membership.admin import ClusterStatusReport
 
 pytestmark = pytest.mark.virtual_time
 
@@ -19,7 +19,7 @@ NAMES = [f"n{number}" for number in range(1, 10)]
 PLACES = {name: (zone, "") for name, zone in zip(NAMES, "aaabbbccc", strict=True)}
 
 
-def is_spread(view: ClusterView) -> bool:
+def is_spread(view: ClusterStatusReport) -> bool:
     zones = {member.name: member.zone for member in view.members}
     counts = [Counter(zones[replica.name] for replica in group.replicas if replica.role == "voter") for group in view.groups]
     shapes = [sorted(count.values()) for count in counts]

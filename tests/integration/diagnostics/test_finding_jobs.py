@@ -10,7 +10,7 @@ import pytest
 from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
 from wheelsched.core.errors import InvalidRequest, NotFound
-from wheelsched.scheduler.queue_stats import STEP_COUNT, QueueHistory
+from wheelsched.scheduler.queue_stats import STEP_COUNT, QueueActivityTimeSeries
 from wheelsched.services.diagnostics import job_search, recent_jobs
 from wheelsched.testing import TestNode, open_test_node
 
@@ -161,7 +161,7 @@ async def test_a_queue_has_a_history_of_its_own() -> None:
 
 
 def test_a_history_stores_only_the_steps_of_the_last_hour_in_which_something_happened() -> None:
-    history = QueueHistory()
+    history = QueueActivityTimeSeries()
     for step in range(1_000, 3_000):
         history.started += 1
         history.sample(step, 7, 0)

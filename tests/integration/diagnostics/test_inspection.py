@@ -18,7 +18,7 @@ from wheelsched.api.routes import ROUTES
 from wheelsched.client import AsyncClient
 from wheelsched.core.instants import parse_instant
 from wheelsched.model import keys
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.services import bulk_selection
 from wheelsched.services.diagnostics import dead_letters
 
@@ -150,7 +150,7 @@ async def test_a_target_that_fails_and_a_hold_are_named(api: Callers) -> None:
     dispatcher = api.node.node.dispatcher
     assert await why(api, last) == ["behind-others"]
     for job in await dispatcher.callbacks.claim(jobs_max=10, wait_ms=0, worker="executor"):
-        dispatcher.callbacks.end(job.state.job_id, job.state.fencing, CallHealthSignal.FAILURE)
+        dispatcher.callbacks.end(job.state.job_id, job.state.fencing, CircuitBreakerCallOutcome.FAILURE)
     assert await why(api, last) == ["breaker-open"]
     api.node.store.write({keys.META: {keys.HOLD_KEY: b"\x01"}})
     dispatcher.read_settings()

@@ -14,7 +14,7 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.cluster import TestCluster, open_test_cluster
 from tests.harness.http import call
 from tests.harness.socket_cluster import cluster_of, in_memory
-from wheelsched.api.context.response_cache import ResponseCache
+from wheelsched.api.context.response_cache import HttpResponseTtlCache
 from wheelsched.core.instants import format_instant
 from wheelsched.services.error_summary import error_pattern, error_summary
 
@@ -171,7 +171,7 @@ def test_an_error_in_one_line(error: bytes, summary: str, pattern: str) -> None:
 
 @pytest.mark.virtual_time
 async def test_fifty_who_ask_share_one_answer() -> None:
-    cache, numbers = ResponseCache(), iter(range(100))
+    cache, numbers = HttpResponseTtlCache(), iter(range(100))
 
     async def make() -> bytes:
         await asyncio.sleep(0.01)

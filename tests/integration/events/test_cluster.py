@@ -22,11 +22,11 @@ from tests.harness.node import open_test_node
 from tests.harness.process import size
 from tests.support.feeds import as_history, history_of
 from wheelsched.core.errors import Unavailable, WheelschedError
-from wheelsched.core.schemas.callbacks import OutgoingCall
+from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest
 from wheelsched.model import events as feed
 from wheelsched.model import keys
 from wheelsched.node import Node
-from wheelsched.services.events.batch_queue import SendResult
+from wheelsched.services.events.batch_queue import SinkDeliveryResult
 
 pytestmark = pytest.mark.virtual_time
 
@@ -44,7 +44,7 @@ def _no_logs() -> Iterator[None]:
 class Receiver:
     """`answer(call)`: its error, empty for 2xx, None where it hangs. `events`: of those that were taken; `keys`: of all calls."""
 
-    def __init__(self, answer: Callable[[OutgoingCall], str | SendResult | None]) -> None:
+    def __init__(self, answer: Callable[[OutgoingWebhookRequest], str | SinkDeliveryResult | None]) -> None:
         self.answer = answer
         self.events: list[Any] = []
         self.keys: list[str] = []
@@ -58,7 +58,7 @@ class Receiver:
             for number, sent in (await face.sinks.outbox.take(self, 0.5)).items():
                 self.keys.append(sent.idempotency_key)
                 if (answer := self.answer(sent)) is not None:
-                    error, http_status, retry_after_s = SendResult(answer) if isinstance(answer, str) else answer
+                    error, http_status, retry_after_s = SinkDeliveryResult(answer) if isinstance(answer, str) else answer
                     self.events += [] if error else json.loads(bytes(sent.payload))
                     face.sinks.outbox.report(number, error, http_status=http_status, retry_after_s=retry_after_s)
 
@@ -295,9 +295,9 @@ async def test_a_hundred_dead_sinks_hold_up_no_other(error: str | None) -> None:
 
 
 async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
-    def answer(sent: OutgoingCall) -> str | SendResult:
+    def answer(sent: OutgoingWebhookRequest) -> str | SinkDeliveryResult:
         sizes.append(len(sent.payload))
-        return SendResult("http-status: answered 413", 413) if sizes[-1] > 2_000 else ""
+        return SinkDeliveryResult("http-status: answered 413", 413) if sizes[-1] > 2_000 else ""
 
     sizes: list[int] = []
     receiver = Receiver(answer)
@@ -312,7 +312,7 @@ async def test_a_batch_that_is_too_large_is_halved_until_it_passes() -> None:
 
 
 async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> None:
-    receiver = Receiver(lambda _: SendResult("http-status: answered 413", 413))
+    receiver = Receiver(lambda _: SinkDeliveryResult("http-status: answered 413", 413))
     async with alone(receiver) as node:
         await call(node, "PUT", "/v1/sinks/s", SINK)
         await create(node, 1)
@@ -323,7 +323,7 @@ async def test_a_single_event_that_is_too_large_is_retried_with_backoff() -> Non
 
 @pytest.mark.parametrize("is_changed", [False, True])
 async def test_retry_after_pauses_all_groups_of_a_sink_until_it_is_over_or_the_sink_is_changed(is_changed: bool) -> None:
-    receiver = Receiver(lambda _: SendResult("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")
+    receiver = Receiver(lambda _: SinkDeliveryResult("http-status: answered 429", 429, 60) if len(receiver.keys) == 1 else "")
     async with alone(receiver) as node:
         await call(node, "PUT", "/v1/sinks/s", SINK)
         await create(node, 1)

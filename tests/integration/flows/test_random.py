@@ -21,7 +21,17 @@ from tests.support.builders import EngineGroup, a_completion, a_create, must
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Cancel, ClearTasks, CreateFlow, Redrive, Reply, WipeTenant
-from wheelsched.model.flows import BLOCKED, NOT_NEEDED, STARTED, UPSTREAM_FAILED, FlowTask, TaskState, decode_flow, encode_graph, flow_key
+from wheelsched.model.flows import (
+    BLOCKED,
+    NOT_NEEDED,
+    STARTED,
+    UPSTREAM_FAILED,
+    FlowTaskDefinition,
+    FlowTaskProgressRecord,
+    decode_flow,
+    encode_graph,
+    flow_key,
+)
 from wheelsched.model.rows import JobSpec, encode_spec, status_of
 from wheelsched.model.states import FLOW_MOVES, MOVES, Outcome, Status
 
@@ -33,7 +43,7 @@ LEGAL = {*MOVES, *FLOW_MOVES}
 class Model:
     """All statuses are computed anew from what has started or ended."""
 
-    def __init__(self, tasks: list[FlowTask], order: list[int]) -> None:
+    def __init__(self, tasks: list[FlowTaskDefinition], order: list[int]) -> None:
         self.tasks, self.order = tasks, order  # each stands behind those it comes after
         self.known: dict[int, int] = {}
 
@@ -64,7 +74,7 @@ class Model:
 
 
 class OneFlow(EngineGroup):
-    def __init__(self, tasks: list[FlowTask]) -> None:
+    def __init__(self, tasks: list[FlowTaskDefinition]) -> None:
         super().__init__(keeps_cache=False)
         self.flow = must(self.do(CreateFlow(*astuple(a_create(graph=encode_graph(tasks))))))
 
@@ -77,7 +87,7 @@ class OneFlow(EngineGroup):
             assert not (before and after) or (status_of(before, self.now_ms), cause, status_of(after, self.now_ms)) in LEGAL
         return reply
 
-    def tasks(self) -> list[TaskState]:
+    def tasks(self) -> list[FlowTaskProgressRecord]:
         return decode_flow(self.reader.families[keys.SCHEDULES][flow_key(self.group, self.flow.job_id)]).tasks
 
 
@@ -86,7 +96,9 @@ def story(rng: random.Random) -> None:
     order = rng.sample(range(count), count)
     after = {place: tuple(rng.sample(order[:rank], min(rank, rng.randint(0, 3)))) for rank, place in enumerate(order)}
     whens = [rng.choices(("succeeded", "ended", "failed"), (6, 2, 2 * bool(after[place])))[0] for place in range(count)]
-    graph = [FlowTask(str(n), "q", SPEC, after[n], when != "succeeded", when_failed=when == "failed") for n, when in enumerate(whens)]
+    graph = [
+        FlowTaskDefinition(str(n), "q", SPEC, after[n], when != "succeeded", when_failed=when == "failed") for n, when in enumerate(whens)
+    ]
     model, group = Model(graph, order), OneFlow(graph)
     flow_id, meddlings, cancelled_version = group.flow.job_id, rng.randint(0, 6), 0
     last_ends: dict[int, tuple[bytes, bool]] = {}
@@ -131,7 +143,9 @@ def test_random_graphs_outcomes_and_clears_give_the_statuses_of_the_model() -> N
 
 @pytest.mark.parametrize("queue", ["before-the-flows", "then-the-tasks"])
 def test_a_flow_of_which_a_deleted_tenant_has_lost_a_part_ends_no_node(queue: str) -> None:
-    group = OneFlow([FlowTask("a", queue, SPEC), FlowTask("b", queue, SPEC), FlowTask("c", queue, SPEC, (1,), True)])
+    group = OneFlow(
+        [FlowTaskDefinition("a", queue, SPEC), FlowTaskDefinition("b", queue, SPEC), FlowTaskDefinition("c", queue, SPEC, (1,), True)]
+    )
     second = group.tasks()[1].job_id
     for command in (WipeTenant("acme", 1), Cancel(second, "acme"), Cancel(group.flow.job_id, "acme"), WipeTenant("acme")):
         group.do(command)

@@ -17,7 +17,7 @@ from wheelsched.core.schemas import enums
 from wheelsched.core.schemas.attempts import Claimed, CompletionBatch, HeartbeatBatch
 from wheelsched.core.schemas.jobs import Job, JobBatch, JobResults
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.schedules import MissedRunPolicy, Overlap, RunCause
+from wheelsched.model.schedules import MissedRunPolicy, Overlap, ScheduleRunCause
 
 
 @pytest.mark.parametrize("size", [REQUEST_BYTES_MAX + 1, 8 * REQUEST_BYTES_MAX])
@@ -97,7 +97,7 @@ def test_the_names_of_the_contract_are_those_of_the_model() -> None:
     """Answers take them from the enums; the models list them for the document and for readers."""
     assert (*get_args(enums.StatusName), "DISCARDED") == responses.STATUS_NAMES
     assert ("none", *get_args(enums.OutcomeShown)) == responses.OUTCOME_NAMES
-    assert [cause.name.lower() for cause in RunCause] == list(get_args(enums.TriggerName))
+    assert [cause.name.lower() for cause in ScheduleRunCause] == list(get_args(enums.TriggerName))
     assert {missed.name.lower() for missed in MissedRunPolicy} == set(get_args(enums.MissedPolicy))
     assert {overlap.name.lower() for overlap in Overlap} == set(get_args(enums.OverlapPolicy))
 

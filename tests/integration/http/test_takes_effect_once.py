@@ -71,7 +71,7 @@ NOT_SAMPLED = {
     *("POST /v1/session", "DELETE /v1/session", "POST /v1/tokens", "DELETE /v1/tokens/{token_id}", "POST /v1/tokens/{token_id}:rotate"),
 }
 # Commands that only record that a request was made.
-BOOKKEEPING = {"StoreBulkResponse", "RecordAudit"}
+BOOKKEEPING = {"PutIdempotentBulkResponse", "RecordAudit"}
 CHANGING = {f"{route.method} {route.path}": route for route in ROUTES if route.method != "GET"}
 FORWARDED = [name for name, route in CHANGING.items() if route.group is not None]
 

@@ -13,7 +13,7 @@ from wheelsched.api.handlers import create_jobs
 from wheelsched.cluster.routing import router
 from wheelsched.core.ids import group_of, key_digest
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 
 JOB = {"queue": "q", "job_key": "k"}
 GROUP = group_of(key_digest("default", "q", "k"), GROUP_COUNT)
@@ -61,7 +61,7 @@ async def test_a_batch_that_needs_several_messages_to_its_leader_takes_effect_in
 
 def test_the_callbacks_of_a_key_are_made_one_after_another():
     async def story() -> None:
-        slow = Answer(after_s=1, endpoint=CallHealthSignal.SUCCESS, outcome=Outcome.SUCCEEDED)
+        slow = Answer(after_s=1, endpoint=CircuitBreakerCallOutcome.SUCCESS, outcome=Outcome.SUCCEEDED)
         async with open_calling(lambda _host, _job_id, _at_s: slow) as calling:
             open_api(calling.node)
             await call(calling.node, "PUT", "/v1/queues/q", {"max_concurrency_per_key": 1})

@@ -22,7 +22,7 @@ from tests.harness.serving import NOW_MS
 from wheelsched.api.app import Api
 from wheelsched.api.codec import create_requests, fast_path
 from wheelsched.api.codec.fast_path import BATCHES
-from wheelsched.api.codec.job_spec import PendingCreate
+from wheelsched.api.codec.job_spec import ValidatedJobCreate
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import attempts
 from wheelsched.core.errors import WheelschedError
@@ -246,7 +246,7 @@ def outcome(way: Way, path: str, body: bytes, traceparent: str) -> Any:
 def told(item: Any) -> Any:
     if isinstance(item, WheelschedError):
         return type(item).__name__, str(item), item.errors
-    if isinstance(item, PendingCreate):
+    if isinstance(item, ValidatedJobCreate):
         command = item.command if item.command.fingerprint else msgspec.structs.replace(item.command, job_id=bytes(16))
         return command, item.spec
     return item

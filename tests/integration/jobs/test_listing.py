@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.harness.checks import all_rows, check_rows
 from tests.harness.node import DirectNode, open_test_node
 from wheelsched.core.ids import keyed_call_id
-from wheelsched.model.commands import StoreBulkResponse
+from wheelsched.model.commands import PutIdempotentBulkResponse
 from wheelsched.model.states import Status
 from wheelsched.services.result_types import JobFilter
 
@@ -206,7 +206,7 @@ async def test_a_listing_reads_no_queue_in_groups_where_it_holds_nothing() -> No
 
 async def test_the_answer_to_a_call_for_many_is_kept_for_a_day() -> None:
     async with open_test_node() as node:
-        call = StoreBulkResponse(keyed_call_id(node.tenant, "/redrive", "k"), node.tenant, "default", b"f" * 16)
+        call = PutIdempotentBulkResponse(keyed_call_id(node.tenant, "/redrive", "k"), node.tenant, "default", b"f" * 16)
         assert not (await node.propose(call)).replayed
         assert (await node.propose(replace(call, answer=b"{}"))).detail == ""
         assert (await node.propose(replace(call, answer=b"other"))).detail == (await node.propose(call)).detail == "{}"

@@ -11,7 +11,7 @@ import pytest
 from tests.harness.serving import NOW_MS, Serving, serving
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.core.schemas.queues import Queue
-from wheelsched.model.commands import StoreBulkResponse
+from wheelsched.model.commands import PutIdempotentBulkResponse
 
 DEFAULTS = {
     "max_concurrency": None,
@@ -218,7 +218,7 @@ async def test_a_choice_that_was_cut_short_goes_on_with_what_was_dead_then() -> 
         await dead(api, 2)
 
         async def fail(commands: Any) -> None:
-            if isinstance(commands[0], StoreBulkResponse) and commands[0].answer:
+            if isinstance(commands[0], PutIdempotentBulkResponse) and commands[0].answer:
                 raise OutcomeUnknown("the node is gone")
 
         api.node.before_propose = fail

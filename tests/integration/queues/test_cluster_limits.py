@@ -20,7 +20,7 @@ from wheelsched.model.commands import Create
 from wheelsched.model.rows import ClaimedJob, JobSpec, decode_counts, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.model.states import Status
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.store import StoreFailed
 
 TENANT = "default"
@@ -155,7 +155,7 @@ async def test_three_leaders_keep_one_cap_for_tasks_and_callbacks_together(of: s
                 called += len(jobs)
                 await asyncio.sleep(0.005)
                 for job in jobs:
-                    face.dispatcher.callbacks.end(job.state.job_id, job.state.fencing, CallHealthSignal.SUCCESS)
+                    face.dispatcher.callbacks.end(job.state.job_id, job.state.fencing, CircuitBreakerCallOutcome.SUCCESS)
                 await capped.complete(node, jobs)
 
         async with asyncio.timeout(each):

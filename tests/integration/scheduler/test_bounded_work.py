@@ -19,7 +19,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import leases, retention
 from wheelsched.scheduler.queue_stats import LATENESS_WINDOW_MS
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.scheduler.timers import DueTimers, TimerDetails, Timers
+from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
 from wheelsched.store.memory import MemoryStore
 
@@ -92,13 +92,13 @@ def test_special_timers_are_told_from_plain_ones_wherever_they_stand_in_a_batch(
         elif kind == KIND_NEXT:
             occurrences += record
         elif rng.random() < 0.7:
-            special = TimerDetails(bytes(16), rng.choice((7, 7, 8)), 1_000 + low, 0, None, False, low)  # type: ignore[arg-type]
+            special = OverflowTimerRecord(bytes(16), rng.choice((7, 7, 8)), 1_000 + low, 0, None, False, low)  # type: ignore[arg-type]
             timers._details[0][low] = special
             if special.version == 7 and kind == KIND_HELD:
                 held.append(special)
             elif special.version == 7:
                 plain += TIMER.pack(special.fire_at_ms, low, 7, word & ~7)
-    timers._details[0].setdefault(1_000, TimerDetails(bytes(16), 1, 0, 0, None, False, 1_000))  # type: ignore[arg-type]
+    timers._details[0].setdefault(1_000, OverflowTimerRecord(bytes(16), 1, 0, 0, None, False, 1_000))  # type: ignore[arg-type]
     due = timers._resolve(0, records)
     assert due == DueTimers(0, 0, plain, held, occurrences)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.harness.checks import check_audit, check_depth, check_rows
 from tests.harness.node import DirectNode, make_settings, open_test_node
 from wheelsched.core.errors import StaleLease
-from wheelsched.model.commands import Release
+from wheelsched.model.commands import ReleaseLease
 
 RESTARTS = ["crash", "stop", "step"]
 
@@ -160,7 +160,7 @@ async def test_the_flexible_lane_is_read_while_the_node_works_already(monkeypatc
         while node._node is None:  # noqa: ASYNC110  # it opens within a few turns of the loop
             await asyncio.sleep(0)
         made = [node.node.propose(node.command(window_s=1.0)) for _ in range(20)]
-        released = [node.node.propose(Release(job.state.job_id, job.state.attempt, job.state.fencing)) for job in running]
+        released = [node.node.propose(ReleaseLease(job.state.job_id, job.state.attempt, job.state.fencing)) for job in running]
         await asyncio.gather(opening, *made, *released)
         await check_depth(node, "default")
         await node.advance(s=1)

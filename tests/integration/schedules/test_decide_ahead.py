@@ -19,7 +19,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
 from wheelsched.model.commands import DecideOccurrenceEarly, WipeTenant
 from wheelsched.model.rows import decode_state
-from wheelsched.model.schedules import NextOccurrence, RunPhase
+from wheelsched.model.schedules import NextOccurrence, ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler import early_occurrence_decisions
 from wheelsched.scheduler.firing import FireLoop
@@ -87,7 +87,7 @@ class Story:
 
 def count_ahead(node: DirectNode) -> int:
     states = [decode_state(row) for row in all_rows(node.store)[keys.STATE].values()]
-    return sum(state.run is not None and state.run.phase == RunPhase.FREE and state.fire_at_ms > node.now_ms for state in states)
+    return sum(state.run is not None and state.run.phase == ScheduleRunPhase.FREE and state.fire_at_ms > node.now_ms for state in states)
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.zone_data import zone_data
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.cron import ZoneData
-from wheelsched.model.commands import AnyCommand, ApplyZoneUpdate, Reply
+from wheelsched.model.commands import AnyCommand, ApplyTimeZoneUpdate, Reply
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.schedules import Definition
 from wheelsched.services import time_zones
@@ -104,7 +104,7 @@ async def test_a_move_that_came_to_nothing_is_tried_again(tmp_path: Path) -> Non
 
         async def lose_the_first(group: int, command: AnyCommand) -> Reply:
             if not lost:
-                assert isinstance(command, ApplyZoneUpdate)
+                assert isinstance(command, ApplyTimeZoneUpdate)
                 lost.append(command)
                 raise OutcomeUnknown("the leader changed")
             return await propose(group, command)

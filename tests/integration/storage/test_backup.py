@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest, NotLeader, StaleLease, Unavai
 from wheelsched.model.keys import META_GROUP, STATE_FAMILIES
 from wheelsched.model.states import Outcome
 from wheelsched.model.tenants import Scope, TenantRow
-from wheelsched.services.backup import BackupSnapshotReader, BackupUnusable, SnapshotPage, capture, verify
+from wheelsched.services.backup import BackupSnapshotReader, BackupSnapshotReadResponse, BackupUnusable, capture, verify
 from wheelsched.services.backup.backup_requests import BackupService
 from wheelsched.services.backup.format import MANIFEST, file_name, read_manifest
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node
@@ -289,7 +289,7 @@ async def test_a_group_is_read_again_under_its_next_leader_and_after_a_lost_view
         views, other = BackupSnapshotReader(node.store), BackupSnapshotReader(node.store)
         asked: list[tuple[int, int]] = []
 
-        async def read(group: int, reader: bytes, sequence: int) -> SnapshotPage:
+        async def read(group: int, reader: bytes, sequence: int) -> BackupSnapshotReadResponse:
             asked.append((group, sequence))
             if asked.count((0, 1)) == 1 and (group, sequence) == (0, 1):
                 raise NotLeader("led elsewhere now")

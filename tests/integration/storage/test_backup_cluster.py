@@ -23,7 +23,7 @@ from tests.harness.node import open_test_node
 from tests.support.backups import back_up, restored_cluster, restored_node
 from wheelsched.cli import main
 from wheelsched.cluster.membership.bootstrap import BootstrapRefused
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.settings import NodeSettings, Settings
 from wheelsched.model.cluster import CLUSTER_KEY
@@ -35,7 +35,7 @@ from wheelsched.services.backup import BackupUnusable, verify
 from wheelsched.services.backup import restore_data_dirs as restoring
 from wheelsched.services.backup.restore_data_dirs import check_backup, fill_node, restore
 from wheelsched.services.result_types import JobFilter
-from wheelsched.store import StoreError, StoreRefused
+from wheelsched.store import DataDirectoryUnusable, StoreError
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog, read_group_state
 
@@ -194,7 +194,7 @@ async def test_nodes_restored_from_one_backup_become_a_cluster_with_its_rows(tmp
         assert [log.last_index(group) for group in groups] == [10] * 5
         assert node.store.get(META, CLUSTER_KEY) is None
         # A later start finds what was made, whatever the settings say by then.
-        assert not LocalIdentity.open(node.store, settings_of(node.name, ("n1", "n2", "n3", "n4")), random.Random()).is_blank
+        assert not NodeIdentityCache.open(node.store, settings_of(node.name, ("n1", "n2", "n3", "n4")), random.Random()).is_blank
 
 
 @pytest.mark.parametrize("second", ["another backup", "held", "blank"])
@@ -237,11 +237,11 @@ async def test_a_restored_node_does_not_join_a_cluster_that_exists(tmp_path: Pat
 async def test_a_restored_node_starts_with_the_settings_it_was_restored_for_only(tmp_path: Path) -> None:
     folder = await a_backup(tmp_path / "b")
     store = restored("n1", folder).store
-    with pytest.raises(StoreRefused, match=r"cluster\.replication_factor 3 and 1.*restore again"):
-        LocalIdentity.open(store, settings_of("n1", replication_factor=1), random.Random())
-    with pytest.raises(StoreRefused, match=r"cluster\.nodes without n4"):
-        LocalIdentity.open(store, settings_of("n1", ("n1", "n2", "n3", "n4")), random.Random())
-    assert LocalIdentity.open(store, settings_of("n1"), random.Random()).is_blank
+    with pytest.raises(DataDirectoryUnusable, match=r"cluster\.replication_factor 3 and 1.*restore again"):
+        NodeIdentityCache.open(store, settings_of("n1", replication_factor=1), random.Random())
+    with pytest.raises(DataDirectoryUnusable, match=r"cluster\.nodes without n4"):
+        NodeIdentityCache.open(store, settings_of("n1", ("n1", "n2", "n3", "n4")), random.Random())
+    assert NodeIdentityCache.open(store, settings_of("n1"), random.Random()).is_blank
 
 
 async def test_a_node_gets_the_groups_that_it_is_to_hold_and_no_others(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ async def test_a_node_gets_the_groups_that_it_is_to_hold_and_no_others(tmp_path:
     for name in NAMES:
         store, settings = MemoryStore(), settings_of(name, replication_factor=1)
         groups = fill_node(store, folder, check_backup(folder, settings), settings)
-        identity = LocalIdentity.open(store, settings, random.Random())
+        identity = NodeIdentityCache.open(store, settings, random.Random())
         for group in groups:
             held[group] = held.get(group, 0) + 1
             assert identity.raft_id in InitialCluster.of(settings).configuration(group).members()
@@ -277,7 +277,7 @@ async def test_a_data_directory_is_made_and_a_node_starts_on_it(tmp_path: Path) 
     running = asyncio.create_task(node.run())
     page = await node.jobs.page(JobFilter(TENANT, "q", frozenset()), cursor=None, limit=100)
     assert len(page.jobs) == 10
-    with pytest.raises(StoreRefused, match="in use"):
+    with pytest.raises(DataDirectoryUnusable, match="in use"):
         await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
     node.stop()
     await running
@@ -303,7 +303,7 @@ async def test_a_restore_that_was_cut_short_leaves_nothing_to_start_on_and_can_b
         patched.setattr(restoring, "fill_group", fail_at_the_last)
         with pytest.raises(BackupUnusable):
             await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
-    with pytest.raises(StoreRefused, match="contains restoring but no wheelsched database"):
+    with pytest.raises(DataDirectoryUnusable, match="contains restoring but no wheelsched database"):
         await open_node(settings)
     await asyncio.to_thread(restore, folder, manifest, settings, ["n1"])
     node = await open_node(settings)

@@ -19,7 +19,7 @@ from tests.harness.objects import MockBucket, S3Request, S3Response, archived, m
 from wheelsched.cli import main
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.invariants import InvariantBroken
-from wheelsched.runtime.error_boundary import ErrorBoundary
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.services.backup import verify
 from wheelsched.services.backup.object_store import fetch
 from wheelsched.store import object_store
@@ -92,7 +92,7 @@ async def test_no_exception_from_a_store_stops_a_background_task(tmp_path: Path,
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), InvariantBroken("never_lost"), ExceptionGroup("", [InvariantBroken("")])])
 def test_cancellation_and_broken_invariants_are_not_contained(error: BaseException) -> None:
-    with pytest.raises(type(error)), ErrorBoundary("test"):
+    with pytest.raises(type(error)), LogAndSuppressErrors("test"):
         raise error
 
 

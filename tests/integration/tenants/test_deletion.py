@@ -8,7 +8,7 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit
 from wheelsched.core.schemas.callbacks import origin_of
 from wheelsched.model import keys
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.services.tenants.service import PASSES_ALONE, UNDER_WAY_MS, WIPED_AT_ONCE
 
 JOBS = 6 * WIPED_AT_ONCE  # more than goes at once, in each of the four groups
@@ -99,7 +99,7 @@ async def test_whoever_gets_the_name_of_a_deleted_tenant_sees_neither_its_record
         await callers.node.advance(s=60)
         await callers.ok("PUT", "/v1/tenants/acme", {"weight": 2})
         for call in filter(None, under_way):
-            targets.end(call, CallHealthSignal.FAILURE, error="told late")
+            targets.end(call, CircuitBreakerCallOutcome.FAILURE, error="told late")
         assert ([target.tenant for target in targets], targets.in_flight) == (["bolt"], 0)
         own, operators = [await callers.ok("GET", "/v1/audit", **caller) for caller in ({"token": token}, {"tenant": "acme"})]
         assert [entry["action"] for entry in own["entries"]] == ["tokens_create"]

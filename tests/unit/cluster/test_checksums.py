@@ -14,12 +14,12 @@ from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
-from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicasDiffer, compare, end_window, fold, note_of, read_note
+from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicaDivergenceError, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, DropSchedule, EntryPayload, Fire, Purge, encode_entry
+from wheelsched.model.commands import AnyCommand, Cancel, Claim, Complete, DropSchedule, EntryPayload, Fire, PurgeFinishedJobs, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import GroupState, decode_group, decode_state, encode_row
 from wheelsched.model.states import Outcome, Status
@@ -33,7 +33,7 @@ from wheelsched.store.rocks import RocksStore
 pytestmark = pytest.mark.virtual_time
 
 WINDOW = 8
-SETTINGS = ReplicaSettings(digest_window=WINDOW)
+SETTINGS = RaftReplicaSettings(digest_window=WINDOW)
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,7 @@ def entries() -> list[list[AnyCommand]]:
         [Complete(job_id, 1, number + 1, int(Outcome.SUCCEEDED), 7, b"", b"1") for number, job_id in enumerate(ids[:100])],
         [Complete(job_id, 1, number + 101, int(Outcome.RETRYABLE_FAILURE), 7, b'"no"') for number, job_id in enumerate(ids[100:110])],
         [Cancel(ids[160], "t"), Cancel(ids[0], "t"), DropSchedule("t", "none"), a_create(1)],
-        [Purge("t", "q", int(Status.SUCCEEDED), stamp_ms + 1)],
+        [PurgeFinishedJobs("t", "q", int(Status.SUCCEEDED), stamp_ms + 1)],
     ]
 
 
@@ -132,7 +132,7 @@ def test_a_window_that_was_not_seen_from_its_beginning_is_not_compared() -> None
     compare(GROUP, state, ChecksumLogEntry(30, 10, state.checked_digest), 10)
     compare(GROUP, state, ChecksumLogEntry(20, 10, 99), 10)  # of a window that is over
     compare(GROUP, state, ChecksumLogEntry(30, 15, 99), 10)  # of another release
-    with pytest.raises(ReplicasDiffer, match=r"entries 21 to 30.*cluster replace"):
+    with pytest.raises(ReplicaDivergenceError, match=r"entries 21 to 30.*cluster replace"):
         compare(GROUP, state, ChecksumLogEntry(30, 10, state.checked_digest ^ 1), 10)
 
 
@@ -182,7 +182,9 @@ async def windows(cluster: ReplicaCluster, count: int, *, first: int = 1_000) ->
 
 async def test_replicas_agree_through_crashes_snapshots_and_changes_of_the_leader() -> None:
     """`applied_agrees`, which the simulation checks at every event, covers the checksums: they are in the state."""
-    async with ReplicaCluster(4, voters=3, settings=ReplicaSettings(digest_window=WINDOW, compact_entries=8, keep_entries=16)) as cluster:
+    async with ReplicaCluster(
+        4, voters=3, settings=RaftReplicaSettings(digest_window=WINDOW, compact_entries=8, keep_entries=16)
+    ) as cluster:
         await windows(cluster, 3)
         assert {node.member(GROUP).noted_index for node in list(cluster.nodes.values())[:3]} != {0}
         away = cluster.others(cluster.leader)[0]
@@ -215,7 +217,7 @@ async def test_a_follower_whose_rows_differ_stops_and_says_what_to_do() -> None:
     change_a_row(follower, a_create(1).job_id)
     batch = cluster.replicas.propose(GROUP, Cancel(a_create(1).job_id, "t"))
     await cluster.until(batch.future.done)
-    with pytest.raises(ReplicasDiffer, match=rf"rows of group {GROUP} differ from its leader's after entries") as failure:
+    with pytest.raises(ReplicaDivergenceError, match=rf"rows of group {GROUP} differ from its leader's after entries") as failure:
         await windows(cluster, 2, first=5_000)
     assert "wheelsched cluster replace" in str(failure.value)
     ended = [node for node in cluster.nodes.values() if node.running is not None and node.running.done()]
@@ -223,7 +225,7 @@ async def test_a_follower_whose_rows_differ_stops_and_says_what_to_do() -> None:
     # It does not pass that place at its next start either.
     follower.running = None
     follower.store = follower.store.crash(1.0)
-    with pytest.raises(ReplicasDiffer):
+    with pytest.raises(ReplicaDivergenceError):
         follower.start()
         await cluster.advance(3_000)
     await cluster._close()
@@ -247,7 +249,7 @@ async def test_a_node_of_a_release_without_checksums_is_compared_from_the_next_w
 
 
 async def test_a_group_of_one_folds_nothing_and_is_compared_once_others_are_there() -> None:
-    async with ReplicaCluster(2, voters=1, settings=ReplicaSettings(digest_window=WINDOW, voters_min=1)) as cluster:
+    async with ReplicaCluster(2, voters=1, settings=RaftReplicaSettings(digest_window=WINDOW, voters_min=1)) as cluster:
         await windows(cluster, 2)
         await cluster.create(1)
         alone = cluster.leader.member(GROUP).state
@@ -270,4 +272,4 @@ async def test_the_checksum_of_a_window_is_told_once() -> None:
 
 
 def test_the_default_is_every_ten_thousand_entries() -> None:
-    assert ReplicaSettings().digest_window == 10_000 and ReplicaSettings().raft == RaftConfig()
+    assert RaftReplicaSettings().digest_window == 10_000 and RaftReplicaSettings().raft == RaftConfig()

@@ -20,8 +20,8 @@ from wheelsched.cluster.transport.frames import (
     Ping,
     RequestFrame,
     ResponseFrame,
-    ResponseStatus,
     RpcErrorBody,
+    RpcResponseStatus,
     SnapshotChunkFrame,
     SnapshotChunkResult,
     chunk_crc,
@@ -72,7 +72,7 @@ BATCH = st.lists(MESSAGE.map(lambda message: (message.group, message)), max_size
 TEXT = st.text(max_size=20)
 BODY = st.one_of(
     st.tuples(st.just(FrameKind.REQUEST), st.builds(RequestFrame, NUMBER, TEXT, NUMBER, st.binary(max_size=50))),
-    st.tuples(st.just(FrameKind.RESPONSE), st.builds(ResponseFrame, NUMBER, st.sampled_from(ResponseStatus), st.binary(max_size=50))),
+    st.tuples(st.just(FrameKind.RESPONSE), st.builds(ResponseFrame, NUMBER, st.sampled_from(RpcResponseStatus), st.binary(max_size=50))),
     st.tuples(
         st.just(FrameKind.CHUNK),
         st.builds(SnapshotChunkFrame, GROUP, NUMBER, NUMBER, NUMBER, st.booleans(), NUMBER, st.binary(max_size=50)),
@@ -93,7 +93,7 @@ def test_batch_of_messages_comes_out_as_it_went_in(batch: list[tuple[int, AnyMes
 
 
 @given(sent=BODY)
-def test_bodies_come_out_as_they_went_in(sent: tuple[FrameKind, frames.FrameBody]) -> None:
+def test_bodies_come_out_as_they_went_in(sent: tuple[FrameKind, frames.PeerFrameBody]) -> None:
     kind, body = sent
     assert decode_body(kind, encode_body(body), type(body)) == body
 

@@ -22,8 +22,8 @@ from wheelsched.cluster.replication import snapshots as snapshots_module
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES, check_change
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import StaggeredElectionTimeouts
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
-from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotRefused, SnapshotView
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
+from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotNotInstallableError, SnapshotView
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
@@ -36,11 +36,11 @@ from wheelsched.raft import (
     ChangeKind,
     Entry,
     EntryKind,
+    FollowerReplicationMode,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
     RaftConfig,
-    ReplicationMode,
     make_configuration,
     make_entry,
 )
@@ -514,7 +514,7 @@ async def test_a_read_waits_for_a_majority_and_fails_with_the_leadership() -> No
 
 
 async def test_a_lease_read_is_answered_at_once_where_it_is_allowed() -> None:
-    async with ReplicaCluster(3, settings=ReplicaSettings(lease_reads=True)) as cluster:
+    async with ReplicaCluster(3, settings=RaftReplicaSettings(lease_reads=True)) as cluster:
         old, replicas = cluster.leader, cluster.replicas
         await replicas.read_barrier(GROUP)
         cluster.isolate(old)
@@ -626,7 +626,7 @@ async def test_a_change_whose_leader_is_deposed_ends_in_an_unknown_outcome() -> 
 
 
 async def test_a_leader_that_is_removed_stops_leading() -> None:
-    async with ReplicaCluster(3, settings=ReplicaSettings(voters_min=2)) as cluster:
+    async with ReplicaCluster(3, settings=RaftReplicaSettings(voters_min=2)) as cluster:
         old, replicas = cluster.leader, cluster.replicas
         future = replicas.remove(GROUP, old.node_id)
         await cluster.until(future.done)
@@ -637,7 +637,7 @@ async def test_a_leader_that_is_removed_stops_leading() -> None:
 
 # ---- compaction and snapshots
 
-STAGED = ReplicaSettings(compact_entries=8, keep_entries=40, small_snapshot_rows=0, copy_rows=7)
+STAGED = RaftReplicaSettings(compact_entries=8, keep_entries=40, small_snapshot_rows=0, copy_rows=7)
 
 
 async def test_the_log_is_kept_for_a_peer_that_lags_and_dropped_past_a_bound() -> None:
@@ -658,7 +658,7 @@ async def test_the_log_is_kept_for_a_peer_that_lags_and_dropped_past_a_bound() -
 
 
 @pytest.mark.parametrize("settings", [SMALL, STAGED], ids=["small", "staged"])
-async def test_a_node_that_was_away_gets_a_snapshot_and_goes_on_by_the_log(settings: ReplicaSettings) -> None:
+async def test_a_node_that_was_away_gets_a_snapshot_and_goes_on_by_the_log(settings: RaftReplicaSettings) -> None:
     async with ReplicaCluster(3, settings=settings) as cluster:
         away = cluster.others(cluster.leader)[0]
         await cluster.create_many(range(1_000, 1_100))
@@ -671,7 +671,7 @@ async def test_a_node_that_was_away_gets_a_snapshot_and_goes_on_by_the_log(setti
         await cluster.create(60)
         await cluster.advance(500)
         assert away.digest(GROUP) == cluster.leader.digest(GROUP)
-        assert cluster.replicas.status(GROUP).peers[away.node_id].state is ReplicationMode.REPLICATE
+        assert cluster.replicas.status(GROUP).peers[away.node_id].state is FollowerReplicationMode.REPLICATE
         assert staged_rows(away.store) == [], "nothing is left behind"
         await away.crash(0.0)
         cluster._restart(away)
@@ -706,7 +706,7 @@ async def test_what_is_kept_of_leased_jobs_agrees_with_the_store_while_a_snapsho
 
 
 @pytest.mark.parametrize("settings", [SMALL, STAGED], ids=["small", "staged"])
-async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_or_the_new_one(settings: ReplicaSettings) -> None:
+async def test_a_crash_after_any_write_of_an_installation_leaves_the_old_state_or_the_new_one(settings: RaftReplicaSettings) -> None:
     """The disk keeps a prefix of what was written, as long as each possible one. Before the first write that belongs to the
     installation the replica must be as it was; wherever the crash fell it must come up, agree with the others at its applied index, and
     catch up."""
@@ -787,7 +787,7 @@ async def test_what_a_start_installed_again_is_told_to_nobody_before_it_is_durab
 
 
 async def test_only_two_snapshots_leave_a_node_at_a_time_and_the_third_follows() -> None:
-    async with ReplicaCluster(4, voters=1, settings=ReplicaSettings(voters_min=1)) as cluster:
+    async with ReplicaCluster(4, voters=1, settings=RaftReplicaSettings(voters_min=1)) as cluster:
         await cluster.create_many(range(50))
         replicas = cluster.replicas
         moving: list[int] = []
@@ -869,18 +869,18 @@ async def test_a_snapshot_with_a_chunk_missing_doubled_damaged_or_of_another_gro
     }
     for what, chunks in broken.items():
         incoming = IncomingSnapshot(MemoryStore(), 2, 3, small_rows_max=0)
-        with pytest.raises(SnapshotRefused):
+        with pytest.raises(SnapshotNotInstallableError):
             for chunk in chunks:
                 incoming.take(chunk)
             raise AssertionError(what)
     for group, node_id in ((4, 2), (3, 1)):
-        with pytest.raises(SnapshotRefused):
+        with pytest.raises(SnapshotNotInstallableError):
             IncomingSnapshot(MemoryStore(), node_id, group).take(whole[0])
     foreign = SnapshotView(store, msgspec.structs.replace(message, group=4), state)
     rows_of_another = [chunk async for chunk in foreign.chunks()]
     incoming = IncomingSnapshot(MemoryStore(), 2, 3)
     incoming.take(whole[0])
-    with pytest.raises(SnapshotRefused):
+    with pytest.raises(SnapshotNotInstallableError):
         incoming.take(rows_of_another[1])
 
 
@@ -912,7 +912,7 @@ async def test_a_snapshot_that_breaks_off_leaves_nothing_and_the_next_one_is_tak
 
 
 def test_the_lease_is_shorter_than_the_promise_by_what_clocks_and_ticks_may_differ() -> None:
-    settings = ReplicaSettings(raft=RaftConfig(election_tick=20))
+    settings = RaftReplicaSettings(raft=RaftConfig(election_tick=20))
     assert settings.election_ms == 1_000 and settings.lease_ms == 850
 
 
@@ -978,7 +978,7 @@ async def test_a_node_alone_on_rocksdb_and_the_real_clock_keeps_what_it_answered
             first_configuration=lambda _group: make_configuration([1]),
             on_effects=lambda _group, _effects: None,
             on_lead=lambda _group, leads=leads: leads.set(),
-            settings=ReplicaSettings(compact_entries=4),  # type: ignore[misc]
+            settings=RaftReplicaSettings(compact_entries=4),  # type: ignore[misc]
         )
         replicas.recover()
         running = asyncio.ensure_future(replicas.run())

@@ -15,8 +15,8 @@ from wheelsched.cluster.membership.failure_domains import FailureDomain, Failure
 from wheelsched.cluster.membership.placement import STANDBY_CHANGES_MAX, plan_changes
 from wheelsched.cluster.membership.placement_risks import find_risks, unnamed_places
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
-from wheelsched.cluster.membership.rpcs import GroupReport, NodeReport
-from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
+from wheelsched.cluster.membership.rpcs import GroupStatusReport, NodeStatusReport
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
 
@@ -186,10 +186,10 @@ def random_input(rng: random.Random) -> MembershipPlanInput:
         count = rng.randint(1, 6) if group == META_GROUP else factor if calm else rng.randint(1, factor + 1)
         voters, others = tuple(sorted(order[:count])), order[count:]
         learners = tuple(sorted(others if group == META_GROUP and calm else others[: rng.random() < 0.1]))
-        change = GroupChange(others[0], voters[0]) if others and rng.random() < 0.05 else None
+        change = PendingReplicaChange(others[0], voters[0]) if others and rng.random() < 0.05 else None
         groups[group] = GroupPlacementRow(group, voters, learners, rng.choice(voters), change)
-        led[rng.choice(voters)].append(GroupReport(group, 2, 9, 9, 9, 0, voters, (), learners, 0, ()))
-    reports = {node: NodeReport(node, "", 0, tuple(led[node])) for node in nodes if calm or rng.random() < 0.9}
+        led[rng.choice(voters)].append(GroupStatusReport(group, 2, 9, 9, 9, 0, voters, (), learners, 0, ()))
+    reports = {node: NodeStatusReport(node, "", 0, tuple(led[node])) for node in nodes if calm or rng.random() < 0.9}
     return MembershipPlanInput(members, groups, factor, reports)
 
 

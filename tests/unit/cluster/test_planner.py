@@ -10,10 +10,17 @@ from msgspec.structs import replace
 
 from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.planner import MembershipPlanInput, next_step, plan_handovers, plan_transfer
-from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeHealthReport, NodeReport, ReplicaReport
+from wheelsched.cluster.membership.rpcs import (
+    GroupStatusReport,
+    MembershipStep,
+    MembershipStepKind,
+    NodeHealthReport,
+    NodeStatusReport,
+    ReplicaProgressReport,
+)
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.core.errors import Unavailable
-from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.raft import Change, ChangeKind, Configuration
 
 
@@ -30,12 +37,12 @@ def a_picture(
         node: MemberRow(node, f"n{node}", f"n{node}:80", f"n{node}:70", MemberState.DRAINING if node in draining else MemberState.ACTIVE)
         for node in range(1, nodes + 1)
     }
-    led: dict[int, list[GroupReport]] = {node: [] for node in members}
+    led: dict[int, list[GroupStatusReport]] = {node: [] for node in members}
     for group, leader in leaders.items():
         voters = groups[group].voters
-        replicas = tuple(ReplicaReport(node, "replicate", 100, True) for node in voters)
-        led[leader].append(GroupReport(group, 2, 100, 100, 100, 0, voters, (), groups[group].learners, 0, replicas))
-    reports = {node: NodeReport(node, "", 100_000, tuple(found), is_clock_off=node in off) for node, found in led.items()}
+        replicas = tuple(ReplicaProgressReport(node, "replicate", 100, True) for node in voters)
+        led[leader].append(GroupStatusReport(group, 2, 100, 100, 100, 0, voters, (), groups[group].learners, 0, replicas))
+    reports = {node: NodeStatusReport(node, "", 100_000, tuple(found), is_clock_off=node in off) for node, found in led.items()}
     return MembershipPlanInput(members, groups, 3, reports)
 
 
@@ -44,7 +51,7 @@ def a_row(group: int, *voters: int, **fields: Any) -> GroupPlacementRow:
 
 
 def test_who_drains_and_who_leaves_a_group_do_not_hand_it_to_each_other() -> None:
-    row = a_row(0, 1, 2, 3, change=GroupChange(0, 1), preferred=2)
+    row = a_row(0, 1, 2, 3, change=PendingReplicaChange(0, 1), preferred=2)
     picture = a_picture({0: row}, {0: 1}, draining=(2,))
     assert next_step(picture, row) == MembershipStep(0, MembershipStepKind.TRANSFER, 3), "not to the preferred one, which drains"
     picture = a_picture({0: row}, {0: 2}, draining=(2,))
@@ -70,7 +77,7 @@ def test_no_group_is_moved_to_a_node_with_a_broken_link() -> None:
 
 def test_nobody_is_handed_what_it_would_hand_on() -> None:
     """A node whose clock is off does, and the two would go on for ever."""
-    row = a_row(0, 1, 2, 3, change=GroupChange(0, 1), preferred=2)
+    row = a_row(0, 1, 2, 3, change=PendingReplicaChange(0, 1), preferred=2)
     assert next_step(a_picture({0: row}, {0: 1}, off=(2,)), row) == MembershipStep(0, MembershipStepKind.TRANSFER, 3)
     assert plan_handovers(a_picture({0: a_row(0, 1, 2, 3, preferred=2)}, {0: 1}, draining=(1,), off=(2,))) == [
         MembershipStep(0, MembershipStepKind.TRANSFER, 3)
@@ -84,7 +91,7 @@ def test_a_node_is_relieved_of_groups_that_it_does_not_lead() -> None:
     groups = {group: a_row(group, 1, 2, 3, preferred=2) for group in range(4)}
     picture = a_picture(groups, {0: 1, 1: 2, 2: 3, 3: 1}, nodes=4)
     planned = plan_changes(picture, slots=1)
-    assert [(row.group, row.change) for row in planned] == [(1, GroupChange(4, 1))]
+    assert [(row.group, row.change) for row in planned] == [(1, PendingReplicaChange(4, 1))]
 
 
 def test_who_is_gone_is_replaced_before_who_only_leaves() -> None:
@@ -98,11 +105,11 @@ def test_who_is_gone_is_replaced_before_who_only_leaves() -> None:
 
 def test_a_newcomer_without_its_snapshot_gets_no_vote_however_short_the_log_is() -> None:
     """Ten thousand payloads of 64 KiB are a snapshot of minutes and few entries: the group would count on one that holds nothing."""
-    row = a_row(0, 1, 2, 3, learners=(4,), change=GroupChange(4, 3))
+    row = a_row(0, 1, 2, 3, learners=(4,), change=PendingReplicaChange(4, 3))
     picture = a_picture({0: row}, {0: 1})
     (seen,) = picture.reports[1].led
     for match, state, step in ((0, "snapshot", None), (95, "replicate", MembershipStep(0, MembershipStepKind.PROMOTE, 4, instead=3))):
-        learner = ReplicaReport(4, state, match, True)
+        learner = ReplicaProgressReport(4, state, match, True)
         picture.leaders[0] = (1, msgspec.structs.replace(seen, replicas=(*seen.replicas, learner)))
         assert next_step(picture, row) == step
     with pytest.raises(Unavailable, match="after its snapshot arrives"):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from wheelsched.cluster.promotion.plan import StandbyReplicaReport, plan_group, promotion_entries
-from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionFence, make_hello
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionPeerDenylist, make_hello
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.model.commands import Promote, RaiseFormat, decode_entry
-from wheelsched.model.promotion import TERMS_PER_ERA, Seal
+from wheelsched.model.commands import RaiseFormat, RecordForcedPromotion, decode_entry
+from wheelsched.model.promotion import TERMS_PER_ERA, ForcedPromotionSeal
 from wheelsched.raft import Configuration, decode_change, make_configuration
 
 OLD_SIDE = {1: "n1", 2: "n2", 3: "n3"}
@@ -20,8 +20,8 @@ def copy(index: int, configuration: Configuration = USUAL, *, term: int = 2, **f
     return StandbyReplicaReport(index, term, configuration, 1_000 + index, **fields)
 
 
-def seal_of(*nodes: int) -> Seal:
-    return Seal(1, nodes, {node: f"s{node - 3}" for node in (4, 5, 6) if node not in nodes}, OLD_SIDE)
+def seal_of(*nodes: int) -> ForcedPromotionSeal:
+    return ForcedPromotionSeal(1, nodes, {node: f"s{node - 3}" for node in (4, 5, 6) if node not in nodes}, OLD_SIDE)
 
 
 def test_the_longest_copy_continues_in_a_term_above_all_others() -> None:
@@ -69,7 +69,7 @@ def test_a_group_without_a_majority_of_its_copies_is_refused(copies: dict[int, S
     ids=["plain", "joint"],
 )
 def test_the_entries_lead_to_the_planned_members(before: Configuration) -> None:
-    after, command = make_configuration((5, 6), learners=(4,)), Promote(1, 1_000)
+    after, command = make_configuration((5, 6), learners=(4,)), RecordForcedPromotion(1, 1_000)
     *changes, (_, last) = promotion_entries(before, after, command, group_format=1, stamp_ms=2_000)
     for _, payload in changes:
         before = before.apply(decode_change(payload))
@@ -82,8 +82,8 @@ def test_a_seal_never_lets_a_node_back_in_or_drops_the_hold() -> None:
     assert fewer.may_replace(everyone)
     assert not everyone.may_replace(fewer)
     assert not seal_of(4, 6).may_replace(fewer)
-    assert not fewer.may_replace(Seal(1, fewer.nodes, fewer.left_out, OLD_SIDE, hold=True))
-    assert Seal(2, (4, 5, 6), {}, {}).may_replace(fewer)
+    assert not fewer.may_replace(ForcedPromotionSeal(1, fewer.nodes, fewer.left_out, OLD_SIDE, hold=True))
+    assert ForcedPromotionSeal(2, (4, 5, 6), {}, {}).may_replace(fewer)
 
 
 @pytest.mark.parametrize(
@@ -101,5 +101,5 @@ def test_only_the_excluded_and_the_unknown_of_earlier_eras_are_shut_out(
     raft_id: int, era: int, cluster_id: bytes, is_final: bool, code: str | None
 ) -> None:
     identity = HandshakeIdentity("prod", "n", raft_id, b"i", 4, 1_024, cluster_id, era=era)
-    refusal = PromotionFence(OLD_SIDE, is_final).refusal(1, make_hello(identity, expects=4, nonce=b"", bulk=False), is_peer=False)
+    refusal = PromotionPeerDenylist(OLD_SIDE, is_final).refusal(1, make_hello(identity, expects=4, nonce=b"", bulk=False), is_peer=False)
     assert (refusal and refusal.code) == code

@@ -11,7 +11,7 @@ from tests.sim.simulate_node import quiet_logs
 from wheelsched._native import compiled
 from wheelsched.cluster.replication import multi_raft as replicas_module
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, ReplyBatch
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, ProposalReplyCollector
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.commands import AnyCommand, Claim, Complete, Create, Fire, Reply
@@ -30,7 +30,7 @@ def creates(numbers: range, *, delay_ms: int = 3_600_000, payload: bytes = b"nul
     return [(number % 2, a_create(number, delay_ms=delay_ms, payload=payload)) for number in numbers]
 
 
-def number_of(batch: ReplyBatch, position: int) -> int:
+def number_of(batch: ProposalReplyCollector, position: int) -> int:
     state = batch.future.result()[position].state
     assert state is not None
     return int.from_bytes(state.job_id[:14], "big")

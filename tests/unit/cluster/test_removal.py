@@ -17,9 +17,9 @@ from tests.harness.world import SlowStore
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
 from wheelsched.cluster.replication.recovery import load_replica
-from wheelsched.cluster.replication.replica import RemovalRecord
+from wheelsched.cluster.replication.replica import ReplicaRemovalProof
 from wheelsched.cluster.replication.replica_removal import ASK_MS, is_removal_notice
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
@@ -47,9 +47,9 @@ from wheelsched.store.rocks import RocksStore
 pytestmark = pytest.mark.virtual_time
 
 LEAVE_MS = 500
-SETTINGS = ReplicaSettings(leave_ms=LEAVE_MS)
-SMALL = ReplicaSettings(leave_ms=LEAVE_MS, compact_entries=8, keep_entries=40)
-STAGED = ReplicaSettings(leave_ms=LEAVE_MS, small_snapshot_rows=0, copy_rows=7)
+SETTINGS = RaftReplicaSettings(leave_ms=LEAVE_MS)
+SMALL = RaftReplicaSettings(leave_ms=LEAVE_MS, compact_entries=8, keep_entries=40)
+STAGED = RaftReplicaSettings(leave_ms=LEAVE_MS, small_snapshot_rows=0, copy_rows=7)
 
 
 @pytest.fixture(autouse=True)
@@ -83,7 +83,7 @@ async def swap(cluster: ReplicaCluster, enter: SimNode, leave: SimNode) -> None:
 
 
 @asynccontextmanager
-async def left_cluster(settings: ReplicaSettings = SETTINGS) -> AsyncIterator[tuple[ReplicaCluster, SimNode]]:
+async def left_cluster(settings: RaftReplicaSettings = SETTINGS) -> AsyncIterator[tuple[ReplicaCluster, SimNode]]:
     """Four nodes of which the last took the place of one that has dropped what it had."""
     async with ReplicaCluster(4, voters=3, settings=settings) as cluster:
         await cluster.create_many(range(100))
@@ -205,7 +205,7 @@ async def test_a_node_that_was_away_while_it_was_replaced_hears_so_when_it_asks_
 
 
 async def test_one_whose_whole_configuration_left_meanwhile_hears_it_from_those_that_left() -> None:
-    settings = ReplicaSettings(leave_ms=LEAVE_MS, voters_min=1)
+    settings = RaftReplicaSettings(leave_ms=LEAVE_MS, voters_min=1)
     async with ReplicaCluster(4, voters=2, settings=settings) as cluster:
         await cluster.create_many(range(20))
         away = cluster.others(cluster.leader)[0] if cluster.leader.node_id == 1 else cluster.nodes[1]
@@ -359,7 +359,7 @@ async def test_a_leader_that_has_not_heard_yet_does_it_no_harm() -> None:
 
 
 @pytest.mark.parametrize("settings", [SETTINGS, STAGED], ids=["small", "staged"])
-async def test_a_node_that_is_taken_back_gets_a_snapshot_and_votes_again(settings: ReplicaSettings) -> None:
+async def test_a_node_that_is_taken_back_gets_a_snapshot_and_votes_again(settings: RaftReplicaSettings) -> None:
     async with left_cluster(settings) as (cluster, leaving):
         term = leaving.member(GROUP).raft.term
         for number in range(200, 220):
@@ -395,7 +395,7 @@ async def test_an_acknowledgement_of_before_that_comes_late_does_not_keep_it_fro
 
 
 async def test_one_that_is_taken_back_in_time_goes_on_from_its_log() -> None:
-    async with ReplicaCluster(4, voters=3, settings=ReplicaSettings(leave_ms=60_000)) as cluster:
+    async with ReplicaCluster(4, voters=3, settings=RaftReplicaSettings(leave_ms=60_000)) as cluster:
         await cluster.create_many(range(20))
         leaving = cluster.others(cluster.leader)[0]
         await swap(cluster, cluster.nodes[4], leaving)
@@ -428,7 +428,7 @@ def test_a_database_without_the_group_opens_again_and_has_all_others(tmp_path: P
     store.write(puts)
     puts = {}
     ranges: Ranges = state_ranges(group)
-    left = RemovalRecord(40, 6, make_configuration([1, 2]))
+    left = ReplicaRemovalProof(40, 6, make_configuration([1, 2]))
     raft_log.leave(puts, ranges, group, HardState(8, 6, 0), Configuration().encode(), left.encode())
     store.write(puts, ranges)
     store.write({keys.RAFT_META: {b"behind": b"it"}})
@@ -441,7 +441,9 @@ def test_a_database_without_the_group_opens_again_and_has_all_others(tmp_path: P
             for family in keys.STATE_FAMILIES:
                 prefix = keys.group_prefix(each)
                 assert len(store.scan(family, prefix, keys.prefix_end(prefix), 2_000)) == (0 if each == group else 1_000)
-        member = load_replica(store, raft_log, group, 1, ReplicaSettings(), random.Random(1), lambda _group: make_configuration([1, 2, 3]))
+        member = load_replica(
+            store, raft_log, group, 1, RaftReplicaSettings(), random.Random(1), lambda _group: make_configuration([1, 2, 3])
+        )
         assert member.left == left and member.raft.configuration == Configuration()
         assert (member.raft.term, member.raft.vote, member.raft.log.last_index, member.state.applied_index) == (8, 6, 0, 0)
     finally:
@@ -460,4 +462,4 @@ def test_a_vote_is_not_forgotten_on_leaving() -> None:
 
 
 def test_the_default_is_to_wait_a_minute() -> None:
-    assert ReplicaSettings().leave_ms == 60_000 and ReplicaSettings().raft == RaftConfig()
+    assert RaftReplicaSettings().leave_ms == 60_000 and RaftReplicaSettings().raft == RaftConfig()

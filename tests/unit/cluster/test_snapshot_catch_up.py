@@ -10,8 +10,8 @@ import pytest
 
 from tests.harness.replica_cluster import SMALL, ReplicaCluster, jobs_of
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
-from wheelsched.raft import ReplicationMode
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
+from wheelsched.raft import FollowerReplicationMode
 from wheelsched.store.raftlog import RaftLog
 
 pytestmark = pytest.mark.virtual_time
@@ -57,7 +57,7 @@ async def test_the_log_written_during_a_transfer_is_kept_until_the_node_has_it()
             await cluster.create(number)
         await cluster.advance(2_000)
         status = cluster.replicas.status(0)
-        assert status.peers[away.node_id].state is ReplicationMode.REPLICATE
+        assert status.peers[away.node_id].state is FollowerReplicationMode.REPLICATE
         assert status.last_index - status.first_index <= SMALL.keep_entries, "nobody needs it any more"
 
 
@@ -99,7 +99,7 @@ async def test_logs_kept_for_a_node_that_is_behind_have_a_bound_for_all_groups_t
 @pytest.mark.parametrize("leader_changes", [False, True])
 async def test_a_node_that_was_away_catches_up_from_the_log(leader_changes: bool) -> None:
     quiet_logs()
-    async with ReplicaCluster(3, settings=ReplicaSettings(compact_entries=8)) as cluster:
+    async with ReplicaCluster(3, settings=RaftReplicaSettings(compact_entries=8)) as cluster:
         await cluster.create(0)
         await cluster.advance(500)
         away = cluster.others(cluster.leader)[0]

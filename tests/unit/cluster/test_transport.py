@@ -17,7 +17,7 @@ import pytest
 import structlog
 
 from tests.harness.certificates import Authority
-from wheelsched.cluster.replication.peer_outbox import PeerSender
+from wheelsched.cluster.replication.peer_outbox import RaftMessageSender
 from wheelsched.cluster.transport import (
     HandshakeIdentity,
     PeerAddress,
@@ -31,7 +31,7 @@ from wheelsched.cluster.transport import (
 from wheelsched.cluster.transport import peer as peer_module
 from wheelsched.cluster.transport.frames import (
     BODY_BYTES_MAX,
-    AbandonSnapshot,
+    AbortSnapshotFrame,
     CancelFrame,
     FrameKind,
     FrameReader,
@@ -41,7 +41,7 @@ from wheelsched.cluster.transport.frames import (
     Ping,
     RequestFrame,
     ResponseFrame,
-    ResponseStatus,
+    RpcResponseStatus,
     decode_body,
     encode_body,
     encode_frame,
@@ -49,7 +49,7 @@ from wheelsched.cluster.transport.frames import (
 )
 from wheelsched.cluster.transport.handshake import find_refusal, make_hello, proof_of
 from wheelsched.cluster.transport.inbound_rpc import REQUEST_BODY_BYTES_MAX
-from wheelsched.cluster.transport.peer import Peer, PendingRequest, message_bytes
+from wheelsched.cluster.transport.peer import Peer, PendingPeerRpc, message_bytes
 from wheelsched.cluster.transport.setup import follow_tls, make_transport, read_secret, read_tls
 from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW, SnapshotRateLimiter
 from wheelsched.core.clock import Clock
@@ -239,7 +239,7 @@ def an_append(sender: int, to: int, *, group: int = 0, index: int = 1, payload: 
 async def test_messages_of_all_groups_of_one_turn_arrive_together_and_in_order() -> None:
     one, two = Node(1), Node(2)
     async with running(one, two):
-        peers: PeerSender = one.transport  # it is what replica/ asks for
+        peers: RaftMessageSender = one.transport  # it is what replica/ asks for
         peers.send(2, beats(1, 2, 0, 1, 2))
         peers.send(2, [an_append(1, 2, group=5)])
         peers.send(2, beats(1, 2, 3))
@@ -824,7 +824,7 @@ async def test_state_from_a_node_that_is_no_member_yet_is_not_taken(kind: FrameK
         two.transport.set_peers(two.peers)
         reader, writer, _ = await greet_by_hand(two, cluster_id=b"")
         writer.write(
-            encode_frame(kind, encode_raft_batch(beats(1, 2, 0)) if kind is FrameKind.RAFT else encode_body(AbandonSnapshot(1, 1)), 1)
+            encode_frame(kind, encode_raft_batch(beats(1, 2, 0)) if kind is FrameKind.RAFT else encode_body(AbortSnapshotFrame(1, 1)), 1)
         )
         with contextlib.suppress(OSError):
             assert await reader.read() == b""
@@ -1063,7 +1063,7 @@ async def test_a_request_that_is_cancelled_before_it_began_leaves_its_place_free
         kind, response = await read_frame(reader, frames)
         assert (kind, decode_body(FrameKind.RESPONSE, response, ResponseFrame)) == (
             FrameKind.RESPONSE,
-            ResponseFrame(2, ResponseStatus.OK, b"yes"),
+            ResponseFrame(2, RpcResponseStatus.OK, b"yes"),
         )
         writer.close()
 
@@ -1072,8 +1072,8 @@ async def test_the_queue_of_requests_is_bounded_in_bytes(monkeypatch: pytest.Mon
     monkeypatch.setattr(peer_module, "REQUESTS_BYTES_MAX", 100)
     peer = Peer(2, PeerAddress("n2", "127.0.0.1", 1))
     loop = asyncio.get_running_loop()
-    assert peer.add_request(PendingRequest(1, "m", 0, loop.create_future(), bytes(90)))
-    assert not peer.add_request(PendingRequest(2, "m", 0, loop.create_future(), bytes(90)))
+    assert peer.add_request(PendingPeerRpc(1, "m", 0, loop.create_future(), bytes(90)))
+    assert not peer.add_request(PendingPeerRpc(2, "m", 0, loop.create_future(), bytes(90)))
     assert set(peer.pending_requests) == {1}
 
 
@@ -1150,7 +1150,7 @@ async def test_a_snapshot_arrives_piece_by_piece_and_its_end_is_confirmed() -> N
     closed = asyncio.Event()
     async with running(one, two):
         pieces = [bytes([number]) * (1024 * 1024) for number in range(10)]
-        peers: PeerSender = one.transport
+        peers: RaftMessageSender = one.transport
         assert await peers.send_snapshot(2, 5, 77, pieces_of(*pieces, closed=closed))
         found = [two.pieces.get_nowait() for _ in range(11)]
         assert found == [*((1, 5, 77, number, piece, False) for number, piece in enumerate(pieces)), (1, 5, 77, 10, b"", True)]

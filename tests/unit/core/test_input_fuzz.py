@@ -16,7 +16,7 @@ from tests.support.input_kinds import CRONJOB, KINDS, Kind
 from wheelsched.core.durations import parse_duration
 from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import parse_instant, parse_timestamp, to_rfc_3339
-from wheelsched.core.text_files import InputError
+from wheelsched.core.text_files import TextFileReadError
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron import parse, translate
 
@@ -68,7 +68,7 @@ def test_a_damaged_file_yields_a_result_or_a_located_error(kind: Kind, tmp_path:
         (parse, "0 0 9 ? * 2-6 2027", InvalidSchedule, r"column \d+$"),
         (parse, "@every 1h30m", InvalidSchedule, r"column \d+$"),
         (lambda text: translate(text, seconds="last"), "5 22-2/2 ? * L5 0", InvalidSchedule, "seconds|@every"),
-        (lambda text: load_yaml(text, tags=lambda tag, value: {tag: value}), CRONJOB, InputError, r"^line \d+"),
+        (lambda text: load_yaml(text, tags=lambda tag, value: {tag: value}), CRONJOB, TextFileReadError, r"^line \d+"),
     ],
     ids=["duration", "timestamp", "instant", "cron", "quartz", "every", "translation", "yaml"],
 )

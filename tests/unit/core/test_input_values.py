@@ -12,7 +12,7 @@ import pytest
 from tests.harness.commands import Call, ScriptedNode
 from tests.harness.serving import serving
 from wheelsched.cluster.transport.setup import read_secret
-from wheelsched.core.text_files import MIB, InputError, read_text
+from wheelsched.core.text_files import MIB, TextFileReadError, read_text
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.runtime.config import data_dir, load_settings
 
@@ -237,7 +237,7 @@ def test_config_check_rejects_what_would_not_start(call: Call, file: Path, text:
 def test_a_file_has_a_size_limit() -> None:
 
     assert len(read_text(io.BytesIO(b"x" * MIB), bytes_max=MIB)) == MIB
-    with pytest.raises(InputError, match="larger than the limit of 1 MiB"):
+    with pytest.raises(TextFileReadError, match="larger than the limit of 1 MiB"):
         read_text(io.BytesIO(b"x" * (MIB + 1)), bytes_max=MIB)
 
 
@@ -247,8 +247,8 @@ def test_yaml_has_lines_custom_tags_on_request_and_a_limit_on_aliases() -> None:
     ((line, value),) = load_yaml(text, tags=lambda tag, content: {tag: content})
     assert value == {"Arn": {"!GetAtt": "Function.Arn"}, "Name": {"!Join": ["-", [{"!Ref": "012"}, "b"]]}}
     assert (line, value.lines) == (2, {"Arn": 2, "Name": 3})
-    with pytest.raises(InputError, match="line 2: the YAML tag !GetAtt is not supported"):
+    with pytest.raises(TextFileReadError, match="line 2: the YAML tag !GetAtt is not supported"):
         load_yaml(text)
     doubling = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(60))
-    with pytest.raises(InputError, match="aliases expand to more than 1,000,000 values"):
+    with pytest.raises(TextFileReadError, match="aliases expand to more than 1,000,000 values"):
         load_yaml(doubling)

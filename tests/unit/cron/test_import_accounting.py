@@ -12,14 +12,14 @@ import pytest
 from tests.harness.commands import Call
 from tests.support.imports_reference import NOW_MS, ZONES, only, refusal, the_settings
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import ImportPlan, PlannedSchedule, read_crontab, read_kubernetes, read_log
+from wheelsched.cron.importers import ImportPlan, ScheduleToImport, read_crontab, read_kubernetes, read_log
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 
 # The collector
 
 
-def a_schedule(payload: Any) -> PlannedSchedule:
-    return PlannedSchedule(
+def a_schedule(payload: Any) -> ScheduleToImport:
+    return ScheduleToImport(
         name="a", place="line 1", source="", source_name="a", every_s=60, job_template={"queue": "q", "payload": payload}
     )
 

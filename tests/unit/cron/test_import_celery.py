@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tests.support.imports_reference import only, ours, refusal, sunday_0, the_settings, theirs
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import ImportPlan, PlannedSchedule, read_celery_beat
+from wheelsched.cron.importers import ImportPlan, ScheduleToImport, read_celery_beat
 
 MODULE = """\
 import os
@@ -138,7 +138,7 @@ def entry(**given: Any) -> dict[str, Any]:
     return {"task": "t", "schedule": 30, **given}
 
 
-def planned(**given: Any) -> PlannedSchedule:
+def planned(**given: Any) -> ScheduleToImport:
     return only(read_celery_beat(json.dumps({"timezone": "UTC", "beat_schedule": {"a": entry(**given)}}), the_settings()))
 
 

@@ -14,18 +14,18 @@ from croniter import croniter
 
 from tests.harness.commands import Call
 from tests.support.imports_reference import NOW_MS, ZONES, only, the_settings
-from wheelsched.cron.importers import PlannedSchedule, read_airflow, read_crontab
+from wheelsched.cron.importers import ScheduleToImport, read_airflow, read_crontab
 from wheelsched.cron.importers.dst_differences import DIALECTS, YEAR_MS, divergence
 from wheelsched.cron.importers.plan import timing_of
 
 BERLIN = "Europe/Berlin"
 
 
-def of_crontab(cron: str, zone: str = BERLIN) -> PlannedSchedule:
+def of_crontab(cron: str, zone: str = BERLIN) -> ScheduleToImport:
     return only(read_crontab(f"{cron} true\n", the_settings(zone=zone)))
 
 
-def of_dag(**members: Any) -> PlannedSchedule:
+def of_dag(**members: Any) -> ScheduleToImport:
     return only(read_airflow(json.dumps({"dag_id": "nightly", **members}), the_settings()))
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.support.imports_reference import month_length, only, ours, refusal, the_settings, theirs
 from wheelsched.core import exact_json
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import PlannedSchedule, read_eventbridge
+from wheelsched.cron.importers import ScheduleToImport, read_eventbridge
 
 LAMBDA = "arn:aws:lambda:eu-central-1:123456789012:function:nightly-report:live"
 SCHEDULE = {
@@ -67,7 +67,7 @@ def a_rule(expression: str = "cron(0 8 * * ? *)", **given: Any) -> dict[str, Any
     return {"Name": "r", "ScheduleExpression": expression, "State": "ENABLED", "EventBusName": "default", **given}
 
 
-def planned(expression: str = "cron(0 8 * * ? *)", **given: Any) -> PlannedSchedule:
+def planned(expression: str = "cron(0 8 * * ? *)", **given: Any) -> ScheduleToImport:
     return only(read_eventbridge(json.dumps(a_rule(expression, **given)), the_settings()))
 
 

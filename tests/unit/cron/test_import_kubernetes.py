@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.harness.node import open_test_node
 from tests.support.imports_reference import NOW_MS, only, ours, put, refusal, sunday_0, the_settings, theirs
 from wheelsched.core.errors import InvalidRequest
-from wheelsched.cron.importers import PlannedSchedule, read_kubernetes
+from wheelsched.cron.importers import ScheduleToImport, read_kubernetes
 
 TWO = """\
 apiVersion: batch/v1
@@ -117,7 +117,7 @@ def a_cronjob(schedule: str = "0 5 * * *", *, job: dict[str, Any] | None = None,
     }
 
 
-def planned(schedule: str = "0 5 * * *", **spec: Any) -> PlannedSchedule:
+def planned(schedule: str = "0 5 * * *", **spec: Any) -> ScheduleToImport:
     return only(read_kubernetes(json.dumps(a_cronjob(schedule, **spec)), the_settings()))
 
 

@@ -14,9 +14,9 @@ from tests.support.imports_reference import NOW_MS, ZONES, the_settings
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron.importers import (
+    ImportedScheduleFireTimes,
     ImportSettings,
-    LoggedRun,
-    PlannedRuns,
+    OldSchedulerLoggedRun,
     RunLogComparison,
     compare,
     planned_runs,
@@ -128,12 +128,14 @@ def test_readings_of_a_clock(reading: str, instants: list[str]) -> None:
 # Comparison
 
 
-def runs(*times_ms: int, name: str = "a", slack_ms: int = 0, user: str | None = None) -> PlannedRuns:
-    return PlannedRuns(name, frozenset((name,)), times_ms, slack_ms, user)
+def runs(*times_ms: int, name: str = "a", slack_ms: int = 0, user: str | None = None) -> ImportedScheduleFireTimes:
+    return ImportedScheduleFireTimes(name, frozenset((name,)), times_ms, slack_ms, user)
 
 
-def compared(planned: Sequence[PlannedRuns], *times_ms: int, tolerance_ms: int = 1_000, to_ms: int = 1_000_000) -> RunLogComparison:
-    entries = [LoggedRun("a", at_ms) for at_ms in times_ms]
+def compared(
+    planned: Sequence[ImportedScheduleFireTimes], *times_ms: int, tolerance_ms: int = 1_000, to_ms: int = 1_000_000
+) -> RunLogComparison:
+    entries = [OldSchedulerLoggedRun("a", at_ms) for at_ms in times_ms]
     return compare(planned, entries, from_ms=0, to_ms=to_ms, tolerance_ms=tolerance_ms)
 
 
@@ -170,20 +172,20 @@ def test_slack_is_added_after_the_run() -> None:
 
 def test_one_command_at_two_times_shares_its_entries() -> None:
     first, second = runs(60_000), runs(180_000, name="a-2")
-    second = PlannedRuns(second.name, frozenset(("a", "a-2")), second.runs_ms)
+    second = ImportedScheduleFireTimes(second.name, frozenset(("a", "a-2")), second.runs_ms)
     found = compared([first, second], 60_000, 180_000, 300_000)
     assert [difference.matched for difference in found.differences] == [1, 1]
     assert [difference.extra_ms for difference in found.differences] == [(300_000,), ()]
 
 
 def test_users_tell_equal_commands_apart_and_strangers_are_listed() -> None:
-    planned = [runs(60_000, user="ada"), PlannedRuns("b", frozenset(("a",)), (120_000,), 0, "bob")]
+    planned = [runs(60_000, user="ada"), ImportedScheduleFireTimes("b", frozenset(("a",)), (120_000,), 0, "bob")]
     entries = [
-        LoggedRun("a", 60_000, "ada"),
-        LoggedRun("a", 120_000, "ada"),
-        LoggedRun("a", 5, "root"),
-        LoggedRun("z", 7),
-        LoggedRun("z", -1),
+        OldSchedulerLoggedRun("a", 60_000, "ada"),
+        OldSchedulerLoggedRun("a", 120_000, "ada"),
+        OldSchedulerLoggedRun("a", 5, "root"),
+        OldSchedulerLoggedRun("z", 7),
+        OldSchedulerLoggedRun("z", -1),
     ]
     found = compare(planned, entries, from_ms=0, to_ms=200_000, tolerance_ms=1_000)
     assert [(one.matched, one.missing_ms, one.extra_ms) for one in found.differences] == [(1, (), (120_000,)), (0, (120_000,), ())]
@@ -241,7 +243,7 @@ def test_a_week_of_cron_against_its_syslog() -> None:
 def test_an_interval_without_an_anchor_takes_its_phase_from_the_log() -> None:
     beat = json.dumps({"a b": {"task": "t", "schedule": 600}})
     schedules = read_plan(json.dumps(read_celery_beat(beat, the_settings()).document()), "p")
-    entries = [LoggedRun("a b", at(f"2026-11-05T0{hour}:{minute}7:13Z")) for hour in (1, 2) for minute in range(6)]
+    entries = [OldSchedulerLoggedRun("a b", at(f"2026-11-05T0{hour}:{minute}7:13Z")) for hour in (1, 2) for minute in range(6)]
     bounds = {"from_ms": at("2026-11-05T01:00:00Z"), "to_ms": at("2026-11-05T03:00:00Z"), "tolerance_ms": 5_000}
     found = compare(planned_runs(schedules, entries, ZONES, **bounds), entries, **bounds)
     assert found.agrees and found.differences[0].matched == 12

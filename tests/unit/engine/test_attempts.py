@@ -10,7 +10,7 @@ import pytest
 from tests.support.builders import NOW_MS, EngineGroup, a_completion, an_id, must
 from wheelsched.engine.attempts import backoff_ms
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, Claim, Complete, Expire, Extend, Redrive, Release, Reply
+from wheelsched.model.commands import Cancel, Claim, Complete, ExpireAttempt, ExtendLease, Redrive, ReleaseLease, Reply
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Outcome, Status
 
@@ -23,12 +23,12 @@ def group() -> EngineGroup:
     return EngineGroup()
 
 
-def expiry(leased: JobState, outcome: Outcome = Outcome.LEASE_EXPIRED, jitter: int = 0) -> Expire:
-    return Expire(leased.job_id, leased.attempt, leased.fencing, int(outcome), jitter)
+def expiry(leased: JobState, outcome: Outcome = Outcome.LEASE_EXPIRED, jitter: int = 0) -> ExpireAttempt:
+    return ExpireAttempt(leased.job_id, leased.attempt, leased.fencing, int(outcome), jitter)
 
 
-def a_release(leased: JobState) -> Release:
-    return Release(leased.job_id, leased.attempt, leased.fencing)
+def a_release(leased: JobState) -> ReleaseLease:
+    return ReleaseLease(leased.job_id, leased.attempt, leased.fencing)
 
 
 def assert_stale(group: EngineGroup, reply: Reply) -> None:
@@ -113,8 +113,8 @@ def test_a_token_counts_for_callers_of_its_jobs_tenant_alone(group: EngineGroup)
     running, nobody = group.running(tenant="acme"), an_id("never made")
     for name, kind, options in (
         ("complete", Complete, (int(Outcome.SUCCEEDED), 0)),
-        ("extend", Extend, (9_000,)),
-        ("release", Release, ()),
+        ("extend", ExtendLease, (9_000,)),
+        ("release", ReleaseLease, ()),
     ):
         stale = group.do(kind(running.job_id, running.attempt, running.fencing, *options, tenant="other"))
         assert_stale(group, stale)
@@ -242,9 +242,9 @@ def test_a_wrong_token_changes_nothing(group: EngineGroup) -> None:
     job_id, attempt, fencing = running.job_id, running.attempt, running.fencing
     for job, number, token in ((job_id, attempt, fencing + 1), (job_id, attempt + 1, fencing), (an_id("none"), 1, 1)):
         assert_stale(group, group.do(Complete(job, number, token, int(Outcome.SUCCEEDED), 0)))
-        assert_stale(group, group.do(Extend(job, number, token, 1)))
-        assert_stale(group, group.do(Release(job, number, token)))
-        assert_stale(group, group.do(Expire(job, number, token, int(Outcome.LEASE_EXPIRED), 0)))
+        assert_stale(group, group.do(ExtendLease(job, number, token, 1)))
+        assert_stale(group, group.do(ReleaseLease(job, number, token)))
+        assert_stale(group, group.do(ExpireAttempt(job, number, token, int(Outcome.LEASE_EXPIRED), 0)))
     assert group.stored(running) == running
 
 
@@ -269,7 +269,7 @@ def test_an_outcome_that_no_worker_can_report_is_refused(group: EngineGroup) -> 
 def test_an_extension_moves_the_lease_and_nothing_else(group: EngineGroup) -> None:
     running = group.running()
     group.advance(10_000)
-    longer = must(group.do(Extend(running.job_id, running.attempt, running.fencing, 90_000)))
+    longer = must(group.do(ExtendLease(running.job_id, running.attempt, running.fencing, 90_000)))
     assert (longer.lease_ms, longer.lease_expires_at_ms) == (90_000, group.now_ms + 90_000)
     assert (longer.version, longer.status) == (running.version, Status.RUNNING)
     assert group.changes() == [("extend", running, longer)] and group.attempts(running) == []
@@ -303,7 +303,7 @@ def test_expiry_backs_off_like_a_failure(group: EngineGroup) -> None:
 def test_the_start_deadline_skips_a_job_that_never_started(group: EngineGroup) -> None:
     state = group.create(start_deadline_ms=1_000)
     group.fire()
-    command = Expire(state.job_id, 0, 0, 0, 0)
+    command = ExpireAttempt(state.job_id, 0, 0, 0, 0)
     group.advance(1_000)
     assert group.do(command).state == state and group.effects == []
     group.advance(1)
@@ -315,7 +315,7 @@ def test_the_start_deadline_skips_a_job_that_never_started(group: EngineGroup) -
 def test_the_start_deadline_does_not_bind_once_started(group: EngineGroup) -> None:
     running = group.running(start_deadline_ms=1_000)
     group.advance(5_000)
-    command = Expire(running.job_id, 0, 0, 0, 0)
+    command = ExpireAttempt(running.job_id, 0, 0, 0, 0)
     assert group.do(command).state == running
     retry = must(group.do(a_completion(running, FAILED)))
     assert group.do(command).state == retry and group.effects == []
@@ -358,9 +358,9 @@ def test_a_release_meets_the_start_deadline_unless_the_claim_had_reached_nobody(
     started, unseen = group.running("started", start_deadline_ms=1_000), group.running("unseen", start_deadline_ms=1_000)
     group.advance(5_000)
     must(group.do(a_release(started)))
-    must(group.do(Release(unseen.job_id, unseen.attempt, unseen.fencing, undelivered=True)))
+    must(group.do(ReleaseLease(unseen.job_id, unseen.attempt, unseen.fencing, undelivered=True)))
     for state in (started, unseen):
-        group.do(Expire(state.job_id, 0, 0, 0, 0))
+        group.do(ExpireAttempt(state.job_id, 0, 0, 0, 0))
     assert (group.seen(started), group.seen(unseen)) == (Status.QUEUED, Status.SKIPPED)
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.builders import EngineGroup
 from wheelsched.model import cluster, keys
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.cluster import ClusterIdentityRow, GroupChange, GroupPlacementRow, MemberRow, MemberState
+from wheelsched.model.cluster import ClusterIdentityRow, GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.commands import ChangeMembers, EntryPayload, Reply, decode_entry, encode_entry
 
 CLUSTER_ID = b"c" * 16
@@ -97,7 +97,7 @@ def test_a_removed_member_stays_removed(meta: EngineGroup) -> None:
     [
         GroupPlacementRow(0, (1, 2, 3)),
         GroupPlacementRow(0, (1, 2), learners=(3,)),
-        GroupPlacementRow(0, (1, 2), change=GroupChange(enter=3)),
+        GroupPlacementRow(0, (1, 2), change=PendingReplicaChange(enter=3)),
     ],
     ids=["voter", "learner", "on its way in"],
 )
@@ -108,7 +108,9 @@ def test_nobody_is_removed_while_a_group_counts_on_it(meta: EngineGroup, row: Gr
 
 
 def test_the_command_goes_through_the_log_unchanged() -> None:
-    command = ChangeMembers(7, [a_member(1)], [GroupPlacementRow(3, (1, 2), (3,), 1, GroupChange(4, 1))], CLUSTER_ID, 3, AuditAuthor("me"))
+    command = ChangeMembers(
+        7, [a_member(1)], [GroupPlacementRow(3, (1, 2), (3,), 1, PendingReplicaChange(4, 1))], CLUSTER_ID, 3, AuditAuthor("me")
+    )
     entry = EntryPayload(1, 5, [command])
     assert decode_entry(encode_entry(entry)) == entry
 

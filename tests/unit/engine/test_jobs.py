@@ -12,7 +12,7 @@ from wheelsched.core.ids import spread_hash
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.model import keys
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import Cancel, Claim, Discard, Fire, Purge, Redrive, RunNow, Update, WipeTenant
+from wheelsched.model.commands import Cancel, Claim, DiscardJob, Fire, PurgeFinishedJobs, Redrive, RunNow, UpdateJob, WipeTenant
 from wheelsched.model.effects import WatermarkAdvanced
 from wheelsched.model.rows import JobState, decode_spec, idempotency_instant_ms, job_key_of, split_job
 from wheelsched.model.states import Lane, Outcome, Status
@@ -25,8 +25,8 @@ def group() -> EngineGroup:
     return EngineGroup()
 
 
-def patch(state: JobState, **options: Any) -> Update:
-    return Update(state.job_id, "acme", **options)
+def patch(state: JobState, **options: Any) -> UpdateJob:
+    return UpdateJob(state.job_id, "acme", **options)
 
 
 def job_parts(group: EngineGroup, state: JobState) -> tuple[Any, bytes]:
@@ -310,7 +310,7 @@ def test_a_finished_job_cannot_be_cancelled(group: EngineGroup) -> None:
 
 
 @pytest.mark.parametrize("tenant", ["acme", "other"])
-@pytest.mark.parametrize("command", [Update, Cancel, RunNow, Redrive, Discard])
+@pytest.mark.parametrize("command", [UpdateJob, Cancel, RunNow, Redrive, DiscardJob])
 def test_no_job_and_another_tenants_job_look_the_same(group: EngineGroup, command: Any, tenant: str) -> None:
     other = group.create("theirs", tenant="them")
     job_id = other.job_id if tenant == "acme" else bytes(16)
@@ -394,7 +394,7 @@ def test_redrive_under_the_watermark_is_held(group: EngineGroup) -> None:
     assert must(group.do(Redrive(dead.job_id, "acme", 1_000))).held
 
 
-@pytest.mark.parametrize("command", [Redrive, Discard])
+@pytest.mark.parametrize("command", [Redrive, DiscardJob])
 def test_only_a_dead_job_is_redriven_or_discarded(group: EngineGroup, command: Any) -> None:
     state = group.create()
     assert group.do(command(state.job_id, "acme")).refusal == "job-finished"
@@ -404,19 +404,19 @@ def test_only_a_dead_job_is_redriven_or_discarded(group: EngineGroup, command: A
 
 def test_a_discarded_job_is_gone(group: EngineGroup) -> None:
     dead = group.dead()
-    must(group.do(Discard(dead.job_id, "acme")))
+    must(group.do(DiscardJob(dead.job_id, "acme")))
     assert group.changes() == [("discard", dead, None)]
     assert not any(group.reader.without_feed().values())
 
 
 def test_a_discarded_jobs_key_is_refused_for_a_day(group: EngineGroup) -> None:
     dead = group.dead(fingerprint=b"body")
-    must(group.do(Discard(dead.job_id, "acme")))
+    must(group.do(DiscardJob(dead.job_id, "acme")))
     assert group.counts() == {} and group.seen(dead) is Status.DISCARDED
     assert group.do(a_create(fingerprint=b"body")).refusal == "job-finished"
-    for command in (Cancel, RunNow, Redrive, Discard, Update):
+    for command in (Cancel, RunNow, Redrive, DiscardJob, UpdateJob):
         assert group.do(command(dead.job_id, "acme")).refusal == "not-found"
-    purge = Purge("acme", "mail", Status.DISCARDED, group.now_ms + 2 * KEEP_KEYED_MS)
+    purge = PurgeFinishedJobs("acme", "mail", Status.DISCARDED, group.now_ms + 2 * KEEP_KEYED_MS)
     group.advance(KEEP_KEYED_MS - 1)
     assert group.do(purge).count == 0
     group.advance(1)

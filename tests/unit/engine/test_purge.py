@@ -11,15 +11,25 @@ from wheelsched.core.invariants import InvariantBroken
 from wheelsched.core.limits import KEEP_KEYED_MS
 from wheelsched.engine import GroupStateMachine, Transaction
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, EntryPayload, Expire, PauseQueue, Purge, PutQueue, Release, RunNow, Update
+from wheelsched.model.commands import (
+    Cancel,
+    EntryPayload,
+    ExpireAttempt,
+    PauseQueue,
+    PurgeFinishedJobs,
+    PutQueue,
+    ReleaseLease,
+    RunNow,
+    UpdateJob,
+)
 from wheelsched.model.effects import QueueChanged
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import GroupState, QueueSettings, decode_queue, encode_row
 from wheelsched.model.states import Outcome, Status
 
 
-def a_purge(status: Status = Status.SUCCEEDED, *, before_ms: int = NOW_MS + 1, limit: int = 200, after: bytes = b"") -> Purge:
-    return Purge("acme", "mail", int(status), before_ms, limit, after)
+def a_purge(status: Status = Status.SUCCEEDED, *, before_ms: int = NOW_MS + 1, limit: int = 200, after: bytes = b"") -> PurgeFinishedJobs:
+    return PurgeFinishedJobs("acme", "mail", int(status), before_ms, limit, after)
 
 
 def with_finished(count: int, **options: object) -> EngineGroup:
@@ -182,12 +192,12 @@ def test_job_rows_are_read_ahead_for_what_ends_a_job_or_moves_it() -> None:
     replies = group.apply(
         a_completion(ending[0]),
         a_completion(ending[1], Outcome.FATAL_FAILURE),
-        Release(ending[2].job_id, 1, ending[2].fencing),
+        ReleaseLease(ending[2].job_id, 1, ending[2].fencing),
         a_completion(last, Outcome.RETRYABLE_FAILURE),
         a_completion(retried, Outcome.RETRYABLE_FAILURE),
-        Expire(lost.job_id, 1, lost.fencing, int(Outcome.LEASE_EXPIRED), 0),
+        ExpireAttempt(lost.job_id, 1, lost.fencing, int(Outcome.LEASE_EXPIRED), 0),
         Cancel(waiting[0].job_id, "acme"),
-        Update(waiting[1].job_id, "acme", delay_ms=1),
+        UpdateJob(waiting[1].job_id, "acme", delay_ms=1),
         RunNow(waiting[2].job_id, "acme"),
     )
     assert not any(reply.refusal for reply in replies)

@@ -21,25 +21,25 @@ from wheelsched.engine import schedules
 from wheelsched.model import keys
 from wheelsched.model.commands import (
     AnyCommand,
-    ApplyZoneUpdate,
-    Backfill,
+    ApplyTimeZoneUpdate,
+    BackfillSchedule,
     Cancel,
-    Discard,
+    DiscardJob,
     DropSchedule,
-    Expire,
+    ExpireAttempt,
     Fire,
     ProcessOccurrence,
-    Purge,
+    PurgeFinishedJobs,
     PutSchedule,
     Redrive,
-    Release,
+    ReleaseLease,
     RunNow,
-    StartRun,
-    Update,
+    StartManualRun,
+    UpdateJob,
 )
 from wheelsched.model.effects import JobsChanged, OccurrencesSkipped, ScheduleChanged
 from wheelsched.model.rows import JobState, encode_row
-from wheelsched.model.schedules import NextOccurrence, Overlap, RunCause, RunPhase, SkipReason, SkipRow, SuccessorOccurrence
+from wheelsched.model.schedules import NextOccurrence, Overlap, ScheduleRunCause, ScheduleRunPhase, SkipReason, SkipRow, SuccessorOccurrence
 from wheelsched.model.states import Outcome, Status
 
 POLICIES = [Overlap.FORBID, Overlap.REPLACE, Overlap.BUFFER_ONE]
@@ -82,7 +82,11 @@ def test_a_new_schedule_has_its_next_occurrence_waiting(group: ScheduleGroup) ->
     assert (course.next_at_ms, course.decided_ms, course.runs) == (at(1), START_MS, [])
     assert (state.job_id, state.fire_at_ms) == (occurrence_id(definition.schedule_id, at(1)), at(1))
     assert (state.status, state.held, state.queue, state.priority, state.max_attempts) == (Status.SCHEDULED, True, "mail", 2, 3)
-    assert state.run is not None and (state.run.schedule, state.run.scheduled_for_ms, state.run.phase) == ("s", at(1), RunPhase.NEXT)
+    assert state.run is not None and (state.run.schedule, state.run.scheduled_for_ms, state.run.phase) == (
+        "s",
+        at(1),
+        ScheduleRunPhase.NEXT,
+    )
 
 
 def test_jitter_and_a_window_move_the_start_and_not_the_occurrence(group: ScheduleGroup) -> None:
@@ -182,7 +186,7 @@ def test_deleted_and_made_again_it_has_one_occurrence_of_its_own(group: Schedule
 def test_another_tenants_schedule_is_none(group: ScheduleGroup) -> None:
     group.put()
     before = group.rows()
-    assert group.do(StartRun(an_id(), "other", "s")).refusal == "not-found"
+    assert group.do(StartManualRun(an_id(), "other", "s")).refusal == "not-found"
     assert group.do(DropSchedule("other", "s")).refusal == "not-found"
     assert group.rows() == before
 
@@ -200,9 +204,11 @@ def outdated_commands(group: ScheduleGroup) -> dict[str, AnyCommand]:
         "occur of another instant": group.occur_command(at_ms=at(7)),
         "occur with a successor that has a job": group.occur_command(next=NextOccurrence(at(20))),
         "occur of no schedule": ProcessOccurrence(TENANT, "none", 1, at(1), following, [(at(1), "")]),
-        "rezone of an old version": ApplyZoneUpdate(TENANT, "s", definition.version - 1, successor.at_ms, following),
-        "rezone of another instant": ApplyZoneUpdate(TENANT, "s", definition.version, at(7), following),
-        "rezone to an instant that has a job": ApplyZoneUpdate(TENANT, "s", definition.version, successor.at_ms, NextOccurrence(at(20))),
+        "rezone of an old version": ApplyTimeZoneUpdate(TENANT, "s", definition.version - 1, successor.at_ms, following),
+        "rezone of another instant": ApplyTimeZoneUpdate(TENANT, "s", definition.version, at(7), following),
+        "rezone to an instant that has a job": ApplyTimeZoneUpdate(
+            TENANT, "s", definition.version, successor.at_ms, NextOccurrence(at(20))
+        ),
         "put with a next that has a job": PutSchedule(encode_row(a_definition(priority=0)), NextOccurrence(at(20))),
         "cancel without a successor": Cancel(waiting.job_id, TENANT),
         "cancel with another occurrence's successor": Cancel(waiting.job_id, TENANT, successor=elsewhere),
@@ -210,9 +216,9 @@ def outdated_commands(group: ScheduleGroup) -> dict[str, AnyCommand]:
         "cancel with a successor that has a job": Cancel(waiting.job_id, TENANT, successor=replace(successor, next=NextOccurrence(at(20)))),
         "run without a successor": RunNow(waiting.job_id, TENANT),
         "run with another occurrence's successor": RunNow(waiting.job_id, TENANT, successor=elsewhere),
-        "move without a successor": Update(waiting.job_id, TENANT, run_at_ms=at(5)),
-        "move with another occurrence's successor": Update(waiting.job_id, TENANT, run_at_ms=at(5), successor=elsewhere),
-        "backfill of an old version": Backfill(TENANT, "s", definition.version - 1, [(at(2), -1, "")]),
+        "move without a successor": UpdateJob(waiting.job_id, TENANT, run_at_ms=at(5)),
+        "move with another occurrence's successor": UpdateJob(waiting.job_id, TENANT, run_at_ms=at(5), successor=elsewhere),
+        "backfill of an old version": BackfillSchedule(TENANT, "s", definition.version - 1, [(at(2), -1, "")]),
     }
 
 
@@ -285,7 +291,7 @@ def test_an_occurrence_fires_at_its_instant_and_its_successor_stands(group: Sche
     assert group.course().last_job == state.job_id and group.course().covered_ms == at(1)
     third = group.occur()
     assert third is not None and third.run is not None
-    assert (third.run.from_ms, third.run.scheduled_for_ms, third.run.cause) == (at(1), at(2), RunCause.ON_TIME)
+    assert (third.run.from_ms, third.run.scheduled_for_ms, third.run.cause) == (at(1), at(2), ScheduleRunCause.ON_TIME)
 
 
 def test_decided_a_little_late_it_still_has_its_instant(group: ScheduleGroup) -> None:
@@ -355,7 +361,7 @@ def test_what_takes_the_next_one_away_puts_its_successor_there(group: ScheduleGr
         assert group.seen(waiting) is Status.QUEUED
     else:
         moved = group.move(waiting, at(30), successor=successor)
-        assert moved.held and moved.run is not None and moved.run.phase == RunPhase.SET
+        assert moved.held and moved.run is not None and moved.run.phase == ScheduleRunPhase.SET
     assert group.course().next_at_ms == at(2)
     assert group.course().decided_ms == at(1), "the first minute is decided, and does not come again"
     group.occur()
@@ -376,9 +382,9 @@ def test_the_last_occurrence_can_be_taken_away_too(group: ScheduleGroup) -> None
 
 def test_a_change_that_moves_nothing_leaves_it_the_next_one(group: ScheduleGroup) -> None:
     group.put()
-    state = must(group.act(Update(group.waiting().job_id, TENANT, priority=0, spec_changes={"max_attempts": 2})))
+    state = must(group.act(UpdateJob(group.waiting().job_id, TENANT, priority=0, spec_changes={"max_attempts": 2})))
     assert state.held and state.priority == 0
-    assert phase_of(group, state) == RunPhase.NEXT
+    assert phase_of(group, state) == ScheduleRunPhase.NEXT
     fired = group.occur()
     assert fired is not None and (fired.priority, fired.max_attempts) == (0, 2)
 
@@ -389,10 +395,10 @@ def test_a_change_to_the_time_it_has_leaves_it_the_next_one(group: ScheduleGroup
     group.put()
     waiting = group.waiting()
     go_to(group, minute)
-    reply = group.act(Update(waiting.job_id, TENANT, run_at_ms=at(1)))
+    reply = group.act(UpdateJob(waiting.job_id, TENANT, run_at_ms=at(1)))
     assert reply.replayed and group.stored(waiting) == waiting
     moved = group.move(waiting, at(2.5), successor=group.successor())
-    assert group.act(Update(moved.job_id, TENANT, run_at_ms=at(2.5))).replayed
+    assert group.act(UpdateJob(moved.job_id, TENANT, run_at_ms=at(2.5))).replayed
     assert group.course().next_at_ms == at(2)
 
 
@@ -408,10 +414,10 @@ def test_a_start_deadline_does_not_end_the_next_one(group: ScheduleGroup) -> Non
     group.put(spec={"start_deadline_ms": 1_000})
     waiting = group.waiting()
     go_to(group, 1.5)
-    assert group.do(Expire(waiting.job_id, 0, 0, 0, 0)).replayed
-    assert phase_of(group, waiting) == RunPhase.NEXT
+    assert group.do(ExpireAttempt(waiting.job_id, 0, 0, 0, 0)).replayed
+    assert phase_of(group, waiting) == ScheduleRunPhase.NEXT
     group.occur()
-    group.do(Expire(waiting.job_id, 0, 0, 0, 0))
+    group.do(ExpireAttempt(waiting.job_id, 0, 0, 0, 0))
     assert group.seen(waiting) is Status.SKIPPED
     assert why(group, waiting) == "start_deadline"
 
@@ -421,7 +427,7 @@ def test_a_start_deadline_ends_a_counted_run_and_frees_its_place(group: Schedule
     first = group.occur()
     assert first is not None
     group.advance(1_001)
-    group.do(Expire(first.job_id, 0, 0, 0, 0))
+    group.do(ExpireAttempt(first.job_id, 0, 0, 0, 0))
     assert group.course().runs == []
 
 
@@ -463,14 +469,14 @@ def test_whatever_ends_a_run_frees_its_place(group: ScheduleGroup, end: str) -> 
         }[end]
         ended(group, run, outcome)
     elif end == "expired":
-        group.do(Expire(run.job_id, run.attempt, run.fencing, int(Outcome.LEASE_EXPIRED), 0))
+        group.do(ExpireAttempt(run.job_id, run.attempt, run.fencing, int(Outcome.LEASE_EXPIRED), 0))
     else:
         group.cancel(run)
         assert group.course().runs == [run.job_id], "it goes on until the worker ends it"
         if end == "cancel by hand":
             ended(group, run, Outcome.CANCELLED)
         else:
-            group.do(Release(run.job_id, run.attempt, run.fencing))
+            group.do(ReleaseLease(run.job_id, run.attempt, run.fencing))
     assert group.course().runs == []
 
 
@@ -511,7 +517,7 @@ def test_one_waits_and_starts_when_the_run_ends(group: ScheduleGroup) -> None:
     first, second = group.started(), group.occur()
     third = group.occur()
     assert second is not None and third is not None
-    assert phase_of(group, second) == RunPhase.BUFFERED and group.seen(second) is Status.SCHEDULED
+    assert phase_of(group, second) == ScheduleRunPhase.BUFFERED and group.seen(second) is Status.SCHEDULED
     assert why(group, third) == "buffer_full"
     group.advance(7_000)
     ended(group, first)
@@ -571,7 +577,7 @@ def test_one_that_waits_can_be_cancelled_moved_and_not_be_run(group: ScheduleGro
     third = group.occur()
     assert third is not None and group.course().buffered == third.job_id
     moved = group.move(third, at(50))
-    assert moved.run is not None and moved.run.phase == RunPhase.SET
+    assert moved.run is not None and moved.run.phase == ScheduleRunPhase.SET
     assert group.course().buffered == b""
     ended(group, first)
     assert group.course().runs == []
@@ -603,7 +609,7 @@ def test_what_waits_for_a_run_that_is_postponed_starts(group: ScheduleGroup) -> 
     group.put(overlap=Overlap.BUFFER_ONE)
     group.now_ms = at(1)
     group.apply(group.occur_command())
-    first, waits = group.job_at(at(1)), group.apply(StartRun(b"w" * 16, TENANT, "s"))[0].state
+    first, waits = group.job_at(at(1)), group.apply(StartManualRun(b"w" * 16, TENANT, "s"))[0].state
     assert first is not None and waits is not None
     assert (group.course().runs, group.course().buffered) == ([first.job_id], waits.job_id)
     group.move(first, at(5))
@@ -658,7 +664,7 @@ def test_a_dead_run_that_is_discarded_leaves_no_trace(group: ScheduleGroup) -> N
     group.put(overlap=Overlap.FORBID)
     run = group.started()
     ended(group, run, Outcome.FATAL_FAILURE)
-    assert not group.do(Discard(run.job_id, TENANT)).refusal
+    assert not group.do(DiscardJob(run.job_id, TENANT)).refusal
     assert group.stored(run) is None
 
 
@@ -693,7 +699,7 @@ def test_what_counts_and_waits_is_seen_through_when_the_policy_becomes_allow(gro
     assert second is not None
     group.put(overlap=Overlap.ALLOW)
     third = group.occur()
-    assert third is not None and phase_of(group, third) == RunPhase.FREE
+    assert third is not None and phase_of(group, third) == ScheduleRunPhase.FREE
     ended(group, first)
     assert group.seen(second) is Status.QUEUED
 
@@ -717,7 +723,7 @@ def test_at_a_recovery_one_job_and_one_record_tell_of_what_was_missed(group: Sch
     assert why(group, waiting) == "superseded"
     caught_up = group.job_at(at(10))
     assert caught_up is not None and caught_up.run is not None
-    assert (caught_up.fire_at_ms, caught_up.run.cause, caught_up.run.phase) == (at(10.5), RunCause.CATCH_UP, RunPhase.FREE)
+    assert (caught_up.fire_at_ms, caught_up.run.cause, caught_up.run.phase) == (at(10.5), ScheduleRunCause.CATCH_UP, ScheduleRunPhase.FREE)
     assert group.skips() == [SkipRow(at(2), at(9), 8, SkipReason.SUPERSEDED)]
     assert group.course().skipped[SkipReason.SUPERSEDED] == 9
     skipped = [effect for effect in group.effects if isinstance(effect, OccurrencesSkipped)]
@@ -838,7 +844,7 @@ def test_a_run_by_hand_moves_nothing(group: ScheduleGroup) -> None:
     group.put(payload=b'"template"')
     go_to(group, 0.3)
     run = must(group.start("now", payload=b'"mine"'))
-    assert run.run is not None and (run.run.cause, run.run.scheduled_for_ms) == (RunCause.MANUAL, -1)
+    assert run.run is not None and (run.run.cause, run.run.scheduled_for_ms) == (ScheduleRunCause.MANUAL, -1)
     assert (run.fire_at_ms, group.seen(run)) == (at(0.3), Status.QUEUED)
     assert group.course().next_at_ms == at(1)
     group.occur()
@@ -869,7 +875,7 @@ def test_a_run_by_hand_waits_in_the_buffer_and_a_second_is_refused(group: Schedu
 def test_a_run_set_for_later_meets_the_policy_when_its_time_comes(group: ScheduleGroup) -> None:
     group.put(overlap=Overlap.FORBID)
     run = must(group.start("later", delay_ms=90_000))
-    assert run.held and phase_of(group, run) == RunPhase.SET
+    assert run.held and phase_of(group, run) == ScheduleRunPhase.SET
     group.started()
     go_to(group, 1.5)
     group.fire(run)
@@ -886,7 +892,7 @@ def test_a_run_by_hand_with_a_key_is_made_once(group: ScheduleGroup) -> None:
     state = must(first)
     ended(group, group.claim(state))
     group.advance(KEEP_KEYED_MS - 1)
-    assert group.do(Purge(TENANT, "mail", int(Status.SUCCEEDED), group.now_ms)).count == 0
+    assert group.do(PurgeFinishedJobs(TENANT, "mail", int(Status.SUCCEEDED), group.now_ms)).count == 0
 
 
 def test_running_the_next_one_early_under_forbid_is_refused_while_a_run_goes_on(group: ScheduleGroup) -> None:
@@ -921,7 +927,7 @@ def test_a_backfill_makes_each_occurrence_once(group: ScheduleGroup) -> None:
     assert group.backfill(1, 2, 3) == (2, 0, 1), "the first has its job already, a skipped one"
     run = group.job_at(at(2))
     assert run is not None and run.run is not None
-    assert (run.run.cause, run.run.from_ms, run.fire_at_ms) == (RunCause.BACKFILL, at(1), at(20))
+    assert (run.run.cause, run.run.from_ms, run.fire_at_ms) == (ScheduleRunCause.BACKFILL, at(1), at(20))
     before = group.rows()
     assert group.backfill(1, 2, 3) == (0, 0, 3)
     assert group.rows()[keys.STATE] == before[keys.STATE]
@@ -968,7 +974,7 @@ def test_a_run_that_has_been_purged_can_be_backfilled_again(group: ScheduleGroup
     group.put()
     ended(group, group.started())
     group.advance(1_000)
-    assert group.do(Purge(TENANT, "mail", int(Status.SUCCEEDED), group.now_ms)).count == 1
+    assert group.do(PurgeFinishedJobs(TENANT, "mail", int(Status.SUCCEEDED), group.now_ms)).count == 1
     assert group.backfill(1) == (1, 0, 0)
 
 
@@ -979,20 +985,20 @@ def test_newer_zone_data_moves_the_waiting_occurrence(group: ScheduleGroup) -> N
     """Neither an extra run nor a lost one."""
     group.put()
     version = group.definition().version
-    group.do(ApplyZoneUpdate(TENANT, "s", version, at(1), NextOccurrence(at(1), "", "2026b", "d1")))
+    group.do(ApplyTimeZoneUpdate(TENANT, "s", version, at(1), NextOccurrence(at(1), "", "2026b", "d1")))
     assert (group.course().zone_version, group.course().zone_digest, group.statuses()) == ("2026b", "d1", {1: "SCHEDULED"})
-    reply = group.do(ApplyZoneUpdate(TENANT, "s", version, at(1), NextOccurrence(at(4), "", "2026c", "d2")))
+    reply = group.do(ApplyTimeZoneUpdate(TENANT, "s", version, at(1), NextOccurrence(at(4), "", "2026c", "d2")))
     assert not reply.refusal and not reply.replayed
     assert group.statuses() == {4: "SCHEDULED"}
     assert (group.course().zone_version, group.course().decided_ms) == ("2026c", START_MS)
-    reply = group.do(ApplyZoneUpdate(TENANT, "s", version, at(4), NextOccurrence(-1, "", "2026d", "d3")))
+    reply = group.do(ApplyTimeZoneUpdate(TENANT, "s", version, at(4), NextOccurrence(-1, "", "2026d", "d3")))
     assert not reply.refusal and group.statuses() == {} and group.course().zone_version == "2026d"
 
 
 def test_a_paused_schedule_is_not_moved(group: ScheduleGroup) -> None:
     group.put()
     group.pause()
-    assert group.do(ApplyZoneUpdate(TENANT, "s", 2, -1, NextOccurrence(at(4)))).refusal == "outdated"
+    assert group.do(ApplyTimeZoneUpdate(TENANT, "s", 2, -1, NextOccurrence(at(4)))).refusal == "outdated"
 
 
 # --- effects --------------------------------------------------------------------------------------------------------------------

@@ -20,29 +20,29 @@ from tests.support.schedule_builders import MINUTE_MS, START_MS, TENANT, Schedul
 from wheelsched.core.ids import occurrence_id
 from wheelsched.model.commands import (
     AnyCommand,
-    ApplyZoneUpdate,
-    Backfill,
+    ApplyTimeZoneUpdate,
+    BackfillSchedule,
     Cancel,
     Claim,
-    Discard,
+    DiscardJob,
     DropSchedule,
     EntryPayload,
-    Expire,
+    ExpireAttempt,
     Fire,
     ProcessOccurrence,
-    Purge,
+    PurgeFinishedJobs,
     Redrive,
     Reply,
     RunNow,
-    StartRun,
-    Update,
+    StartManualRun,
+    UpdateJob,
     decode_entry,
     encode_entry,
 )
 from wheelsched.model.effects import OccurrencesSkipped
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.rows import JobState, is_final
-from wheelsched.model.schedules import Overlap, RunCause, RunPhase, SkipReason
+from wheelsched.model.schedules import Overlap, ScheduleRunCause, ScheduleRunPhase, SkipReason
 from wheelsched.model.states import Outcome, Status
 
 NAMES = ("a", "b")
@@ -133,7 +133,7 @@ class Story:
             self._postpone(step)
             self._apply(Fire(group.now_ms))
             self.commands.append(command)
-        if isinstance(command, Purge | Discard):
+        if isinstance(command, PurgeFinishedJobs | DiscardJob):
             self.purged |= jobs - {state.job_id for state in group.jobs()}
         self._check_accounts(decided)
 
@@ -141,7 +141,7 @@ class Story:
         """Now and then somebody moves a run in the moment between its start and its firing."""
         started = [state for state in self.group.jobs() if not state.held and self.group.seen(state) is Status.SCHEDULED]
         if started and step.number % 5 == 0:
-            (reply,) = self._apply(Update(started[0].job_id, TENANT, run_at_ms=self.group.now_ms + step.number * 1_000))
+            (reply,) = self._apply(UpdateJob(started[0].job_id, TENANT, run_at_ms=self.group.now_ms + step.number * 1_000))
             self.seen[f"postpone {reply.refusal or 'done'}"] += 1
 
     def _apply(self, *commands: AnyCommand) -> list[Reply]:
@@ -170,7 +170,7 @@ class Story:
                 job_id = occurrence_id(definition.schedule_id, at_ms)
                 state = group.state_of(job_id)
                 records = sum(skip.from_ms <= at_ms <= skip.to_ms for skip in skips)
-                made_up_for = state is not None and state.run is not None and state.run.cause == RunCause.BACKFILL
+                made_up_for = state is not None and state.run is not None and state.run.cause == ScheduleRunCause.BACKFILL
                 told = (state is not None) + records + (job_id in self.purged)
                 assert told == 1 or (told > 1 and (made_up_for or job_id in self.purged)), (name, (at_ms - START_MS) // MINUTE_MS, told)
             assert sum(skip.count for skip in skips) == sum((skip.to_ms - skip.from_ms) // MINUTE_MS + 1 for skip in skips)
@@ -248,7 +248,7 @@ class Story:
 
     def _successor(self, state: JobState) -> dict[str, object]:
         assert state.run is not None
-        is_next = state.run.phase == RunPhase.NEXT
+        is_next = state.run.phase == ScheduleRunPhase.NEXT
         return {"successor": self.group.successor(state.run.schedule)} if is_next else {}
 
     def _cancel(self, step: Step) -> AnyCommand | None:
@@ -264,15 +264,15 @@ class Story:
         if state is None:
             return None
         to_ms = self.group.now_ms + (step.number % 5) * 20_000
-        return Update(state.job_id, TENANT, run_at_ms=to_ms, **self._successor(state))  # type: ignore[arg-type]
+        return UpdateJob(state.job_id, TENANT, run_at_ms=to_ms, **self._successor(state))  # type: ignore[arg-type]
 
     def _start(self, step: Step) -> AnyCommand:
         self.run_count += 1
-        return StartRun(an_id(f"run {self.run_count}"), TENANT, step.name)
+        return StartManualRun(an_id(f"run {self.run_count}"), TENANT, step.name)
 
     def _start_later(self, step: Step) -> AnyCommand:
         self.run_count += 1
-        return StartRun(an_id(f"run {self.run_count}"), TENANT, step.name, delay_ms=1 + step.number * 1_000)
+        return StartManualRun(an_id(f"run {self.run_count}"), TENANT, step.name, delay_ms=1 + step.number * 1_000)
 
     def _fire(self, step: Step) -> AnyCommand:
         """By name all that is held, as a leader would that knows no better."""
@@ -293,7 +293,7 @@ class Story:
 
     def _expire(self, step: Step) -> AnyCommand | None:
         state = self._leased(step)
-        return None if state is None else Expire(state.job_id, state.attempt, state.fencing, int(Outcome.LEASE_EXPIRED), 0)
+        return None if state is None else ExpireAttempt(state.job_id, state.attempt, state.fencing, int(Outcome.LEASE_EXPIRED), 0)
 
     def _dead(self) -> JobState | None:
         return next((state for state in self.group.jobs() if state.status == Status.DEAD), None)
@@ -304,31 +304,31 @@ class Story:
 
     def _discard(self, step: Step) -> AnyCommand | None:
         state = self._dead()
-        return None if state is None or step.number % 4 else Discard(state.job_id, TENANT)
+        return None if state is None or step.number % 4 else DiscardJob(state.job_id, TENANT)
 
     def _backfill(self, step: Step) -> AnyCommand:
         first_ms = self.group.now_ms // MINUTE_MS * MINUTE_MS - (step.number % 6 - 1) * MINUTE_MS
         instants = [(first_ms + number * MINUTE_MS, -1, "") for number in range(3)]
-        return Backfill(TENANT, step.name, self.group.definition(step.name).version, instants)
+        return BackfillSchedule(TENANT, step.name, self.group.definition(step.name).version, instants)
 
     def _rezone(self, step: Step) -> AnyCommand | None:
         group, course, definition = self.group, self.group.course(step.name), self.group.definition(step.name)
         if course.next_at_ms == -1:
             return None
         following = group.next_run(definition, course.decided_ms, besides=course.next_job)
-        return ApplyZoneUpdate(
+        return ApplyTimeZoneUpdate(
             TENANT, step.name, definition.version, course.next_at_ms, replace(following, zone_version=f"2026{step.number}")
         )
 
     def _purge(self, step: Step) -> AnyCommand:
-        return Purge(TENANT, "mail", int(FINAL[step.number % 4]), self.group.now_ms - step.number * 10_000)
+        return PurgeFinishedJobs(TENANT, "mail", int(FINAL[step.number % 4]), self.group.now_ms - step.number * 10_000)
 
     def _again(self, step: Step) -> AnyCommand | None:
         """A command of long ago, of a leader that does not know how it ended. Those that a client sends twice would act twice."""
         repeated = [
             command
             for command in self.commands
-            if isinstance(command, ProcessOccurrence | ApplyZoneUpdate | StartRun | Backfill | RunNow | Cancel)
+            if isinstance(command, ProcessOccurrence | ApplyTimeZoneUpdate | StartManualRun | BackfillSchedule | RunNow | Cancel)
         ]
         return repeated[step.number % len(repeated)] if repeated else None
 
@@ -367,9 +367,9 @@ def test_random_stories_get_everywhere() -> None:
         story = told([Step(rng.choice(KINDS), rng.choice(NAMES), rng.choice(clocks), rng.randrange(64)) for _ in range(60)])
         seen += story.seen
         reasons += story.reasons
-        phases.update(RunPhase(s.run.phase).name for s in story.group.jobs() if s.run is not None and not is_final(s))
+        phases.update(ScheduleRunPhase(s.run.phase).name for s in story.group.jobs() if s.run is not None and not is_final(s))
     wanted = {kind for kind in KINDS if kind != "again"}
     assert not [kind for kind in wanted if not seen[f"{kind} done"]], seen
     assert seen["postpone done"] and seen["again outdated"] and seen["pause occurrence-due"] and seen["start concurrency-limit"], seen
     assert not [reason.name for reason in SkipReason if not reasons[reason.name] and reason is not SkipReason.CATCH_UP_CAP], reasons
-    assert not [phase.name for phase in RunPhase if not phases[phase.name]], phases
+    assert not [phase.name for phase in ScheduleRunPhase if not phases[phase.name]], phases

@@ -13,7 +13,7 @@ import pytest
 from wheelsched.core.limits import BACKOFF_S_MAX, ERROR_BYTES_MAX
 from wheelsched.executor.address_policy import may_be_called, networks
 from wheelsched.executor.dns import Addresses, DnsResolver
-from wheelsched.executor.outcomes import KEPT_BYTES_MAX, HttpResponse, NoResponse, end_of, retry_after
+from wheelsched.executor.outcomes import KEPT_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, end_of, retry_after
 
 REFUSED_V4 = [
     "0.0.0.0/8",
@@ -116,14 +116,14 @@ def test_retry_after(values: list[str], wait_s: int | None) -> None:
 @pytest.mark.parametrize(("status", "heeded"), [(429, True), (503, True), (500, False), (408, False), (404, False)])
 def test_retry_after_counts_on_two_answers_and_up_to_a_tenth_is_added(status: int, heeded: bool) -> None:
     def wait_s(jitter: float) -> float | None:
-        return end_of("att", HttpResponse(status, retry_after=["90"]), retry_on=[404], now_s=NOW_S, jitter=jitter).retry_after_s
+        return end_of("att", CallbackHttpResponse(status, retry_after=["90"]), retry_on=[404], now_s=NOW_S, jitter=jitter).retry_after_s
 
     assert (wait_s(0), wait_s(1)) == ((90, pytest.approx(99)) if heeded else (None, None))
 
 
 def test_a_success_keeps_the_first_part_of_its_body_as_text() -> None:
     def kept(body: bytes) -> str:
-        result = end_of("att", HttpResponse(201, body, "text/plain"), retry_on=(), now_s=NOW_S, jitter=0).result
+        result = end_of("att", CallbackHttpResponse(201, body, "text/plain"), retry_on=(), now_s=NOW_S, jitter=0).result
         assert result["http_status"] == 201 and result["content_type"] == "text/plain"
         return str(result["body"])
 
@@ -135,7 +135,7 @@ def test_a_success_keeps_the_first_part_of_its_body_as_text() -> None:
 
 @pytest.mark.parametrize("body", [b"x" * 9_999, b"\0" * 9_999, "é".encode() * 5_000, b'"' * 9_999, b"\xff" * 9_999])
 def test_an_error_with_its_body_fits_into_what_is_kept_of_it(body: bytes) -> None:
-    end = end_of("att", HttpResponse(500, body), retry_on=(), now_s=NOW_S, jitter=0)
+    end = end_of("att", CallbackHttpResponse(500, body), retry_on=(), now_s=NOW_S, jitter=0)
     size = len(json.dumps(end.error, ensure_ascii=False, separators=(",", ":")).encode())
     assert ERROR_BYTES_MAX - 8 <= size <= ERROR_BYTES_MAX
 
@@ -153,7 +153,7 @@ def test_an_error_with_its_body_fits_into_what_is_kept_of_it(body: bytes) -> Non
     ],
 )
 def test_no_answer_means(trouble: str, outcome: str, endpoint: str | None) -> None:
-    end = end_of("att", NoResponse(trouble, "why"), retry_on=(), now_s=NOW_S, jitter=0)  # type: ignore[arg-type]
+    end = end_of("att", CallbackTransportFailure(trouble, "why"), retry_on=(), now_s=NOW_S, jitter=0)  # type: ignore[arg-type]
     assert (end.outcome, end.endpoint, end.error) == (outcome, endpoint, {"type": trouble, "message": "why"})
     said = end.body()
     assert "http_status" not in said and said.get("endpoint") == endpoint

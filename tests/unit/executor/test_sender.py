@@ -27,8 +27,8 @@ from wheelsched.core.schemas.executor import ClaimedCallback
 from wheelsched.executor import sender as caller_module
 from wheelsched.executor.address_policy import networks
 from wheelsched.executor.dns import Addresses, DnsResolver
-from wheelsched.executor.host_secrets import HostSecretStore
-from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackOutcomeReport, HttpResponse, NoResponse, end_of
+from wheelsched.executor.host_secrets import CallbackHostSecretCache
+from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackOutcomeReport, CallbackTransportFailure, end_of
 from wheelsched.executor.sender import CallbackSender
 from wheelsched.webhooks import verify
 
@@ -37,7 +37,11 @@ WITHOUT_BODY = (204, 205, 304)
 
 
 def a_caller(
-    allowed: Iterable[str] = LOCAL, *, hosts: HostSecretStore | None = None, names: dict[str, list[str]] | None = None, **options: Any
+    allowed: Iterable[str] = LOCAL,
+    *,
+    hosts: CallbackHostSecretCache | None = None,
+    names: dict[str, list[str]] | None = None,
+    **options: Any,
 ) -> CallbackSender:
     """`names`: the addresses that each lookup of a name finds in turn, the last for good."""
 
@@ -46,7 +50,9 @@ def a_caller(
         address = found.pop(0) if len(found) > 1 else found[0]
         return tuple((socket.AF_INET, one) for one in address.split())
 
-    return CallbackSender(allowed=networks(allowed), hosts=hosts or HostSecretStore(""), names=DnsResolver(look_up, threads=4), **options)
+    return CallbackSender(
+        allowed=networks(allowed), hosts=hosts or CallbackHostSecretCache(""), names=DnsResolver(look_up, threads=4), **options
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -232,7 +238,7 @@ async def test_of_a_long_body_the_first_part_is_enough(caller: CallbackSender) -
 
     async with Receiver([endless, OK]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-        assert isinstance(came, HttpResponse) and len(came.body) == BODY_BYTES_MAX
+        assert isinstance(came, CallbackHttpResponse) and len(came.body) == BODY_BYTES_MAX
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
         assert receiver.connections == 2, "the rest of it is no answer to the next call"
 
@@ -240,14 +246,14 @@ async def test_of_a_long_body_the_first_part_is_enough(caller: CallbackSender) -
 async def test_a_compressed_body_stays_as_it_is(caller: CallbackSender) -> None:
     async with Receiver([answer(200, gzip.compress(bytes(10**7)), Content_Encoding="gzip")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-    assert isinstance(came, HttpResponse) and gzip.decompress(came.body) == bytes(10**7)
+    assert isinstance(came, CallbackHttpResponse) and gzip.decompress(came.body) == bytes(10**7)
     assert "Accept-Encoding" not in receiver.received[0].headers
 
 
 async def test_http_1_0_and_a_body_until_the_end_of_the_connection_are_good(caller: CallbackSender) -> None:
     async with Receiver([then_cut(b"HTTP/1.0 200 OK\r\n\r\nall of it")]) as receiver:
         came = await caller.call(a_callback(receiver.url))
-    assert isinstance(came, HttpResponse) and came.body == b"all of it"
+    assert isinstance(came, CallbackHttpResponse) and came.body == b"all of it"
 
 
 async def test_no_answer_raises_or_leaves_anything_in_memory(caller: CallbackSender) -> None:
@@ -292,21 +298,21 @@ async def test_no_connection_and_no_such_name_are_told_apart(caller: CallbackSen
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         refused = await caller.call(a_callback(f"http://127.0.0.1:{bound.getsockname()[1]}/"))
-    assert isinstance(refused, NoResponse) and refused.trouble == "connection" and "Connection refused" in refused.message
+    assert isinstance(refused, CallbackTransportFailure) and refused.trouble == "connection" and "Connection refused" in refused.message
 
     def nobody(_host: str) -> Addresses:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    async with CallbackSender(allowed=(), hosts=HostSecretStore(""), names=DnsResolver(nobody)) as caller:
+    async with CallbackSender(allowed=(), hosts=CallbackHostSecretCache(""), names=DnsResolver(nobody)) as caller:
         unknown = await caller.call(a_callback("http://shop.example/"))
-    assert isinstance(unknown, NoResponse) and unknown.trouble == "dns" and "shop.example:80" in unknown.message
+    assert isinstance(unknown, CallbackTransportFailure) and unknown.trouble == "dns" and "shop.example:80" in unknown.message
 
 
 async def test_a_connection_that_does_not_come_about_is_given_up_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(caller_module, "CONNECT_S", 0.05)
-    async with CallbackSender(allowed=(), hosts=HostSecretStore(""), names=DnsResolver(lambda _: time.sleep(0.3) or ())) as caller:
+    async with CallbackSender(allowed=(), hosts=CallbackHostSecretCache(""), names=DnsResolver(lambda _: time.sleep(0.3) or ())) as caller:
         came = await caller.call(a_callback("http://shop.example/", timeout_s=30))
-    assert came == NoResponse("connection", "the connection attempt timed out after 0.05 s")
+    assert came == CallbackTransportFailure("connection", "the connection attempt timed out after 0.05 s")
 
 
 # Connections that are used again
@@ -457,7 +463,7 @@ async def test_a_name_that_becomes_another_address_is_refused_when_it_does(monke
         assert (await called(caller, job)).outcome == "succeeded"
         for address in ("169.254.169.254", "127.0.0.2"):
             refused = await caller.call(job)
-            assert isinstance(refused, NoResponse) and refused.trouble == "address-refused" and address in refused.message
+            assert isinstance(refused, CallbackTransportFailure) and refused.trouble == "address-refused" and address in refused.message
         assert receiver.received[0].headers["Host"] == f"shop.example:{receiver.port}"
         assert receiver.connections == 1
 
@@ -539,7 +545,7 @@ def folder(tmp_path: Path, certificates: Path) -> Path:
 async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path: Path, folder: Path, certificates: Path) -> None:
     (folder / "api-key").write_text("Bearer one\n")
     now_s = [100.0]
-    hosts = HostSecretStore(str(tmp_path), now_s=lambda: now_s[0])
+    hosts = CallbackHostSecretCache(str(tmp_path), now_s=lambda: now_s[0])
     headers = {"Authorization": secret("api-key")}
     names = {"other.example": ["127.0.0.1"]}
     async with a_caller(hosts=hosts, names=names) as caller, Receiver(tls=tls_of(certificates)) as receiver, Receiver() as plain:
@@ -582,12 +588,12 @@ async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path:
 def test_a_secret_is_one_line(tmp_path: Path, content: bytes, value: str | None) -> None:
     (tmp_path / "t" / "h").mkdir(parents=True)
     (tmp_path / "t" / "h" / "name").write_bytes(content)
-    assert HostSecretStore(str(tmp_path)).get("t", "h").values.get("name") == value
+    assert CallbackHostSecretCache(str(tmp_path)).get("t", "h").values.get("name") == value
 
 
 def test_a_folder_that_cannot_be_read_is_not_taken_for_none_and_is_used_again_once_it_can(tmp_path: Path) -> None:
     now_s = 0.0
-    hosts = HostSecretStore(str(tmp_path), now_s=lambda: now_s)
+    hosts = CallbackHostSecretCache(str(tmp_path), now_s=lambda: now_s)
     folder = tmp_path / "t" / "h"
     folder.parent.mkdir()
     folder.symlink_to(folder)
@@ -607,14 +613,14 @@ def test_a_host_leads_nowhere_else(tmp_path: Path, host: str) -> None:
     (tmp_path / "t").mkdir()
     for folder in (tmp_path, tmp_path / "t"):
         (folder / "name").write_text("secret")
-    assert not HostSecretStore(str(tmp_path)).get("t", host).values
+    assert not CallbackHostSecretCache(str(tmp_path)).get("t", host).values
 
 
 @pytest.mark.parametrize(
     ("name", "told"), [("expired", "expired"), ("foreign", "not valid for '127.0.0.1'"), ("own", "self-signed"), ("server", "")]
 )
 async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificates: Path, name: str, told: str) -> None:
-    async with a_caller(hosts=HostSecretStore(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates, name)) as receiver:
+    async with a_caller(hosts=CallbackHostSecretCache(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates, name)) as receiver:
         end = await called(caller, a_callback(receiver.url))
         if told:
             assert isinstance(end.error, dict)
@@ -623,7 +629,7 @@ async def test_certificates_are_checked(tmp_path: Path, folder: Path, certificat
         else:
             assert end.outcome == "succeeded"
             unknown = await caller.call(a_callback(receiver.url, tenant="other"))
-            assert isinstance(unknown, NoResponse) and unknown.trouble == "tls", "its authority is another tenant's"
+            assert isinstance(unknown, CallbackTransportFailure) and unknown.trouble == "tls", "its authority is another tenant's"
 
 
 async def test_who_speaks_no_tls_is_said_to(caller: CallbackSender) -> None:
@@ -633,7 +639,7 @@ async def test_who_speaks_no_tls_is_said_to(caller: CallbackSender) -> None:
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         came = await caller.call(a_callback(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/"))
-    assert isinstance(came, NoResponse) and came.trouble == "tls" and "not permitted" not in came.message
+    assert isinstance(came, CallbackTransportFailure) and came.trouble == "tls" and "not permitted" not in came.message
 
 
 async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, folder: Path, certificates: Path) -> None:
@@ -654,14 +660,14 @@ async def test_through_a_proxy_tls_is_spoken_with_the_receiver(tmp_path: Path, f
     shutil.copytree(folder, tmp_path / "default" / "shop.example")
     async with Receiver(tls=tls_of(certificates, "shop")) as receiver, await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
         address = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        async with a_caller((), hosts=HostSecretStore(str(tmp_path)), proxy=address) as caller:
+        async with a_caller((), hosts=CallbackHostSecretCache(str(tmp_path)), proxy=address) as caller:
             for _ in range(2):
                 assert (await called(caller, a_callback("https://shop.example/a"))).outcome == "succeeded"
     assert asked == [b"CONNECT shop.example:443 HTTP/1.1"]
 
 
 async def test_a_certificate_of_ours_is_shown_to_the_host_that_asks_for_it(tmp_path: Path, folder: Path, certificates: Path) -> None:
-    hosts = HostSecretStore(str(tmp_path))
+    hosts = CallbackHostSecretCache(str(tmp_path))
     async with a_caller(hosts=hosts) as caller, Receiver(tls=tls_of(certificates, asks=True)) as receiver:
         assert (await called(caller, a_callback(receiver.url))).endpoint == "failure"
         (folder / "client.pem").write_bytes((certificates / "client.pem").read_bytes() + (certificates / "client.key").read_bytes())
@@ -688,7 +694,7 @@ async def test_an_authority_without_key_usage_is_trusted_under_the_defaults_of_p
     monkeypatch.setattr(ssl, "create_default_context", strict_context)
     plain = ["openssl", "req", "-x509", "-key", "ca.key", "-subj", "/CN=ca", "-out", str(folder / "ca.pem")]
     await asyncio.to_thread(subprocess.run, plain, cwd=certificates, check=True, capture_output=True)
-    async with a_caller(hosts=HostSecretStore(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates)) as receiver:
+    async with a_caller(hosts=CallbackHostSecretCache(str(tmp_path))) as caller, Receiver(tls=tls_of(certificates)) as receiver:
         assert (await called(caller, a_callback(receiver.url))).outcome == "succeeded"
 
 

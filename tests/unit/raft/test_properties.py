@@ -26,14 +26,14 @@ from wheelsched.raft import (
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
+    PersistedRaftState,
     PreVoteRequest,
     PreVoteResponse,
     Raft,
     RaftConfig,
-    RaftFault,
+    RaftInvariantBroken,
+    RaftRequestVerdict,
     ReadMode,
-    RequestVerdict,
-    RestoredState,
     Role,
     TimeoutNow,
     VoteRequest,
@@ -55,7 +55,7 @@ TEST_CONFIG = RaftConfig(heartbeat_tick=1, pre_vote=False, check_quorum=False, r
 
 
 def a_core(node_id: int = 1, *, voters: Sequence[int] = (1, 2, 3), seed: int = 1, config: RaftConfig = TEST_CONFIG) -> Raft:
-    return Raft(node_id, config, RestoredState(make_configuration(voters)), random.Random(seed))
+    return Raft(node_id, config, PersistedRaftState(make_configuration(voters)), random.Random(seed))
 
 
 def handle(core: Raft) -> list[AnyMessage]:
@@ -301,7 +301,7 @@ def test_a_slice_ends_where_the_bytes_do_but_is_never_empty() -> None:
 
 @pytest.mark.parametrize("entries", [[(3, 1)], [(1, 2), (2, 1)], [(1, 1), (3, 1)]], ids=["gap", "falling term", "hole"])
 def test_a_log_refuses_what_does_not_fit(entries: list[tuple[int, int]]) -> None:
-    with pytest.raises(RaftFault):
+    with pytest.raises(RaftInvariantBroken):
         Log(0, 0).append([make_entry(0, index, term, EntryKind.EMPTY) for index, term in entries])
 
 
@@ -359,7 +359,7 @@ def test_a_change_survives_the_log() -> None:
 def test_many_reads_of_a_turn_cost_one_round() -> None:
     core = a_leader()
     for number in range(100):
-        assert core.read_index(number) is RequestVerdict.ACCEPTED
+        assert core.read_index(number) is RaftRequestVerdict.ACCEPTED
     beats = [message for message in handle(core) if isinstance(message, Heartbeat)]
     assert [(beat.to, beat.read_seq) for beat in beats] == [(2, 100), (3, 100)]
     core.step(HeartbeatResponse(0, 2, 1, 1, 100))
@@ -391,7 +391,7 @@ def test_reads_die_with_the_leadership() -> None:
     core.step(HeartbeatResponse(0, 3, 1, 2, 1))
     ready = core.take_ready()
     assert ready is not None and not ready.reads
-    assert core.read_index("s") is RequestVerdict.NOT_LEADER
+    assert core.read_index("s") is RaftRequestVerdict.NOT_LEADER
 
 
 def test_appends_keep_to_message_and_window_limits() -> None:
@@ -420,7 +420,7 @@ def test_a_peer_far_behind_is_served_from_the_reader() -> None:
         reader_calls.append((first, last))
         return [stored[index] for index in range(first, last + 1)]
 
-    core = Raft(1, config, RestoredState(make_configuration([1, 2, 3])), random.Random(1), reader=read)
+    core = Raft(1, config, PersistedRaftState(make_configuration([1, 2, 3])), random.Random(1), reader=read)
 
     def work() -> list[Append]:
         appends: list[Append] = []
@@ -459,7 +459,7 @@ def test_a_peer_far_behind_is_served_from_the_reader() -> None:
 
 def test_a_restart_needs_only_the_tail_in_memory() -> None:
     entries = [make_entry(0, index, 3, EntryKind.COMMANDS, b"x") for index in range(15, 18)]
-    restored = RestoredState(
+    restored = PersistedRaftState(
         make_configuration([1]),
         snapshot_index=10,
         snapshot_term=1,
@@ -477,8 +477,8 @@ def test_a_restart_needs_only_the_tail_in_memory() -> None:
 
 def test_a_restart_without_the_unapplied_entries_is_refused() -> None:
     entries = [make_entry(0, index, 3, EntryKind.COMMANDS, b"x") for index in range(15, 18)]
-    restored = RestoredState(make_configuration([1]), entries=entries, older_terms=[(1, 2)], term=3, commit=16, applied=9)
-    with pytest.raises(RaftFault, match="unapplied_entries_are_given"):
+    restored = PersistedRaftState(make_configuration([1]), entries=entries, older_terms=[(1, 2)], term=3, commit=16, applied=9)
+    with pytest.raises(RaftInvariantBroken, match="unapplied_entries_are_given"):
         Raft(1, TEST_CONFIG, restored, random.Random(1), reader=lambda first, last: [])
 
 
@@ -515,7 +515,7 @@ def test_persisted_comes_in_order() -> None:
     core.propose([b"b"])
     second = core.take_ready()
     assert first is not None and second is not None
-    with pytest.raises(RaftFault, match="persisted_in_order"):
+    with pytest.raises(RaftInvariantBroken, match="persisted_in_order"):
         core.persisted(second)
 
 
@@ -533,19 +533,19 @@ def test_a_commit_index_alone_forces_no_sync() -> None:
 
 def test_two_leaders_in_a_term_stop_the_node() -> None:
     core = a_leader()
-    with pytest.raises(RaftFault, match="one_leader_per_term"):
+    with pytest.raises(RaftInvariantBroken, match="one_leader_per_term"):
         core.step(Heartbeat(0, 2, 1, core.term))
 
 
 def test_an_acknowledgement_of_more_than_was_sent_stops_the_node() -> None:
     core = a_leader()
-    with pytest.raises(RaftFault, match="acknowledged_was_sent"):
+    with pytest.raises(RaftInvariantBroken, match="acknowledged_was_sent"):
         core.step(AppendResponse(0, 2, 1, core.term, 9))
 
 
 def test_applying_what_was_not_handed_out_stops_the_node() -> None:
     core = a_leader()
-    with pytest.raises(RaftFault, match="applies_what_was_handed_out"):
+    with pytest.raises(RaftInvariantBroken, match="applies_what_was_handed_out"):
         core.applied(5)
 
 

@@ -13,7 +13,7 @@ from wheelsched.cluster.membership.placement import plan_changes
 from wheelsched.cluster.membership.placement_risks import outgrown_groups
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
 from wheelsched.cluster.membership.reconciler import first_rows
-from wheelsched.cluster.membership.rpcs import NodeReport
+from wheelsched.cluster.membership.rpcs import NodeStatusReport
 from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.cluster.transport.handshake import certificate_refusal
 from wheelsched.core.node_process_layout import split_process_name
@@ -96,7 +96,7 @@ def test_rebalancing_keeps_voters_apart_before_the_machines_are_recorded(machine
     founding = InitialCluster.of(process_settings(load(machines, processes))[0])
     members, groups = first_rows(founding, {node.raft_id: b"i" for node in founding.nodes})
     machine_of = {row.raft_id: split_process_name(row.name)[0] for row in members}
-    reports = {node: NodeReport(node, "", 0, (), machine=machine) for node, machine in machine_of.items()}
+    reports = {node: NodeStatusReport(node, "", 0, (), machine=machine) for node, machine in machine_of.items()}
     state = MembershipPlanInput({row.raft_id: row for row in members}, {row.group: row for row in groups}, 3, reports)
     planned = plan_changes(state, slots=CHANGES_MAX)
     assert planned

@@ -22,9 +22,9 @@ from wheelsched.scheduler.remote.limit_coordinator import (
     TOKENS_GONE_MS,
     TOKENS_MS,
     TURN_MS,
-    AllowanceResponse,
     LimitCoordinator,
     LimitUsageReport,
+    QueueLimitSharesResponse,
     QueueLimitUsage,
     _NodeLimitShare,
     _QueueLimitLedger,
@@ -76,7 +76,7 @@ class World:
         self.lives = 10
         self.coordinators = 0
         self.reports: list[tuple[int, LimitUsageReport]] = []
-        self.answers: list[tuple[int, LimitUsageReport, AllowanceResponse]] = []
+        self.answers: list[tuple[int, LimitUsageReport, QueueLimitSharesResponse]] = []
         self.asks: dict[int, bool] = dict.fromkeys(NODES, False)
         self.new_home()
         for group in range(GROUPS):
@@ -359,7 +359,7 @@ def all_reported(coordinator: LimitCoordinator) -> None:
     coordinator.take_asks()
 
 
-def given_to(answer: AllowanceResponse) -> int:
+def given_to(answer: QueueLimitSharesResponse) -> int:
     assert answer.result == DONE
     return answer.given[0].allowance
 

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from wheelsched.scheduler.circuit_breaker import BreakerState, CallHealthSignal, CircuitBreaker
+from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
 
-SUCCESS, ALIVE, FAILURE, UNKNOWN = CallHealthSignal.SUCCESS, CallHealthSignal.ALIVE, CallHealthSignal.FAILURE, CallHealthSignal.UNKNOWN
+SUCCESS, ALIVE, FAILURE, UNKNOWN = (
+    CircuitBreakerCallOutcome.SUCCESS,
+    CircuitBreakerCallOutcome.ALIVE,
+    CircuitBreakerCallOutcome.FAILURE,
+    CircuitBreakerCallOutcome.UNKNOWN,
+)
 HOUR_MS = 3_600_000
 
 
@@ -21,12 +26,12 @@ class Target:
     def capacity(self, in_flight: int = 0) -> int:
         return self.breaker.capacity(in_flight, self.now_ms)
 
-    def call(self, *ends: CallHealthSignal, retry_after_ms: int = -1) -> None:
+    def call(self, *ends: CircuitBreakerCallOutcome, retry_after_ms: int = -1) -> None:
         for endpoint in ends:
             assert self.capacity() > 0
             self.end(self.breaker.begin(), endpoint, retry_after_ms=retry_after_ms)
 
-    def end(self, epoch: int, endpoint: CallHealthSignal, *, retry_after_ms: int = -1) -> None:
+    def end(self, epoch: int, endpoint: CircuitBreakerCallOutcome, *, retry_after_ms: int = -1) -> None:
         self.counted += self.breaker.end(epoch, endpoint, self.now_ms, retry_after_ms)
 
     def wait_for_probe(self) -> int:
@@ -68,7 +73,7 @@ def test_ten_calls_that_fail_together_leave_no_room_for_an_eleventh() -> None:
 
 
 @pytest.mark.parametrize("between", [SUCCESS, ALIVE])
-def test_failures_that_are_not_in_a_row_open_nothing(between: CallHealthSignal) -> None:
+def test_failures_that_are_not_in_a_row_open_nothing(between: CircuitBreakerCallOutcome) -> None:
     target = Target()
     target.call(*([FAILURE] * 9 + [between]) * 5)
     assert target.breaker.state is BreakerState.CLOSED
@@ -98,7 +103,7 @@ def test_an_open_one_is_probed_after_1_2_4_8_and_then_always_15_seconds() -> Non
 
 
 @pytest.mark.parametrize("answer", [SUCCESS, ALIVE])
-def test_a_probe_that_is_answered_closes_it_and_it_begins_anew(answer: CallHealthSignal) -> None:
+def test_a_probe_that_is_answered_closes_it_and_it_begins_anew(answer: CircuitBreakerCallOutcome) -> None:
     target = a_dead_one()
     target.wait_for_probe()
     target.call(FAILURE)

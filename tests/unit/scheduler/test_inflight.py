@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from wheelsched.cluster.replication import ReplyBatch
+from wheelsched.cluster.replication import ProposalReplyCollector
 from wheelsched.core.errors import NotLeader, OutcomeUnknown
 from wheelsched.model.commands import AnyCommand, Fire, Reply
 from wheelsched.scheduler.inflight_proposals import InflightProposals
@@ -20,13 +20,15 @@ class Groups:
     """Of three: one answers when it is told to, one at once, and one is led by another node."""
 
     def __init__(self) -> None:
-        self.held_back: list[ReplyBatch] = []
+        self.held_back: list[ProposalReplyCollector] = []
 
-    def propose_many(self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False) -> ReplyBatch:
+    def propose_many(
+        self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False
+    ) -> ProposalReplyCollector:
         ((group, _),) = commands
         if group == ELSEWHERE:
             raise NotLeader("led elsewhere")
-        batch = ReplyBatch(1, asyncio.get_running_loop())
+        batch = ProposalReplyCollector(1, asyncio.get_running_loop())
         if group == HELD_BACK:
             self.held_back.append(batch)
         else:

@@ -18,7 +18,7 @@ import pytest
 
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import INDEX, JOBS, RAFT_LOG, RAFT_META, STATE
-from wheelsched.store import StoreCorrupt, StoreError, StoreFailed, StoreRefused
+from wheelsched.store import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.data_directory import CREATING_NAME, DB_NAME, IDENTITY_KEY, PID_NAME, DirectoryIdentity
 from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED
 from wheelsched.store.rocks import RocksStore
@@ -67,7 +67,7 @@ def test_cursors_left_open_do_not_keep_the_database_locked(open_store: OpenStore
 
 def test_a_second_process_is_told_directory_and_pid_file(open_store: OpenStore, tmp_path: Path) -> None:
     open_store(tmp_path)
-    with pytest.raises(StoreRefused, match=f"{tmp_path} is in use by process {os.getpid()} .*{PID_NAME}"):
+    with pytest.raises(DataDirectoryUnusable, match=f"{tmp_path} is in use by process {os.getpid()} .*{PID_NAME}"):
         open_store(tmp_path)
     result = run_child("RocksStore(sys.argv[1], SMALL)", tmp_path)
     assert result.returncode == 1 and f"in use by process {os.getpid()}" in result.stderr
@@ -83,7 +83,7 @@ def test_a_second_process_is_told_directory_and_pid_file(open_store: OpenStore, 
 )
 def test_a_foreign_directory_is_refused(open_store: OpenStore, tmp_path: Path, identity: DirectoryIdentity, message: str) -> None:
     open_store(tmp_path).close()
-    with pytest.raises(StoreRefused, match=f"{message}; correct the configuration"):
+    with pytest.raises(DataDirectoryUnusable, match=f"{message}; correct the configuration"):
         open_store(tmp_path, identity=identity)
     open_store(tmp_path)
 
@@ -92,7 +92,9 @@ def test_an_unknown_format_is_refused_even_if_its_row_is_another(open_store: Ope
     store = open_store(tmp_path)
     store.write({RAFT_META: {IDENTITY_KEY: msgspec.msgpack.encode([127, {"new": "shape"}])}})
     store.close()
-    with pytest.raises(StoreRefused, match=r"has format 127, but this release reads formats up to .*; start the release that wrote it"):
+    with pytest.raises(
+        DataDirectoryUnusable, match=r"has format 127, but this release reads formats up to .*; start the release that wrote it"
+    ):
         open_store(tmp_path)
 
 
@@ -107,7 +109,7 @@ def test_a_lost_identity_row_is_not_taken_for_a_new_directory(open_store: OpenSt
 
 def test_a_directory_of_something_else_is_refused(open_store: OpenStore, tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("")
-    with pytest.raises(StoreRefused, match=r"contains thesis\.tex but no wheelsched database"):
+    with pytest.raises(DataDirectoryUnusable, match=r"contains thesis\.tex but no wheelsched database"):
         open_store(tmp_path)
 
 

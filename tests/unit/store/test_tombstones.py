@@ -8,7 +8,7 @@ import pytest
 import rocksdict
 
 from tests.harness.node import DirectNode
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.node import build
@@ -76,7 +76,7 @@ def key(number):
 
 async def test_no_range_deletion_of_a_running_node_overlaps_an_earlier_one(store, range_tombstones, monkeypatch):
     """Covers every family, so a new caller that deletes from a prefix again and again fails here."""
-    monkeypatch.setattr(build, "ReplicaSettings", lambda **given: ReplicaSettings(**given, compact_entries=50))
+    monkeypatch.setattr(build, "RaftReplicaSettings", lambda **given: RaftReplicaSettings(**given, compact_entries=50))
     node = DirectNode(settings={"cluster": {"group_count": 1}, "feed": {"keep_s": 3_600}})
     node.store = store
     await node.open()

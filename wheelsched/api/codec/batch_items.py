@@ -9,12 +9,12 @@ from typing import Final, TypeVar
 from msgspec import Raw, Struct
 
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.schemas.base import Result
+from wheelsched.core.schemas.base import BatchItemResponse
 from wheelsched.core.schemas.problem import problem_of
 from wheelsched.core.schemas.strict_json import decode_batch, decode_part
 
 T = TypeVar("T", bound=Struct)
-R = TypeVar("R", bound=Result)
+R = TypeVar("R", bound=BatchItemResponse)
 
 # Even if it holds nothing but empty items, a body of this size is decoded whole in a few milliseconds.
 _SMALL_BYTES: Final = 64 * 1024

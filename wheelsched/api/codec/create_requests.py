@@ -1,4 +1,4 @@
-"""Parses the body of a single or batch create into `PendingCreate` commands.
+"""Parses the body of a single or batch create into `ValidatedJobCreate` commands.
 
 A body is first offered to the scanner in `fast_path.py`. Whatever that declines is decoded item by item, with the same result.
 """
@@ -15,7 +15,16 @@ from msgspec.structs import astuple, replace
 from wheelsched.api.codec import blob_ref_checks, credential_detection, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
-from wheelsched.api.codec.job_spec import DELAY_MS_MAX, PLAIN, ParsedJobSpec, PendingCreate, check_queues, content_of, parsed_spec, time_of
+from wheelsched.api.codec.job_spec import (
+    DELAY_MS_MAX,
+    PLAIN,
+    ParsedJobSpec,
+    ValidatedJobCreate,
+    check_queues,
+    content_of,
+    parsed_spec,
+    time_of,
+)
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import PayloadTooLarge, WheelschedError
@@ -37,7 +46,7 @@ _specs: dict[bytes, ParsedJobSpec] = {b"": PLAIN}
 _SPECS_MAX: Final = 4_096
 
 
-async def parse_job(node: Node, request: Request) -> PendingCreate:
+async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
     """Parse and validate the body of a single create."""
     body, order, item, key = request.body, request.shared.orders.take(), None, header_key(request)
     if key.startswith('"'):
@@ -54,12 +63,12 @@ async def parse_job(node: Node, request: Request) -> PendingCreate:
     return draft
 
 
-async def parse_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
+async def parse_batch(node: Node, request: Request) -> list[ValidatedJobCreate | WheelschedError]:
     """Parse the body of a batch create. Return a pending create or an error for each item, in order."""
     return await _scan_batch(node, request) or await _decode_batch(node, request)
 
 
-async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError] | None:
+async def _scan_batch(node: Node, request: Request) -> list[ValidatedJobCreate | WheelschedError] | None:
     """Parse a batch create with the compiled scanner, decoding only unusual items in Python.
 
     Return a pending create or an error for each item, or None if the caller must use `_decode_batch` instead.
@@ -83,7 +92,7 @@ async def _scan_batch(node: Node, request: Request) -> list[PendingCreate | Whee
         draft = items[index] = _parse_item(node, request, body, spread_ms, order + index)
         if b'"tasks"' in body:
             await asyncio.sleep(0)  # parsing a flow costs as much as many jobs
-        elif key and isinstance(draft, PendingCreate) and not request.traceparent:
+        elif key and isinstance(draft, ValidatedJobCreate) and not request.traceparent:
             _cache_spec(key, draft.spec)
     if unparsed:
         await _check_blobs(node, request, items, [index for index, _ in unparsed])
@@ -112,12 +121,12 @@ def _add_trace(items: list[Any], traceparent: str) -> None:
             items[index] = (*item[:5], traced[key], *item[6:])
 
 
-async def _decode_batch(node: Node, request: Request) -> list[PendingCreate | WheelschedError]:
+async def _decode_batch(node: Node, request: Request) -> list[ValidatedJobCreate | WheelschedError]:
     """Parse a batch by decoding its items one at a time. This works for any body."""
     batch = await decode_envelope(JobBatch, request.body, _BATCH_OPAQUE)
     check_item_count(batch.jobs, "jobs")
     spread_ms = ms_of(batch.spread_s, 0)
-    drafts: list[PendingCreate | WheelschedError] = []
+    drafts: list[ValidatedJobCreate | WheelschedError] = []
     async for _, body in enumerate_yielding(batch.jobs, ITEMS_AT_ONCE):
         drafts.append(_parse_item(node, request, body, spread_ms, request.shared.orders.take()))
         if b'"tasks"' in body:
@@ -126,16 +135,16 @@ async def _decode_batch(node: Node, request: Request) -> list[PendingCreate | Wh
     return drafts
 
 
-async def _check_blobs(node: Node, request: Request, items: list[PendingCreate | WheelschedError], indexes: Iterable[int]) -> None:
+async def _check_blobs(node: Node, request: Request, items: list[ValidatedJobCreate | WheelschedError], indexes: Iterable[int]) -> None:
     """Replace each item at `indexes` with an error if it refers to a blob that is missing or cannot be checked."""
-    specs = {index: item.spec.row for index in indexes if isinstance(item := items[index], PendingCreate) and named_by(item.spec.row)}
+    specs = {index: item.spec.row for index in indexes if isinstance(item := items[index], ValidatedJobCreate) and named_by(item.spec.row)}
     if specs:
         errors = await blob_ref_checks.errors_by_spec(node, request.tenant, list(specs.values()))
         for index, spec in specs.items():
             items[index] = errors.get(spec, items[index])
 
 
-def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> PendingCreate | WheelschedError:
+def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order: int) -> ValidatedJobCreate | WheelschedError:
     """Parse one item of a batch, and return its pending create or its error."""
     if len(body) > limits.REQUEST_BYTES_MAX:
         # Reject the item unread, as it would be if it were sent alone.
@@ -154,7 +163,7 @@ def _parse_item(node: Node, request: Request, body: bytes, spread_ms: int, order
         return error
 
 
-def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> PendingCreate:
+def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key: str, *, spread_ms: int, order: int) -> ValidatedJobCreate:
     """Validate a decoded job and build its create command. Checks that need stored state are left for later.
 
     `key` is the idempotency key, if any, and `body` is the JSON to fingerprint for it. `order` is the job's creation sequence number.
@@ -172,7 +181,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
 
 def _from_fields(
     node: Node, request: Request, item: tuple[str, int, int, int, bytes, ParsedJobSpec], body: bytes, key: str, spread_ms: int, order: int
-) -> PendingCreate:
+) -> ValidatedJobCreate:
     """Build the create command from a job's parsed fields, and assign the job's id."""
     queue, priority, run_at_ms, delay_ms, payload, spec = item
     check_queues(request, queue, spec.row)
@@ -194,4 +203,4 @@ def _from_fields(
     )
     if spec.spec.graph:
         command = replace(CreateFlow(*astuple(command)), width=decode_graph(spec.spec.graph).width)
-    return PendingCreate(command, spec)
+    return ValidatedJobCreate(command, spec)

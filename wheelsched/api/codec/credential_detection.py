@@ -13,12 +13,12 @@ from wheelsched.api.context.request import Request
 from wheelsched.core.errors import CredentialInPayload
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.events import SinkPut
-from wheelsched.core.schemas.flows import FlowTask, FlowTasks
-from wheelsched.core.schemas.jobs import HttpTarget, JobContent, JobPatch, JobTemplate
+from wheelsched.core.schemas.flows import FlowTask, RawFlowTasksSchema
+from wheelsched.core.schemas.jobs import CommonJobRequestFields, HttpTarget, JobPatch, JobTemplate
 from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.node import Node
 
-Checked = JobContent | JobPatch | RunCreate | SinkPut
+Checked = CommonJobRequestFields | JobPatch | RunCreate | SinkPut
 
 # Each pattern starts with a literal, which is searched for quickly. Each repeat is bounded, or stops at the slash that the next
 # candidate must contain, so a search takes linear time. A quote ends a match, so none spans two JSON strings.
@@ -84,11 +84,11 @@ def _fields(model: Checked) -> Iterator[tuple[str, bytes]]:
         yield "/payload", bytes(model.payload)
     if not isinstance(model, RunCreate):
         yield from _pairs("/labels", model.labels or {})
-    if isinstance(model, JobContent) and isinstance(model.target, HttpTarget):
+    if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         yield from _pairs("/target/headers", model.target.headers or {})
         yield "/target/body", (model.target.body or "").encode()
     if isinstance(model, JobTemplate) and model.tasks:
-        for name, task in strict_json.decode_part(FlowTasks, b'{"tasks":%b}' % bytes(model.tasks)).tasks.items():
+        for name, task in strict_json.decode_part(RawFlowTasksSchema, b'{"tasks":%b}' % bytes(model.tasks)).tasks.items():
             for pointer, text in _fields(strict_json.decode_part(FlowTask, bytes(task))):
                 yield f"/tasks/{name}{pointer}", text
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from wheelsched._native import compiled
 from wheelsched.api.codec import responses
 from wheelsched.api.codec.batch_items import results_json
-from wheelsched.api.codec.job_spec import ParsedJobSpec, PendingCreate
+from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate
 from wheelsched.core import ids
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.schemas import strict_json
@@ -31,7 +31,7 @@ _SCAN_BYTES_MAX: Final = 1024 * 1024
 _ONLY_JOB: Final = slice(len('{"results":[{"status":201,"job":'), -len("}]}"))
 _RETRYING: Final = int(Status.RETRYING)
 
-_Creates = Sequence[PendingCreate | WheelschedError]
+_Creates = Sequence[ValidatedJobCreate | WheelschedError]
 
 
 # --- requests -------------------------------------------------------------------------------------------------------------------
@@ -72,7 +72,7 @@ def scan_jobs(body: bytes, payload_bytes_max: int, run_at_ms_max: int, specs: di
 def build_creates(
     items: list[Any], new_ids: Sequence[bytes], tenant: str, spread_ms: int, order: int, digest: Callable[[bytes], bytes], mark: bytes
 ) -> None:
-    """Build the create commands for a batch, in compiled code. Each tuple in `items` is replaced, in place, with a `PendingCreate`.
+    """Build the create commands for a batch, in compiled code. Each tuple in `items` is replaced, in place, with a `ValidatedJobCreate`.
 
     Args:
         items: The batch's jobs, as parsed by `scan_jobs`. An item that is not a tuple is left unchanged.
@@ -84,7 +84,7 @@ def build_creates(
     """
     assert BATCHES is not None
     BATCHES.draft_many(
-        items, new_ids, tenant, spread_ms, order, Create, PendingCreate, ids.tenant_key_hash(tenant), hashlib.sha256, digest, mark
+        items, new_ids, tenant, spread_ms, order, Create, ValidatedJobCreate, ids.tenant_key_hash(tenant), hashlib.sha256, digest, mark
     )
 
 
@@ -102,7 +102,7 @@ def scan_completions(body: bytes, result_bytes_max: int, error_bytes_max: int, o
 # --- responses ------------------------------------------------------------------------------------------------------------------
 
 
-def created_job_json(create: PendingCreate, replies: Sequence[Reply]) -> bytes | None:
+def created_job_json(create: ValidatedJobCreate, replies: Sequence[Reply]) -> bytes | None:
     """Render the response body for a single create in compiled code. Return None if the caller must render it in Python instead.
 
     The compiled code handles only an ordinary new job, and not, for example, a rejection or a repeated idempotency key.
@@ -127,7 +127,11 @@ def deferred_results(creates: _Creates, replies: Sequence[Reply | None]) -> list
     if BATCHES is None:
         return [False] * len(creates)
     return [
-        reply is not None and not reply.refusal and not reply.replayed and type(create) is PendingCreate and create.command.payload != b""
+        reply is not None
+        and not reply.refusal
+        and not reply.replayed
+        and type(create) is ValidatedJobCreate
+        and create.command.payload != b""
         for create, reply in zip(creates, replies, strict=True)
     ]
 

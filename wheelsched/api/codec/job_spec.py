@@ -22,12 +22,12 @@ from wheelsched.core.schemas import flows as flow_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_labels, check_name, given, ms_of
 from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
-from wheelsched.core.schemas.jobs import Flexible, HttpTarget, JobContent, JobPatch, JobTemplate, Retry
+from wheelsched.core.schemas.jobs import CommonJobRequestFields, Flexible, HttpTarget, JobPatch, JobTemplate, Retry
 from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import REF, cannot_be_named
 from wheelsched.model.commands import Create
-from wheelsched.model.flows import FlowTask, encode_graph, task_queues
+from wheelsched.model.flows import FlowTaskDefinition, encode_graph, task_queues
 from wheelsched.model.rows import JobSpec, RetryDefault, encode_spec
 from wheelsched.node import Node
 
@@ -92,7 +92,7 @@ def _graph(node: Node, tenant: str, tasks: bytes) -> bytes:
     return _parse_graph(tasks, read_content)
 
 
-def _content(node: Node, model: JobContent, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedJobSpec]:
+def _content(node: Node, model: CommonJobRequestFields, traceparent: str, faults: list[Fault]) -> tuple[int, bytes, ParsedJobSpec]:
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
@@ -134,7 +134,7 @@ def _too_far(pointer: str, detail: str) -> RunAtTooFar:
     return RunAtTooFar(detail, errors=({"pointer": pointer, "detail": detail},))
 
 
-def payload_of(node: Node, model: JobContent | JobPatch | RunCreate) -> bytes | None:
+def payload_of(node: Node, model: CommonJobRequestFields | JobPatch | RunCreate) -> bytes | None:
     """Return the request's payload. The result is empty if the request has a `payload_ref` instead, and None if it has neither."""
     if not isinstance(model.payload_ref, UnsetType):
         if not isinstance(model.payload, UnsetType):
@@ -168,7 +168,7 @@ _DEFAULTS: Final = JobSpec()
 PLAIN: Final = parsed_spec(_DEFAULTS)
 
 
-def _spec(model: JobContent, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedJobSpec:
+def _spec(model: CommonJobRequestFields, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedJobSpec:
     if (
         model.retry is UNSET
         and model.timeout_s is UNSET
@@ -198,21 +198,21 @@ def with_default_retry(spec: ParsedJobSpec, default: RetryDefault | None) -> Par
     return parsed_spec(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
 
 
-def spec_fields(model: JobContent | JobPatch, faults: list[Fault]) -> dict[str, Any]:
+def spec_fields(model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Return the `JobSpec` fields that a request body sets, except for the timing window."""
     retry = given(model.retry, Retry())
     labels = given(model.labels, None)
     if labels:
         check_labels(labels, faults)
     timeout_s, target = model.timeout_s, None
-    if isinstance(model, JobContent) and isinstance(model.target, HttpTarget):
+    if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
     fields = {
         "max_attempts": given(retry.max_attempts, None),
         "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),
         "timeout_ms": ms_of(timeout_s, None),
-        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, JobContent) else None,
+        "start_deadline_ms": ms_of(model.start_deadline_s, None) if isinstance(model, CommonJobRequestFields) else None,
         "labels": labels,
         "target": target,
     }
@@ -230,7 +230,7 @@ def task_only_faults(model: JobTemplate | JobPatch) -> list[Fault]:
 
 def _parse_graph(tasks: bytes, read_content: ReadContent) -> bytes:
     """Validate the JSON of a flow's `tasks`, and return the encoded graph for `JobSpec.graph`."""
-    by_name = strict_json.decode_part(flow_schemas.FlowTasks, b'{"tasks":%b}' % tasks).tasks
+    by_name = strict_json.decode_part(flow_schemas.RawFlowTasksSchema, b'{"tasks":%b}' % tasks).tasks
     indexes = {name: index for index, name in enumerate(by_name)}
     graph = []
     for name, body in by_name.items():
@@ -246,7 +246,7 @@ def _parse_graph(tasks: bytes, read_content: ReadContent) -> bytes:
     return encode_graph(graph)
 
 
-def _parse_task(name: str, model: flow_schemas.FlowTask, indexes: Mapping[str, int], read_content: ReadContent) -> FlowTask:
+def _parse_task(name: str, model: flow_schemas.FlowTask, indexes: Mapping[str, int], read_content: ReadContent) -> FlowTaskDefinition:
     queue = given(model.queue, name)
     check_name(queue, "/queue", "queue")
     after: dict[str, int] = {}
@@ -265,10 +265,10 @@ def _parse_task(name: str, model: flow_schemas.FlowTask, indexes: Mapping[str, i
     # A task with a text body has no use for a copy of the flow's payload.
     inherits_payload = model.payload is UNSET and not (isinstance(model.target, HttpTarget) and model.target.body is not UNSET)
     priority, payload = -1 if model.priority is UNSET else priority, b"" if inherits_payload else payload
-    return FlowTask(name, queue, spec, tuple(after.values()), when != "succeeded", priority, payload, when == "failed")
+    return FlowTaskDefinition(name, queue, spec, tuple(after.values()), when != "succeeded", priority, payload, when == "failed")
 
 
-class PendingCreate(msgspec.Struct, gc=False):
+class ValidatedJobCreate(msgspec.Struct, gc=False):
     """A validated create command that has yet to be proposed, with the spec that is needed to render its response."""
 
     command: Create

@@ -23,14 +23,22 @@ from wheelsched.core.schemas.jobs import Flexible, FlowTaskInfo, IntervalInfo, J
 from wheelsched.core.schemas.queues import DefaultRetryInfo, LatenessInfo, PauseInfo, Queue, QueueSettingsInfo, WeightsInfo
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
-from wheelsched.model.audit import Pause
-from wheelsched.model.flows import BLOCKED, NOT_NEEDED, UPSTREAM_FAILED, FlowTask, FlowTaskGraph, TaskState, decode_graph
+from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.flows import (
+    BLOCKED,
+    NOT_NEEDED,
+    UPSTREAM_FAILED,
+    FlowTaskDefinition,
+    FlowTaskGraph,
+    FlowTaskProgressRecord,
+    decode_graph,
+)
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
-from wheelsched.model.schedules import REASONS, Definition, MissedRunPolicy, Overlap, RunCause, RunPhase, SkipRow
+from wheelsched.model.schedules import REASONS, Definition, MissedRunPolicy, Overlap, ScheduleRunCause, ScheduleRunPhase, SkipRow
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.services.queue_problems import trouble_of
-from wheelsched.services.result_types import JobRecord, Preview, QueueView, RecentRun, ScheduleRecord
+from wheelsched.services.result_types import JobRecord, Preview, QueueView, ScheduleRecord, ScheduleRunOutcome
 
 PRIORITY_NAMES: Final = cast(tuple[PriorityName, ...], ("critical", "default", "bulk"))
 STATUS_NAMES: Final = cast(tuple[StatusName, ...], tuple(status.name for status in Status))
@@ -41,7 +49,7 @@ _TASK_STATUS_NAMES: Final[dict[int, TaskStatusName]] = {
     NOT_NEEDED: "SKIPPED",
 }
 OUTCOME_NAMES: Final = cast(tuple[OutcomeShown, ...], tuple(outcome.name.lower() for outcome in Outcome))
-_TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() for cause in RunCause))
+_TRIGGER_NAMES: Final = cast(tuple[TriggerName, ...], tuple(cause.name.lower() for cause in ScheduleRunCause))
 _SHOWN_STATUSES: Final = tuple(status for status in Status if status is not Status.DISCARDED)
 
 _TASK: Final = Raw(b'{"type":"task"}')
@@ -86,7 +94,7 @@ def job_of(state: JobState, status: StatusName, spec: JobSpec, payload: bytes) -
     )
 
 
-def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]:
+def tasks(spec: JobSpec, states: Sequence[FlowTaskProgressRecord]) -> dict[str, FlowTaskInfo]:
     """Render the status of each task of a flow, by task name."""
     graph = decode_graph(spec.graph)
     return {
@@ -101,7 +109,7 @@ def tasks(spec: JobSpec, states: Sequence[TaskState]) -> dict[str, FlowTaskInfo]
     }
 
 
-def _in_graph(graph: FlowTaskGraph, task: FlowTask) -> dict[str, Any]:
+def _in_graph(graph: FlowTaskGraph, task: FlowTaskDefinition) -> dict[str, Any]:
     """Return the response fields for a task's dependencies and queue."""
     after = [graph.tasks[index].name for index in task.after]
     return {"after": after, "when": "failed" if task.when_failed else "ended" if task.when_ended else "succeeded", "queue": task.queue}
@@ -179,7 +187,7 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
     if run.scheduled_for_ms >= 0:
         fields["scheduled_for"] = format_instant(run.scheduled_for_ms)
     # An occurrence that was skipped or cancelled early has no data interval, because the next run covers it.
-    was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == RunPhase.NEXT)
+    was_no_run = state.status == Status.SKIPPED or (state.status == Status.CANCELLED and run.phase == ScheduleRunPhase.NEXT)
     if run.from_ms >= 0 and (run.flow_run or not was_no_run):
         to_ms = run.scheduled_for_ms if run.to_ms == -1 else run.to_ms
         fields["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
@@ -366,7 +374,7 @@ def _last_run(record: JobRecord) -> schedule_schemas.LastRun:
     )
 
 
-def recent_run(run: RecentRun) -> schedule_schemas.RecentRun:
+def recent_run(run: ScheduleRunOutcome) -> schedule_schemas.RecentRun:
     return schedule_schemas.RecentRun(
         scheduled_for=format_instant(run.scheduled_for_ms) if run.scheduled_for_ms >= 0 else None,
         status=STATUS_NAMES[run.status],
@@ -375,7 +383,7 @@ def recent_run(run: RecentRun) -> schedule_schemas.RecentRun:
     )
 
 
-def pause(row: Pause | None) -> PauseInfo | None:
+def pause(row: PauseAuditInfo | None) -> PauseInfo | None:
     return None if row is None else PauseInfo(at=format_instant(row.at_ms), by=row.by or None, note=row.note or None)
 
 

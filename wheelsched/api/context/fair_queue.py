@@ -8,8 +8,8 @@ over the tenants (Shreedhar and Varghese, 1995) picks the next one. Below the li
 completion makes a job run twice. Three measures ensure this, and `tests/integration/http/test_urgent_requests.py` checks them for every
 route:
 
-1. Each `RequestCategory` has its own `FairQueue`. Outside `RequestCategory.WORK`, a small request needs no slot, and a batch waits only for
-   batches of its own kind.
+1. Each `RequestCategory` has its own `FairQueue`. Outside `RequestCategory.WORK`, a small request needs no slot, and a
+   batch waits only for batches of its own kind.
 2. Slots ration the event loop, so a request that is only waiting gives up its slot: at once if it waits for a leader election, and
    otherwise after `HOLD_S_MAX`.
 3. A node that is at `http.connections_max` still serves requests outside `RequestCategory.WORK` (`connection.py`).

@@ -37,7 +37,7 @@ class RouteMetrics:
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectionStatistics:
+class HttpServerCounters:
     """A snapshot of a server's counters.
 
     `connections` is the number open now, and the others are totals since startup. `given_back` counts jobs that were released because
@@ -68,9 +68,9 @@ class RequestMetrics:
     def of(self, route_index: int) -> RouteMetrics:
         return self._counters[route_index] if route_index >= 0 else self.unrouted
 
-    def statistics(self) -> ConnectionStatistics:
+    def statistics(self) -> HttpServerCounters:
         requests = sum(sum(counter.statuses.values()) for counter in (*self._counters, self.unrouted))
-        return ConnectionStatistics(self.connections, requests, self.refused_connections, self.given_back)
+        return HttpServerCounters(self.connections, requests, self.refused_connections, self.given_back)
 
     def samples(self) -> Samples:
         for labels, counter in (*zip(self._routes, self._counters, strict=True), (("", ""), self.unrouted)):

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from wheelsched.api.context.shared_state import SharedApiState
+from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.core.errors import Forbidden
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import NOBODY, AuditAuthor
@@ -33,7 +33,7 @@ class Request(msgspec.Struct, gc=False):
         tenant: The tenant whose resources the request concerns. On the few routes that can span tenants, empty means all of them.
     """
 
-    shared: SharedApiState
+    shared: SharedHttpHandlerState
     method: str
     path: str
     headers: Mapping[str, str]

@@ -12,7 +12,7 @@ _BYTES_MAX: Final = 32 * 1024 * 1024
 _ENTRIES_MAX: Final = 4_096
 
 
-class ResponseCache:
+class HttpResponseTtlCache:
     """A TTL cache of response bodies. Concurrent requests for the same key wait for one computation."""
 
     def __init__(self) -> None:

@@ -8,13 +8,13 @@ from typing import Any
 
 from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestCategory
 from wheelsched.api.context.metrics import RejectionMetrics, RequestMetrics
-from wheelsched.api.context.response_cache import ResponseCache
+from wheelsched.api.context.response_cache import HttpResponseTtlCache
 from wheelsched.core.clock import Clock
 from wheelsched.core.ids import CreationSequenceCounter
 from wheelsched.services.tenants.auth import AccessControl
 
 
-class SharedApiState:
+class SharedHttpHandlerState:
     """The queues, caches and counters that handlers reach through `Request.shared`.
 
     Attributes:
@@ -59,7 +59,7 @@ class SharedApiState:
         ]
         # Requests that may wait for the object store have their own queue, so that a hung store holds up no other request.
         self.blob_queue = FairQueue(access.weight_of)
-        self.cache = ResponseCache()
+        self.cache = HttpResponseTtlCache()
         self.counters = counters
         self.rejections = RejectionMetrics()
         self.document = document

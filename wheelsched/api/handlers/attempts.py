@@ -35,7 +35,7 @@ from wheelsched.core.schemas.attempts import (
 from wheelsched.core.schemas.base import check_item_count, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Release, Reply
+from wheelsched.model.commands import ReleaseLease, Reply
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
@@ -282,7 +282,7 @@ async def release(node: Node, request: Request) -> Response:
     delay_ms = ms_of(strict_json.decode(ReleaseRequest, request.body).delay_s, 0)
     if delay_ms:
         node.upgrade.require(2, "a release with delay_s")
-    reply = await node.propose(Release(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))
+    reply = await node.propose(ReleaseLease(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))
     return released(reply, is_snooze=delay_ms > 0)
 
 

@@ -21,7 +21,7 @@ from wheelsched.core.schemas.diagnostics import BulkDiscard, BulkFilter, BulkRed
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import Cancel, Discard, Redrive, Reply, RunNow
+from wheelsched.model.commands import Cancel, DiscardJob, Redrive, Reply, RunNow
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import FINAL, Status
@@ -36,7 +36,7 @@ T = TypeVar("T")
 # The number of commands per proposal. Every replica applies them without yielding to its event loop.
 _COMMANDS_AT_ONCE: Final = 50
 
-_Command = Cancel | RunNow | Redrive | Discard
+_Command = Cancel | RunNow | Redrive | DiscardJob
 
 
 class _BulkAction(NamedTuple):
@@ -137,7 +137,7 @@ def _command(request: Request, action: _BulkAction, job_id: bytes, delay_ms: int
         return RunNow(job_id, tenant, actor, dedup_id=dedup_id)
     if action is _REDRIVE:
         return Redrive(job_id, tenant, delay_ms, AuditAuthor(actor), dedup_id=dedup_id)
-    return Discard(job_id, tenant, AuditAuthor(actor), finished=action is _DISCARD_FINISHED)
+    return DiscardJob(job_id, tenant, AuditAuthor(actor), finished=action is _DISCARD_FINISHED)
 
 
 async def _apply(node: Node, request: Request, commands: list[_Command]) -> list[Reply]:

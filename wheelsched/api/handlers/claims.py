@@ -15,7 +15,7 @@ from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import End
-from wheelsched.cluster.routing.reachability import LeaderConnectivityStatus
+from wheelsched.cluster.routing.reachability import NodeServingStatus
 from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.limits import REQUEST_BYTES_MAX
 from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
@@ -57,7 +57,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
             f"the body has {len(request.body)} bytes, but the limit is {REQUEST_BYTES_MAX} for a claim without completions"
         )
     reach = node.leaders.reach
-    if reach.connectivity is LeaderConnectivityStatus.BEHIND:
+    if reach.connectivity is NodeServingStatus.BEHIND:
         raise _cut_off(node)
     wait_ms, jobs_max, worker = ms_of(model.wait_s, 0), given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.cluster.membership.admin import GroupView, MemberView
+from wheelsched.cluster.membership.admin import GroupStatusView, MemberView
 from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
@@ -150,7 +150,7 @@ def _seconds(ms: int | None) -> float | None:
     return None if ms is None else ms / 1_000
 
 
-def _group(view: GroupView) -> ClusterGroup:
+def _group(view: GroupStatusView) -> ClusterGroup:
     change = view.change
     return ClusterGroup(
         group=view.name,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job
-from wheelsched.api.codec.job_spec import ParsedJobSpec, PendingCreate, with_default_retry
+from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
@@ -29,7 +29,7 @@ from wheelsched.core.schemas.jobs import JobResult
 from wheelsched.core.schemas.problem import refusal
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.commands import Create, CreateFlow, CreateWithKey, Reply
-from wheelsched.model.flows import TaskState, task_queues
+from wheelsched.model.flows import FlowTaskProgressRecord, task_queues
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import status_of
 from wheelsched.node import Node
@@ -65,9 +65,9 @@ async def create_batch(node: Node, request: Request) -> Response:
     if admits_each:
         # Concurrent checks share their calls to the node that counts the tenant's rate.
         drafts = await asyncio.gather(*[_admitted(node, request, draft) for draft in drafts])
-    good = [draft.command for draft in drafts if type(draft) is PendingCreate]
+    good = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
     if _apply_default_retries(node, request.tenant, drafts, good):
-        good = [draft.command for draft in drafts if type(draft) is PendingCreate]
+        good = [draft.command for draft in drafts if type(draft) is ValidatedJobCreate]
     if good and not admits_each:
         await _admit_creates(node, request, good)
     if not _ARE_PLAIN.issuperset(map(type, good)):
@@ -76,7 +76,7 @@ async def create_batch(node: Node, request: Request) -> Response:
     if len(replied) == len(drafts) and (body := fast_path.created_batch_json(drafts, replied)) is not None:
         return Response(200, body, headers=node.place_headers(request.tenant, len(good)))
     given = iter(replied)
-    replies = [next(given) if type(draft) is PendingCreate else None for draft in drafts]
+    replies = [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts]
     results: list[bytes | None] = []
     for index, (draft, reply, is_deferred) in enumerate(zip(drafts, replies, fast_path.deferred_results(drafts, replies), strict=True)):
         if is_deferred:
@@ -88,7 +88,7 @@ async def create_batch(node: Node, request: Request) -> Response:
     return Response(200, fast_path.mixed_batch_json(drafts, replies, results), headers=node.place_headers(request.tenant, len(good)))
 
 
-def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCreate | WheelschedError], commands: list[Create]) -> bool:
+def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[ValidatedJobCreate | WheelschedError], commands: list[Create]) -> bool:
     """Give each job in `drafts` that has no retry policy its queue's default policy, in place. Return False if no queue has a default.
 
     The default cannot be filled in during decoding, because decoded job options are cached and shared by all queues.
@@ -98,7 +98,7 @@ def _apply_default_retries(node: Node, tenant: str, drafts: Iterable[PendingCrea
         return False
     changed: dict[tuple[str, bytes], ParsedJobSpec] = {}
     for draft in drafts:
-        if isinstance(draft, PendingCreate) and not draft.spec.names_retry:
+        if isinstance(draft, ValidatedJobCreate) and not draft.spec.names_retry:
             queue, row = key = draft.command.queue, draft.spec.row
             if key not in changed:
                 changed[key] = with_default_retry(draft.spec, defaults[queue])
@@ -118,9 +118,9 @@ def _admits_each(node: Node, request: Request) -> bool:
     return wanted is not None and node.quotas.has_limits(request.tenant)
 
 
-async def _admitted(node: Node, request: Request, draft: PendingCreate | WheelschedError) -> PendingCreate | WheelschedError:
+async def _admitted(node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError) -> ValidatedJobCreate | WheelschedError:
     """Check one batch item against the tenant's quotas. Return the item unchanged, or a `QuotaExceeded` error in its place."""
-    if isinstance(draft, PendingCreate):
+    if isinstance(draft, ValidatedJobCreate):
         try:
             await _admit_creates(node, request, [draft.command])
         except QuotaExceeded as error:
@@ -148,12 +148,14 @@ def _task_count(creates: list[Create]) -> int:
     return 0 if _ARE_PLAIN.issuperset(map(type, creates)) else sum([len(task_queues(create.spec)) for create in creates])
 
 
-async def _create_in_chunks(node: Node, request: Request, drafts: list[PendingCreate | WheelschedError], creates: list[Create]) -> Response:
+async def _create_in_chunks(
+    node: Node, request: Request, drafts: list[ValidatedJobCreate | WheelschedError], creates: list[Create]
+) -> Response:
     """Create a batch that contains flows or job keys, and return the response."""
     replies = iter(await _propose(node, request, creates, in_chunks=True))
     results = []
     for draft in drafts:
-        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is PendingCreate else None)))
+        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is ValidatedJobCreate else None)))
         await asyncio.sleep(0)
     return Response(200, results_json(results), headers=node.place_headers(request.tenant, len(creates) + _task_count(creates)))
 
@@ -183,7 +185,7 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
         raise
 
 
-async def _result(node: Node, request: Request, draft: PendingCreate | WheelschedError, reply: Reply | None) -> JobResult:
+async def _result(node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError, reply: Reply | None) -> JobResult:
     """Return the result of one batch item: its error, the new job, or the job that its key already refers to."""
     if isinstance(draft, WheelschedError):
         return error_result(JobResult, draft, request.request_id)
@@ -199,7 +201,7 @@ async def _result(node: Node, request: Request, draft: PendingCreate | Wheelsche
     return JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
 
 
-async def _created(node: Node, request: Request, draft: PendingCreate, reply: Reply) -> Response:
+async def _created(node: Node, request: Request, draft: ValidatedJobCreate, reply: Reply) -> Response:
     """Return the response to a create: 201 for a new job, or 200 for an existing one. Raise the error if the create was rejected."""
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
@@ -215,7 +217,8 @@ async def _created(node: Node, request: Request, draft: PendingCreate, reply: Re
     job = responses.job_of(state, responses.STATUS_NAMES[status_of(state, now_ms)], spec, draft.command.payload)
     if spec.graph:
         job.tasks = responses.tasks(
-            spec, [TaskState(status_of(task, now_ms), task.job_id) if task else TaskState() for task in reply.states]
+            spec,
+            [FlowTaskProgressRecord(status_of(task, now_ms), task.job_id) if task else FlowTaskProgressRecord() for task in reply.states],
         )
     if type(draft.command) is CreateWithKey and draft.command.on_conflict >= OnConflict.REPLACE:
         job.replaced = [ids.format_job_id(job_id) for job_id in reply.others]

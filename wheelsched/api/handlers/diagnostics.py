@@ -26,8 +26,8 @@ from wheelsched.core.schemas.schedules import Forecast, MinuteDue, QueueDue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.node import Node
 from wheelsched.scheduler.queue_stats import STEP_MS
-from wheelsched.services.diagnostics.dead_letters import ErrorGroup
-from wheelsched.services.diagnostics.job_search import JobQuery
+from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
+from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.error_summary import error_group
 from wheelsched.services.forecast import iterate_yielding
 from wheelsched.services.queue_problems import Trouble, age_s
@@ -50,7 +50,7 @@ async def search(node: Node, request: Request) -> Response:
     if queue:
         request.check_queue(queue)
     codec = cursors.CursorCodec(node.settings.cluster.name, "search", repr((request.tenant, queue, text)))
-    query = JobQuery(request.tenant, text, queue, request.caller.queues)
+    query = JobSearchQuery(request.tenant, text, queue, request.caller.queues)
     found = await node.job_search.find(query, cursors.position_of(request.query, codec))
     rendered = [redaction.job(node, request, job, view="preview") for job in found.jobs]
     return ok(diagnostics.JobMatches(jobs=rendered, is_exact=found.is_exact, next_cursor=codec.cursor(found.cursor)))
@@ -108,7 +108,7 @@ async def dead_letter_groups(node: Node, request: Request) -> Response:
     return await redaction.cached(node, request, ("dead letters", queue, sees_all), _DEAD_LETTERS_TTL_S, make)
 
 
-def _group(group: ErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
+def _group(group: DeadLetterErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
     return diagnostics.DeadLetterGroup(
         error_group=error_group(group.queue, group.pattern),
         queue=group.queue,

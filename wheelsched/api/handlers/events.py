@@ -19,7 +19,7 @@ from wheelsched.core.errors import CursorExpired, NotFound, QuotaExceeded
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name, given
-from wheelsched.core.schemas.callbacks import StoredTarget, check_target, decode_target
+from wheelsched.core.schemas.callbacks import StoredCallbackTarget, check_target, decode_target
 from wheelsched.core.schemas.enums import EventTypeName
 from wheelsched.core.schemas.events import SinkInfo, SinkPage, SinkPut
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
@@ -117,7 +117,7 @@ def _filter(query: cursors.Query) -> EventFilter:
 async def put_sink(node: Node, request: Request) -> Response:
     name, model = _sink_name(request), strict_json.decode(SinkPut, request.body)
     credential_detection.check(node, request, model)
-    target = StoredTarget(model.url, headers=dict(sorted(given(model.headers, {}).items())))
+    target = StoredCallbackTarget(model.url, headers=dict(sorted(given(model.headers, {}).items())))
     faults: list[Fault] = []
     check_target(target, faults, "")
     if faults:

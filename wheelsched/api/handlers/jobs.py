@@ -16,7 +16,7 @@ from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors,
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.context.shared_state import SharedApiState
+from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants, limits
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
@@ -31,7 +31,7 @@ from wheelsched.core.schemas.jobs import Flexible
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Cancel, ClearTasks, Discard, Redrive, Reply, RunNow, Update
+from wheelsched.model.commands import Cancel, ClearTasks, DiscardJob, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec, status_of
 from wheelsched.model.states import Status
@@ -189,7 +189,7 @@ async def _check_storage_quota(node: Node, request: Request, job_id: bytes, payl
             raise
 
 
-def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobPatch) -> Update:
+def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobPatch) -> UpdateJob:
     faults: list[Fault] = []
     run_at, delay_ms = time_of(node, model.run_at, model.delay_s, faults)
     window_ms = -1
@@ -199,7 +199,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
     payload = payload_of(node, model)
     if faults:
         raise refuse(faults)
-    return Update(
+    return UpdateJob(
         job_id,
         request.tenant,
         run_at,
@@ -278,7 +278,7 @@ async def discard(node: Node, request: Request) -> Response:
     finished = given(strict_json.decode(DiscardRequest, request.body).finished, False)
     if finished:
         node.upgrade.require(2, "deleting a finished job")
-    reply = await node.propose(Discard(job_id, request.tenant, request.author, finished=finished))
+    reply = await node.propose(DiscardJob(job_id, request.tenant, request.author, finished=finished))
     if reply.refusal:
         raise refusal(reply)
     return ok(Discarded(discarded=1))
@@ -329,7 +329,7 @@ async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float)
 
 
 @contextmanager
-def _count_wait(shared: SharedApiState, tenant: str) -> Iterator[None]:
+def _count_wait(shared: SharedHttpHandlerState, tenant: str) -> Iterator[None]:
     """Count the request as waiting for a job's result while the block runs. A node allows at most `RESULT_WAITS_MAX` such requests.
 
     Raise `Unavailable` if the tenant already has at least as many waiting requests as the node has room left for. One tenant can thus use

@@ -37,7 +37,7 @@ from wheelsched.core.schemas.queues import (
 )
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.audit import AuditAuthor
-from wheelsched.model.commands import Discard, Redrive, StoreBulkResponse
+from wheelsched.model.commands import DiscardJob, PutIdempotentBulkResponse, Redrive
 from wheelsched.model.rows import QueueSettings, RetryDefault
 from wheelsched.model.states import Status
 from wheelsched.node import Node
@@ -237,8 +237,8 @@ async def discard(node: Node, request: Request) -> Response:
     queue = _queue(request)
     model = strict_json.decode(DeadSelection, request.body)
 
-    def command(job_id: bytes, dedup_id: int) -> Discard:
-        return Discard(job_id, request.tenant, queue=queue)
+    def command(job_id: bytes, dedup_id: int) -> DiscardJob:
+        return DiscardJob(job_id, request.tenant, queue=queue)
 
     return await _change_selected(node, request, queue, model, command, lambda count: Discarded(discarded=count))
 
@@ -248,7 +248,7 @@ async def _change_selected(
     request: Request,
     queue: str,
     model: DeadSelection,
-    command: Callable[[bytes, int], Redrive | Discard],
+    command: Callable[[bytes, int], Redrive | DiscardJob],
     make_result: Callable[[int], msgspec.Struct],
 ) -> Response:
     """Redrive or discard the dead letters that the request selects, and respond with the number of jobs changed.
@@ -261,7 +261,7 @@ async def _change_selected(
     _check_selection(model)
     key = header_key(request)
     dedup_id, until_ms = 0, 2**62
-    record_command = StoreBulkResponse(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
+    record_command = PutIdempotentBulkResponse(ids.keyed_call_id(request.tenant, request.path, key), request.tenant, queue, b"")
     if key and await node.queues.view(request.tenant, queue) is None:
         key = ""  # there is nothing to do, and a response stored for an unknown queue would never be purged
     if key:

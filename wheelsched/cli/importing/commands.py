@@ -21,7 +21,7 @@ from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.output import Output
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import ImportPlan, ImportSettings, PlannedSchedule
+    from wheelsched.cron.importers import ImportPlan, ImportSettings, ScheduleToImport
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -264,7 +264,7 @@ def _tell_plan(output: Output, plan: ImportPlan) -> None:
     output.say(f"{counted(len(plan.schedules), 'schedule')}, {counted(len(plan.problems), 'problem')}{skipped}")
 
 
-def _warnings_of(schedules: Sequence[PlannedSchedule]) -> list[tuple[str, list[str]]]:
+def _warnings_of(schedules: Sequence[ScheduleToImport]) -> list[tuple[str, list[str]]]:
     """Group identical warnings, each with the names of the schedules that have it."""
     names: dict[str, list[str]] = defaultdict(list)
     for schedule in schedules:

@@ -10,7 +10,7 @@ import click
 
 from wheelsched.cli.errors import USAGE, CommandFailed
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.text_files import FILE_BYTES_MAX, InputError, read_text
+from wheelsched.core.text_files import FILE_BYTES_MAX, TextFileReadError, read_text
 
 
 def read_file(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:
@@ -20,7 +20,7 @@ def read_file(file: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:
     """
     try:
         return read_text(sys.stdin.buffer if str(file) == "-" else file, bytes_max=bytes_max)
-    except InputError as error:
+    except TextFileReadError as error:
         raise CommandFailed(f"{file}: {error}", exit_code=USAGE, code="usage") from error
     except OSError as error:
         raise CommandFailed(f"cannot read {file}: {error.strerror}", exit_code=USAGE, code="usage") from error

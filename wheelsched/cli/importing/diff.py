@@ -18,7 +18,7 @@ from wheelsched.core.instants import parse_instant, parse_timestamp
 from wheelsched.core.text_files import MIB
 
 if TYPE_CHECKING:
-    from wheelsched.cron.importers import LogFormat, PlannedSchedule, RecordedRunRange, RunLogComparison
+    from wheelsched.cron.importers import LogFormat, RecordedScheduleRunRange, RunLogComparison, ScheduleToImport
 
 _MINUTE_MS: Final = 60_000
 _LOG_BYTES_MAX: Final = 2_048 * MIB
@@ -70,7 +70,7 @@ def diff(
       wheelsched import diff --log runs.csv --recorded plan.json
     """
     from wheelsched.cron import ZoneData
-    from wheelsched.cron.importers import LoggedRun, compare, planned_runs, read_log, read_plan, recorded_runs
+    from wheelsched.cron.importers import OldSchedulerLoggedRun, compare, planned_runs, read_log, read_plan, recorded_runs
 
     zones = ZoneData.of_package()
     from_ms, to_ms = _instant("--from", from_text), _instant("--to", to_text)
@@ -94,7 +94,7 @@ def diff(
     if recorded:
         stretches = _fetch_runs(session, schedules, from_ms - tolerance_ms)
         # Take an interval's phase from the runs that the node recorded.
-        phases = [LoggedRun(name, stretch.from_ms) for name, found in stretches.items() for stretch in found]
+        phases = [OldSchedulerLoggedRun(name, stretch.from_ms) for name, found in stretches.items() for stretch in found]
         planned = [
             recorded_runs(runs, stretches[runs.name], from_ms=from_ms, to_ms=to_ms)
             for runs in planned_runs(schedules, phases, zones, **bounds)
@@ -106,24 +106,24 @@ def diff(
     return OK if found.agrees else FAILURE
 
 
-def _fetch_runs(session: CommandContext, schedules: Sequence[PlannedSchedule], from_ms: int) -> dict[str, list[RecordedRunRange]]:
+def _fetch_runs(session: CommandContext, schedules: Sequence[ScheduleToImport], from_ms: int) -> dict[str, list[RecordedScheduleRunRange]]:
     """Fetch the runs since `from_ms`, and return them by schedule name. Consecutive runs may be combined into one range.
 
     This includes both the runs that fired a job and those that shadow mode only recorded.
     """
-    from wheelsched.cron.importers import RecordedRunRange
+    from wheelsched.cron.importers import RecordedScheduleRunRange
 
-    found: dict[str, list[RecordedRunRange]] = {}
+    found: dict[str, list[RecordedScheduleRunRange]] = {}
     for schedule in schedules:
         stretches = found[schedule.name] = []
         for page in session.remote.pages(session.client.schedules.runs, schedule.name, key="jobs", limit=None):
             skipped = [row for row in page["skipped"] if row["reason"] == "shadow"]
-            here = [RecordedRunRange(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
+            here = [RecordedScheduleRunRange(parse_instant(row["from"]), parse_instant(row["to"]), row["count"]) for row in skipped]
             # The list also includes the upcoming run, which has not fired yet.
             fired = [
                 parse_instant(job["scheduled_for"]) for job in page["jobs"] if job.get("scheduled_for") and job["status"] != "SCHEDULED"
             ]
-            here += [RecordedRunRange(at_ms, at_ms, 1) for at_ms in fired]
+            here += [RecordedScheduleRunRange(at_ms, at_ms, 1) for at_ms in fired]
             stretches += here
             if any(stretch.from_ms < from_ms for stretch in here):
                 break

@@ -13,7 +13,7 @@ from wheelsched.cluster.membership.placement_risks import find_risks, outgrown_g
 from wheelsched.cluster.membership.planned_promotion import find_obstacles
 from wheelsched.cluster.membership.planner import MembershipPlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
-from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeHealthReport
+from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeHealthReport
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
@@ -62,7 +62,7 @@ class MemberView:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaView:
+class ReplicaStatusView:
     """The status of one replica. `role` is "voter" or "learner"; `lag` is the number of entries it lacks, or None if unknown."""
 
     name: str
@@ -82,7 +82,7 @@ class MembershipChangeView:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupView:
+class GroupStatusView:
     """The status of one Raft group.
 
     If no node reports being its leader, `leader` is None and the fields that only a leader can report are 0 or empty.
@@ -96,7 +96,7 @@ class GroupView:
     term: int
     commit: int
     log_bytes: int
-    replicas: tuple[ReplicaView, ...]
+    replicas: tuple[ReplicaStatusView, ...]
     change: MembershipChangeView | None
     transfer_to: str | None
     format: int | None
@@ -104,7 +104,7 @@ class GroupView:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterView:
+class ClusterStatusReport:
     """The status of the whole cluster: all of its nodes and groups.
 
     `is_switching`: the standby and active nodes are swapping roles (a planned promotion).
@@ -116,7 +116,7 @@ class ClusterView:
     version: int
     replication_factor: int
     members: tuple[MemberView, ...]
-    groups: tuple[GroupView, ...]
+    groups: tuple[GroupStatusView, ...]
     era: int = 0
     is_switching: bool = False
     is_settled: bool = True
@@ -209,14 +209,14 @@ class ClusterAdmin:
 
     # ---- the view
 
-    async def view(self) -> ClusterView:
+    async def view(self) -> ClusterStatusReport:
         """Collect a report from every node, waiting at most one second, and return the status of the cluster."""
         state = await self._plan_input()
         cluster = self._table.cluster
         assert cluster is not None
         faults = {group: fault for report in state.reports.values() for group, fault in report.faults}
         rows = sorted(state.groups.values(), key=lambda row: row.group)
-        return ClusterView(
+        return ClusterStatusReport(
             cluster.cluster_id,
             cluster.version,
             cluster.replication_factor,
@@ -269,11 +269,11 @@ class ClusterAdmin:
             row.standby,
         )
 
-    def _group(self, row: GroupPlacementRow, state: MembershipPlanInput, fault: str) -> GroupView:
+    def _group(self, row: GroupPlacementRow, state: MembershipPlanInput, fault: str) -> GroupStatusView:
         name_of = self._table.name_of
         leader, seen = state.leaders.get(row.group, (0, None))
         change = row.change
-        return GroupView(
+        return GroupStatusView(
             group_name(row.group),
             name_of(leader) if leader else None,
             name_of(row.preferred) if row.preferred else None,
@@ -291,13 +291,15 @@ class ClusterAdmin:
             seen.standby_lag_ms if seen is not None else None,
         )
 
-    def _replicas(self, row: GroupPlacementRow, seen: GroupReport | None, state: MembershipPlanInput) -> tuple[ReplicaView, ...]:
+    def _replicas(
+        self, row: GroupPlacementRow, seen: GroupStatusReport | None, state: MembershipPlanInput
+    ) -> tuple[ReplicaStatusView, ...]:
         """Return a group's replicas as its leader reports them, or as the table records them if there is no leader."""
         voters = {*seen.voters, *seen.outgoing} if seen is not None else set(row.voters)
         members = seen.members() if seen is not None else {*row.voters, *row.learners}
         states = {replica.node: replica.state for replica in seen.replicas} if seen is not None else {}
         views = [
-            ReplicaView(
+            ReplicaStatusView(
                 self._table.name_of(node),
                 "voter" if node in voters else "learner",
                 states.get(node, "unknown"),
@@ -330,7 +332,7 @@ class SingleNodeAdmin:
         self._health = health
         self._started_mono_ms = clock.mono_ms()
 
-    async def view(self) -> ClusterView:
+    async def view(self) -> ClusterStatusReport:
         name, http = self._settings.node.id, self._settings.http
         held = sum(group != META_GROUP for group in self._groups)
         member = MemberView(
@@ -354,12 +356,12 @@ class SingleNodeAdmin:
             machine=self._settings.node.machine,
             is_standby=False,
         )
-        return ClusterView(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
+        return ClusterStatusReport(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
 
-    def _group(self, group: int, name: str) -> GroupView:
+    def _group(self, group: int, name: str) -> GroupStatusView:
         status = self._replicas.status(group)
-        replica = ReplicaView(name, "voter", "replicate", is_up=True, lag=0)
-        return GroupView(
+        replica = ReplicaStatusView(name, "voter", "replicate", is_up=True, lag=0)
+        return GroupStatusView(
             group_name(group),
             name,
             name,

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.identity import LocalIdentity, lost_data
+from wheelsched.cluster.membership.identity import NodeIdentityCache, lost_data
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.stats import TransportStatistics
@@ -29,7 +29,7 @@ from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from wheelsched.core.settings import Settings, split_address
 from wheelsched.model.cluster import MemberRow
 from wheelsched.runtime.system_calls import notify_systemd
-from wheelsched.store import StoreRefused
+from wheelsched.store import DataDirectoryUnusable
 
 log = structlog.get_logger(__name__)
 
@@ -39,7 +39,7 @@ REQUEST_TIMEOUT_MS, RETRY_MS, REPORT_MS = 2_000, 100, 5_000
 RETRY_FOR_MS: Final = 3_000
 
 
-class BootstrapRefused(StoreRefused):
+class BootstrapRefused(DataDirectoryUnusable):
     """This node must not start with its current data directory. The message gives the remedy."""
 
 
@@ -127,7 +127,7 @@ class BootstrapHandler:
 
     METHODS: Final = frozenset((ASK, JOIN))
 
-    def __init__(self, identity: LocalIdentity, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
+    def __init__(self, identity: NodeIdentityCache, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
         self.table = table  # set once the member table exists
@@ -170,7 +170,7 @@ class BootstrapHandler:
 
 
 async def bootstrap(
-    identity: LocalIdentity,
+    identity: NodeIdentityCache,
     settings: Settings,
     transport: BootstrapTransport,
     clock: Clock,
@@ -202,7 +202,7 @@ class _Bootstrap:
 
     def __init__(
         self,
-        identity: LocalIdentity,
+        identity: NodeIdentityCache,
         founding: InitialCluster,
         transport: BootstrapTransport,
         clock: Clock,

@@ -19,16 +19,16 @@ from wheelsched.core.settings import Settings, raft_ids
 from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import RAFT_META
-from wheelsched.model.promotion import Seal
+from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.raft import Configuration
-from wheelsched.store import Store, StoreCorrupt, StoreRefused
+from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt
 from wheelsched.store.data_directory import IDENTITY_KEY, DirectoryIdentity
 from wheelsched.store.format import directory_format
 
 INCARNATION_BYTES: Final = 16
 
 
-class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
+class NodeIdentityRow(DirectoryIdentity, array_like=True, frozen=True):
     """The stored row that identifies a data directory, and records which cluster its node belongs to.
 
     `cluster_id`: empty until the node belongs to a cluster.
@@ -46,51 +46,51 @@ class IdentityRow(DirectoryIdentity, array_like=True, frozen=True):
     known: dict[int, bytes] = msgspec.field(default_factory=dict)
     restored: InitialCluster | None = None
     era: int = 0
-    seal: Seal | None = None
+    seal: ForcedPromotionSeal | None = None
     superseded: str = ""
 
 
-class LocalIdentity:
+class NodeIdentityCache:
     """This node's identity row, cached in memory and written through to the store."""
 
-    def __init__(self, store: Store, row: IdentityRow) -> None:
+    def __init__(self, store: Store, row: NodeIdentityRow) -> None:
         self._store = store
         self._row = row
         self._durable: set[int] = set(row.known)
 
     @classmethod
-    def load(cls, store: Store) -> LocalIdentity | None:
+    def load(cls, store: Store) -> NodeIdentityCache | None:
         """Return the stored identity, or None if the store has none yet.
 
-        Raise `StoreCorrupt` if the row is unreadable, or `StoreRefused` if its format is too new.
+        Raise `StoreCorrupt` if the row is unreadable, or `DataDirectoryUnusable` if its format is too new.
         """
         data = store.get(RAFT_META, IDENTITY_KEY)
         if data is None:
             return None
         try:
-            row = msgspec.msgpack.decode(data, type=IdentityRow)
+            row = msgspec.msgpack.decode(data, type=NodeIdentityRow)
         except msgspec.DecodeError as error:
             raise StoreCorrupt(f"the identity row cannot be read: {error}; restore a backup, or replace this node") from error
         if row.format_version > NEWEST_FORMAT:
-            raise StoreRefused(
+            raise DataDirectoryUnusable(
                 f"the data has format {row.format_version}, but this release reads formats up to {NEWEST_FORMAT}; use a newer release"
             )
         return cls(store, row)
 
     @classmethod
-    def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> LocalIdentity:
+    def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> NodeIdentityCache:
         """Write a new identity that belongs to no cluster. The write is not synced yet."""
         incarnation = rng.getrandbits(8 * INCARNATION_BYTES).to_bytes(INCARNATION_BYTES, "big")
-        identity = cls(store, IdentityRow(OLDEST_SERVED, cluster_name, group_count, node_id, incarnation))
+        identity = cls(store, NodeIdentityRow(OLDEST_SERVED, cluster_name, group_count, node_id, incarnation))
         identity._write()
         return identity
 
     @classmethod
-    def open(cls, store: Store, settings: Settings, rng: Rng) -> LocalIdentity:
+    def open(cls, store: Store, settings: Settings, rng: Rng) -> NodeIdentityCache:
         """Load or create the identity of a node that is listed in `cluster.nodes`.
 
-        Raise `StoreRefused` if the data was restored from a backup for different settings, or if the standby nodes have taken over the
-        cluster without this node.
+        Raise `DataDirectoryUnusable` if the data was restored from a backup for different settings, or if the standby nodes have taken over
+        the cluster without this node.
         """
         cluster, name = settings.cluster, settings.node.id
         identity = cls.load(store) or cls.create(store, cluster_name=cluster.name, group_count=cluster.group_count, node_id=name, rng=rng)
@@ -136,7 +136,7 @@ class LocalIdentity:
         # With a different node list, this node would be assigned other groups than were restored here, and would start them empty.
         assert self.restored is not None
         if differences := self.restored.differences(self.wanted_founding(settings)):
-            raise StoreRefused(
+            raise DataDirectoryUnusable(
                 f"the settings of {self.name} have changed since it was restored: {'; '.join(differences)}. Start it with the settings "
                 "it was restored with, or remove the data directories of all nodes and restore again"
             )
@@ -237,10 +237,10 @@ class LocalIdentity:
         return self._row.era
 
     @property
-    def seal(self) -> Seal | None:
+    def seal(self) -> ForcedPromotionSeal | None:
         return self._row.seal
 
-    def record_seal(self, seal: Seal) -> None:
+    def record_seal(self, seal: ForcedPromotionSeal) -> None:
         """Record this node's promise (`seal`) to take part in a forced promotion of the standby nodes. The write is not synced yet."""
         self._row = msgspec.structs.replace(self._row, era=seal.era, seal=seal)
         self._write()
@@ -255,9 +255,9 @@ class LocalIdentity:
         await self._store.sync()
 
     def check_not_superseded(self) -> None:
-        """Raise `StoreRefused` if this node has learned that the standby nodes were promoted without it."""
+        """Raise `DataDirectoryUnusable` if this node has learned that the standby nodes were promoted without it."""
         if self._row.superseded:
-            raise StoreRefused(self._row.superseded)
+            raise DataDirectoryUnusable(self._row.superseded)
 
     def _write(self) -> None:
         # The replicas raise the format in the stored row, so the one in `self._row` may be stale.
@@ -266,10 +266,10 @@ class LocalIdentity:
 
 
 def check_single_node(store: Store) -> None:
-    """Raise `StoreRefused` if the data belongs to a cluster. Run as a single node, it would diverge from the other replicas."""
-    identity = LocalIdentity.load(store)
+    """Raise `DataDirectoryUnusable` if the data belongs to a cluster. Run as a single node, it would diverge from the other replicas."""
+    identity = NodeIdentityCache.load(store)
     if identity is not None and not identity.is_blank:
-        raise StoreRefused(
+        raise DataDirectoryUnusable(
             f"the data of {identity.name} belongs to cluster {identity.cluster_id.hex()}, but cluster.nodes is empty; list the "
             "cluster's nodes there, or use an empty node.data_dir"
         )

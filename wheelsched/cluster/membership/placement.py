@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.membership.failure_domains import UNCROWDED, FailureDomain, FailureDomainSpread
 from wheelsched.cluster.membership.initial_placement import META_VOTERS, meta_voter_count
 from wheelsched.cluster.membership.planner import CHANGES_MAX, MembershipPlanInput
-from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberState
+from wheelsched.model.cluster import GroupPlacementRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
 # Copying a group to another region can take long, and must leave room for a change that repairs a group's voters.
@@ -38,7 +38,9 @@ def plan_changes(state: MembershipPlanInput, *, slots: int) -> list[GroupPlaceme
     return planned
 
 
-def _wanted_changes(state: MembershipPlanInput, rows: Mapping[int, GroupPlacementRow]) -> Iterator[tuple[GroupPlacementRow, GroupChange]]:
+def _wanted_changes(
+    state: MembershipPlanInput, rows: Mapping[int, GroupPlacementRow]
+) -> Iterator[tuple[GroupPlacementRow, PendingReplicaChange]]:
     """Yield a (group row, change) pair for each replica that should be added, removed or moved, the most urgent first.
 
     The caller must record each change in `rows` before it takes the next pair, because later choices depend on earlier ones.
@@ -123,7 +125,7 @@ class _ReplicaPlacer:
         loads = self._loads()
         return min(free, key=lambda node: (self._spread.sharing(node, staying), node not in preferred, loads[node], node))
 
-    def needed_voter_change(self, row: GroupPlacementRow) -> GroupChange | None:
+    def needed_voter_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
         """Return the change that moves a data group off a departing node or restores its number of voters, if it needs one."""
         state = self._state
         # Replace lost nodes first, because each of them reduces the number of failures that the group can survive.
@@ -131,23 +133,23 @@ class _ReplicaPlacer:
             if not state.must_leave(node) or state.is_standby(node):
                 continue
             if free := self._newcomer(row):
-                return GroupChange(free, node)
+                return PendingReplicaChange(free, node)
             # Shrinking below the replication factor needs `force`. That applies to a lost node, and to the second-to-last node leaving.
             is_last_but_one = state.expected_count() == 1 and node in state.members and state.members[node].leaves
             is_last_resort = (state.is_gone(node) or is_last_but_one) and state.expected_count() < state.replication_factor
             if len(row.voters) > 1 and (len(row.voters) > state.replication_factor or is_last_resort):
-                return GroupChange(0, node, force=is_last_resort)
+                return PendingReplicaChange(0, node, force=is_last_resort)
         if node := _next_demoted(state, row):
             # The learners are on the side that is taking over, and have the data already.
             return _demotion(state, row, node, self._newcomer(row, preferred=row.learners))
         if len(row.voters) < min(state.replication_factor, max(1, len(self._active))) and (free := self._newcomer(row)):
-            return GroupChange(free)
+            return PendingReplicaChange(free)
         for node in row.learners:
             if not state.is_standby(node):
-                return GroupChange(0, node)  # a learner left over from a cancelled change
+                return PendingReplicaChange(0, node)  # a learner left over from a cancelled change
         return None
 
-    def needed_copy_change(self, row: GroupPlacementRow) -> GroupChange | None:
+    def needed_copy_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
         """Return the change that a data group's replicas on standby nodes need, or None if they need none.
 
         The change moves a replica off a departing node, or brings the number of standby replicas closer to the replication factor.
@@ -159,16 +161,16 @@ class _ReplicaPlacer:
             if not state.must_leave(node):
                 continue
             if len(copies) <= state.replication_factor and (free := self._newcomer(row)):
-                return GroupChange(free, node, as_learner=True)
+                return PendingReplicaChange(free, node, as_learner=True)
             if state.members[node].leaves or len(copies) > state.replication_factor:
-                return GroupChange(0, node)
+                return PendingReplicaChange(0, node)
         if len(copies) > state.replication_factor:
-            return GroupChange(0, max(copies, key=lambda node: (self._spread.sharing(node, copies), node)))
+            return PendingReplicaChange(0, max(copies, key=lambda node: (self._spread.sharing(node, copies), node)))
         if len(copies) < state.replication_factor and (free := self._newcomer(row)):
-            return GroupChange(free, as_learner=True)
+            return PendingReplicaChange(free, as_learner=True)
         return None
 
-    def spreading_change(self, row: GroupPlacementRow) -> GroupChange | None:
+    def spreading_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
         """Return the replica move that best spreads a data group over more zones or machines, or None if no move helps."""
         state, nodes = self._state, self._holders(row)
         if len(nodes) >= len(self._least_crowding) or self._spread.crowding(nodes) <= self._least_crowding[len(nodes)]:
@@ -177,9 +179,9 @@ class _ReplicaPlacer:
             return None
         loads, leader = self._loads(), state.leader(row.group)
         enter, leave = min(moves, key=lambda move: (loads[move[0]] - loads.get(move[1], 0), move[1] == leader, move))
-        return GroupChange(enter, leave, as_learner=self._standby)
+        return PendingReplicaChange(enter, leave, as_learner=self._standby)
 
-    def balancing_change(self) -> tuple[GroupPlacementRow, GroupChange] | None:
+    def balancing_change(self) -> tuple[GroupPlacementRow, PendingReplicaChange] | None:
         """Choose a replica to move from a node with many groups to a node with few. Return its group's row and the change, or None.
 
         A move that would concentrate the group in fewer zones or machines is never chosen.
@@ -202,7 +204,7 @@ class _ReplicaPlacer:
                 if movable := [row for row, gain in gains if gain >= UNCROWDED]:
                     # Prefer a group that the node does not lead, because moving a follower does not interrupt the group.
                     row = min(movable, key=lambda row: (state.leader(row.group) == fullest, row.preferred == fullest, row.group))
-                    return row, GroupChange(emptiest, fullest, as_learner=self._standby)
+                    return row, PendingReplicaChange(emptiest, fullest, as_learner=self._standby)
                 if zone and len(gains) == len(held) and all(gain[FailureDomain.ZONE] < 0 for _, gain in gains):
                     unable.add(zone)
         return None
@@ -232,21 +234,21 @@ def _next_demoted(state: MembershipPlanInput, row: GroupPlacementRow) -> int:
     return min(voters, key=lambda node: (node in state.reports, node == state.leader(row.group), node), default=0)
 
 
-def _demotion(state: MembershipPlanInput, row: GroupPlacementRow, node: int, successor: int) -> GroupChange | None:
+def _demotion(state: MembershipPlanInput, row: GroupPlacementRow, node: int, successor: int) -> PendingReplicaChange | None:
     """Return the change that replaces the voter `node`, which has become a standby node, with `successor`.
 
     A `successor` of 0 means that no node can take its place. The change then just removes the voter if the group has more voters than there
     are active nodes. If the group does not, return None.
     """
     if successor:
-        return GroupChange(successor, node)
-    return GroupChange(0, node, force=True) if 0 < state.expected_count() < len(row.voters) else None
+        return PendingReplicaChange(successor, node)
+    return PendingReplicaChange(0, node, force=True) if 0 < state.expected_count() < len(row.voters) else None
 
 
 # ---- the meta group
 
 
-def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> GroupChange | None:
+def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> PendingReplicaChange | None:
     """Return the next change to the meta group, if it needs one. Every node is a member of it, but only some are voters."""
     candidates, spread = state.candidates(), state.spread
     spare = [node for node in row.learners if node in candidates]
@@ -259,26 +261,28 @@ def _meta_change(state: MembershipPlanInput, row: GroupPlacementRow) -> GroupCha
         if not state.is_gone(node) and any(node in other.voters for other in state.groups.values() if other.group != META_GROUP):
             continue  # it needs the member table until it has left its data groups
         if node in row.learners:
-            return GroupChange(0, node)
+            return PendingReplicaChange(0, node)
         if newcomer:
-            return GroupChange(newcomer, node)
+            return PendingReplicaChange(newcomer, node)
         if len(row.voters) > 1 and state.expected_count() < len(row.voters):
-            return GroupChange(0, node, force=True)
+            return PendingReplicaChange(0, node, force=True)
     for node, member in sorted(state.members.items()):
         is_here = member.state in (MemberState.JOINING, MemberState.ACTIVE) and member.incarnation and node in state.reports
         if is_here and not member.leaves and node not in row.voters and node not in row.learners:
-            return GroupChange(node, as_learner=True)
+            return PendingReplicaChange(node, as_learner=True)
     if node := _next_demoted(state, row):
         return _demotion(state, row, node, newcomer)
     voters_max = meta_voters_wanted(spread, state.expected(), state.replication_factor)
     if len(row.voters) < min(meta_voter_count(len(state.active())), voters_max) and newcomer:
-        return GroupChange(newcomer)
+        return PendingReplicaChange(newcomer)
     if len(row.voters) > voters_max:
         # Four voters need a larger majority than three but tolerate no more failures. The removed voter is added back as a learner.
         leader = state.leader(row.group)
-        return GroupChange(0, max(row.voters, key=lambda node: (spread.sharing(node, row.voters), node != leader, node)), force=True)
+        return PendingReplicaChange(
+            0, max(row.voters, key=lambda node: (spread.sharing(node, row.voters), node != leader, node)), force=True
+        )
     moves = _best_swaps(state, row.voters, spare)
-    return GroupChange(*min(moves, key=lambda move: (move[1] == state.leader(row.group), move))) if moves else None
+    return PendingReplicaChange(*min(moves, key=lambda move: (move[1] == state.leader(row.group), move))) if moves else None
 
 
 def meta_voters_wanted(spread: FailureDomainSpread, nodes: Collection[int], replication_factor: int) -> int:

@@ -13,10 +13,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.cluster.membership.failure_domains import FailureDomainSpread
-from wheelsched.cluster.membership.rpcs import GroupReport, MembershipStep, MembershipStepKind, NodeReport
+from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeStatusReport
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.cluster.replication.conf_change_checks import CAUGHT_UP_ENTRIES
-from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.keys import META_GROUP
 
 CHANGES_MAX: Final = 4  # concurrent group changes; each node can send two snapshots and receive two at a time
@@ -36,8 +36,8 @@ class MembershipPlanInput:
     members: Mapping[int, MemberRow]
     groups: Mapping[int, GroupPlacementRow]
     replication_factor: int
-    reports: Mapping[int, NodeReport]
-    leaders: dict[int, tuple[int, GroupReport]] = field(default_factory=dict)
+    reports: Mapping[int, NodeStatusReport]
+    leaders: dict[int, tuple[int, GroupStatusReport]] = field(default_factory=dict)
     spread: FailureDomainSpread = field(init=False)
     is_switching: bool = field(init=False)
 
@@ -150,7 +150,9 @@ def next_step(state: MembershipPlanInput, row: GroupPlacementRow) -> MembershipS
     return settled_row(state, row, seen)
 
 
-def _hand_over(state: MembershipPlanInput, row: GroupPlacementRow, leader: int, seen: GroupReport, leave: int) -> MembershipStep | None:
+def _hand_over(
+    state: MembershipPlanInput, row: GroupPlacementRow, leader: int, seen: GroupStatusReport, leave: int
+) -> MembershipStep | None:
     """Return a step that transfers the leadership away from `leave`, the node being removed, so that no election timeout is needed.
 
     Return None if that node is not the leader, or no other voter can take over.
@@ -162,7 +164,7 @@ def _hand_over(state: MembershipPlanInput, row: GroupPlacementRow, leader: int, 
     return MembershipStep(row.group, MembershipStepKind.TRANSFER, to) if to else None
 
 
-def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -> int:
+def most_caught_up(nodes: Sequence[int], seen: GroupStatusReport, *, first: int = 0) -> int:
     """Choose the best of `nodes` to become a group's next leader, or return 0 if none qualifies.
 
     A node qualifies if `seen`, the current leader's report, shows that it is responding and nearly caught up. The node `first` is chosen if
@@ -172,7 +174,7 @@ def most_caught_up(nodes: Sequence[int], seen: GroupReport, *, first: int = 0) -
     return min(lags)[2] if lags else 0
 
 
-def settled_row(state: MembershipPlanInput, row: GroupPlacementRow, seen: GroupReport) -> GroupPlacementRow:
+def settled_row(state: MembershipPlanInput, row: GroupPlacementRow, seen: GroupStatusReport) -> GroupPlacementRow:
     """Return the group's row with its membership change cleared, and with the members listed in `seen`, the leader's report."""
     preferred = row.preferred
     if preferred not in seen.voters:
@@ -201,7 +203,7 @@ def give_up(state: MembershipPlanInput, row: GroupPlacementRow, *, silent_too_lo
     if member is not None and not member.is_gone and not member.leaves and member.state != MemberState.DRAINING and not silent_too_long:
         return None
     if change.enter in seen.learners:
-        return replace(row, change=GroupChange(0, change.enter))
+        return replace(row, change=PendingReplicaChange(0, change.enter))
     return settled_row(state, row, seen)
 
 

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.member_table import MemberTable, Propose
 from wheelsched.cluster.membership.placement import plan_changes
@@ -28,11 +28,11 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
-from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipRpcHandler, MembershipStep, NodeReport
+from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipRpcHandler, MembershipStep, NodeStatusReport
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.model.cluster import GroupChange, GroupPlacementRow, MemberRow, MemberState
+from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
 from wheelsched.model.commands import ChangeMembers
 from wheelsched.model.keys import META_GROUP
 from wheelsched.store import StoreError
@@ -53,7 +53,7 @@ TRANSFER_PAUSE_MS: Final = 2_000  # long enough for the reports to show the resu
 Ask = Callable[[int, str, bytes, int], Awaitable[bytes]]
 
 
-class NodeRemoved(StoreError):
+class NodeRemovedError(StoreError):
     """This node has been removed from its cluster and must stop."""
 
 
@@ -67,7 +67,7 @@ class MembershipReconciler:
     def __init__(
         self,
         table: MemberTable,
-        identity: LocalIdentity,
+        identity: NodeIdentityCache,
         local: MembershipRpcHandler,
         ask: Ask,
         propose: Propose,
@@ -102,7 +102,7 @@ class MembershipReconciler:
         self._faults = local.faults
 
     async def run(self) -> None:
-        """Reconcile until cancelled. Raise `NodeRemoved` if this node learns that it has been removed."""
+        """Reconcile until cancelled. Raise `NodeRemovedError` if this node learns that it has been removed."""
         due_mono_ms = self._clock.mono_ms()
         while True:
             try:
@@ -142,9 +142,9 @@ class MembershipReconciler:
         self._faults.clear()
 
     def _refresh(self) -> None:
-        """Reload the table and announce a new version to `on_members`. Raise `NodeRemoved` if this node has been removed."""
+        """Reload the table and announce a new version to `on_members`. Raise `NodeRemovedError` if this node has been removed."""
         if reason := self._removed_because():
-            raise NodeRemoved(reason)
+            raise NodeRemovedError(reason)
         # Compare versions instead of using the result of `refresh`, because other code refreshes the same table.
         self._table.refresh()
         if self._table.version == self._notified_version:
@@ -153,7 +153,7 @@ class MembershipReconciler:
         self._on_members(self._table)
         row = self._table.members.get(self._identity.raft_id)
         if row is not None and row.state == MemberState.REMOVED:
-            raise NodeRemoved(f"{row.name} was removed from the cluster; its data directory can be deleted")
+            raise NodeRemovedError(f"{row.name} was removed from the cluster; its data directory can be deleted")
 
     def _is_busy(self) -> bool:
         table = self._table
@@ -163,13 +163,13 @@ class MembershipReconciler:
             or is_switching(table.members, table.groups)
         )
 
-    def _plan_input(self, reports: Mapping[int, NodeReport]) -> MembershipPlanInput:
+    def _plan_input(self, reports: Mapping[int, NodeStatusReport]) -> MembershipPlanInput:
         table = self._table
         return MembershipPlanInput(table.members, table.groups, table.replication_factor, reports)
 
     # ---- collecting reports
 
-    async def reports(self) -> dict[int, NodeReport]:
+    async def reports(self) -> dict[int, NodeStatusReport]:
         """Return a report from this node and from every peer that responds, by raft id."""
         own_id = self._identity.raft_id
         others = [row.raft_id for row in self._table.live() if row.raft_id != own_id and row.incarnation]
@@ -185,10 +185,10 @@ class MembershipReconciler:
         """Return how long the node's last report took to arrive, or 0 for this node and for one that has never responded."""
         return self._round_trips_ms.get(node, 0)
 
-    async def _fetch_report(self, node: int) -> NodeReport | None:
+    async def _fetch_report(self, node: int) -> NodeStatusReport | None:
         asked_ms = self._clock.mono_ms()
         try:
-            report = msgspec.msgpack.decode(await self._ask(node, REPORT, b"", REQUEST_TIMEOUT_MS), type=NodeReport)
+            report = msgspec.msgpack.decode(await self._ask(node, REPORT, b"", REQUEST_TIMEOUT_MS), type=NodeStatusReport)
         except (WheelschedError, msgspec.DecodeError):
             return None
         self._round_trips_ms[node] = self._clock.mono_ms() - asked_ms
@@ -244,7 +244,7 @@ class MembershipReconciler:
         step = next_step(state, row)
         return step if isinstance(step, GroupPlacementRow) else None
 
-    def _is_silent(self, state: MembershipPlanInput, row: GroupPlacementRow, change: GroupChange) -> bool:
+    def _is_silent(self, state: MembershipPlanInput, row: GroupPlacementRow, change: PendingReplicaChange) -> bool:
         now_ms = self._clock.mono_ms()
         if not change.enter or change.enter in state.reports:
             self._silent_since.pop(row.group, None)

@@ -23,7 +23,7 @@ from wheelsched.raft import Change, ChangeKind
 log = structlog.get_logger(__name__)
 
 
-class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ReplicaProgressReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The leader's view of one replica's progress.
 
     `state`: "probe", "replicate" or "snapshot".
@@ -37,7 +37,7 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_heard: bool
 
 
-class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class GroupStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A group's status as its leader reports it. `outgoing` lists the old voters during a joint configuration, and is otherwise empty.
 
     `standby_lag_ms`: how far the group's standby copies are behind (`standby_lag.py`), or None if the cluster has no standby nodes.
@@ -53,7 +53,7 @@ class GroupReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outgoing: tuple[int, ...]
     learners: tuple[int, ...]
     transferee: int
-    replicas: tuple[ReplicaReport, ...]
+    replicas: tuple[ReplicaProgressReport, ...]
     format: int = 1
     standby_lag_ms: int | None = None
 
@@ -90,7 +90,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     unreached: tuple[int, ...] = ()
 
 
-class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A node's status, as collected by the reconciler and for the cluster view.
 
     `led`: the groups that the node leads.
@@ -103,7 +103,7 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     node: int
     release: str
     uptime_ms: int
-    led: tuple[GroupReport, ...]
+    led: tuple[GroupStatusReport, ...]
     offsets: tuple[tuple[int, int | None], ...] = ()
     is_clock_off: bool = False
     snapshots_out: int = 0
@@ -200,10 +200,10 @@ class MembershipRpcHandler:
         self.start_step(step)
         return b""
 
-    def report(self) -> NodeReport:
+    def report(self) -> NodeStatusReport:
         replicas, network = self._replicas, self._statistics()
         led = tuple(self._report_of(group) for group in self._groups if replicas.leader_of(group) == replicas.node_id)
-        return NodeReport(
+        return NodeStatusReport(
             replicas.node_id,
             self._release,
             self._clock.mono_ms() - self._started_mono_ms,
@@ -221,14 +221,14 @@ class MembershipRpcHandler:
             self._node.machine,
         )
 
-    def _report_of(self, group: int) -> GroupReport:
+    def _report_of(self, group: int) -> GroupStatusReport:
         status = self._replicas.status(group)
         conf = status.configuration
         peers = tuple(
-            ReplicaReport(node, peer.state.value, peer.match, peer.is_heard or node == self._replicas.node_id)
+            ReplicaProgressReport(node, peer.state.value, peer.match, peer.is_heard or node == self._replicas.node_id)
             for node, peer in sorted(status.peers.items())
         )
-        return GroupReport(
+        return GroupStatusReport(
             group,
             status.term,
             status.commit,

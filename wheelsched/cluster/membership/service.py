@@ -7,7 +7,7 @@ from typing import Final
 
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.membership.placement_risks import PlacementRisk, find_risks
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
@@ -15,7 +15,7 @@ from wheelsched.cluster.membership.rpcs import MembershipRpcHandler, NodeHealthR
 from wheelsched.cluster.membership.standby import StandbyRoster
 from wheelsched.cluster.membership.standby_lag import StandbyLagMonitor
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.transport.handshake import PromotionFence
+from wheelsched.cluster.transport.handshake import PromotionPeerDenylist
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
 from wheelsched.core.settings import NodeAddress, NodeSettings, Settings, shared_settings
@@ -34,7 +34,7 @@ class MembershipService:
     def __init__(
         self,
         store: Store,
-        identity: LocalIdentity,
+        identity: NodeIdentityCache,
         transport: Transport,
         replicas: MultiRaft,
         groups: Sequence[int],
@@ -133,12 +133,12 @@ class MembershipService:
         return await self.local.answer(method, body)
 
     async def run(self) -> None:
-        """Run the reconciler until cancelled. Raise `NodeRemoved` if this node is removed from the cluster."""
+        """Run the reconciler until cancelled. Raise `NodeRemovedError` if this node is removed from the cluster."""
         await self.reconciler.run()
 
 
 def use_members(
-    transport: Transport, table: MemberTable, identity: LocalIdentity, nodes: Sequence[NodeAddress], roster: StandbyRoster
+    transport: Transport, table: MemberTable, identity: NodeIdentityCache, nodes: Sequence[NodeAddress], roster: StandbyRoster
 ) -> None:
     """Update the transport's peers, and the list of standby nodes in `roster`, from the member table.
 
@@ -146,7 +146,7 @@ def use_members(
     them may have been replaced since.
     """
     excluded = {} if identity.seal is None else identity.seal.excluded()
-    transport.set_fence(identity.era, PromotionFence(excluded, is_final=table.era >= identity.era))
+    transport.set_fence(identity.era, PromotionPeerDenylist(excluded, is_final=table.era >= identity.era))
     if table.cluster is not None:
         transport.tombstones = table.removed()
         peers = table.peers(identity.raft_id, {node.id: node.peer for node in nodes})

@@ -32,9 +32,9 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionMismatch
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import MemberRow, MemberState
-from wheelsched.model.commands import Promote
+from wheelsched.model.commands import RecordForcedPromotion
 from wheelsched.model.keys import META_GROUP
-from wheelsched.model.promotion import Seal
+from wheelsched.model.promotion import ForcedPromotionSeal
 
 log = structlog.get_logger(__name__)
 
@@ -116,8 +116,9 @@ class ForcedPromotionCoordinator:
 
     # ---- before the seal
 
-    async def _prepare(self, without: Collection[str], hold: bool) -> tuple[Seal, Reports]:
-        """Check that a forced promotion is safe. Return its `Seal`, which lists the nodes that take part, and a report from each of them.
+    async def _prepare(self, without: Collection[str], hold: bool) -> tuple[ForcedPromotionSeal, Reports]:
+        """Check that a forced promotion is safe. Return its `ForcedPromotionSeal`, which lists the nodes that take part, and a report from
+        each of them.
 
         It is safe once all those nodes respond, and none of them still hears from a leader among the active nodes. Raise `InvalidRequest`
         if that is not the case within `PATIENCE_MS`.
@@ -164,7 +165,7 @@ class ForcedPromotionCoordinator:
                 name = self._table.name_of(node)
                 raise InvalidRequest(f"{name} has a newer list of the standby nodes than this node; run the command at {name}")
 
-    def _find_obstacle(self, seal: Seal, reports: Reports) -> str:
+    def _find_obstacle(self, seal: ForcedPromotionSeal, reports: Reports) -> str:
         """Return why the promotion must not begin now, such as a sign that the active nodes are still alive, or an empty string."""
         name_of = self._table.name_of
         for node, report in reports.items():
@@ -188,7 +189,7 @@ class ForcedPromotionCoordinator:
 
     # ---- from the seal on
 
-    async def _seal_all(self, seal: Seal) -> Reports:
+    async def _seal_all(self, seal: ForcedPromotionSeal) -> Reports:
         """Make every participating node freeze its logs and promise to ignore all other nodes. Return a consistent set of their reports.
 
         Two runs of the promotion may overlap. Nodes are sealed in the order of their ids, so the first node that both runs reach decides
@@ -225,7 +226,7 @@ class ForcedPromotionCoordinator:
             )
         await self._sleep(max(wait_ms, 0))
 
-    async def _append(self, seal: Seal, plans: Sequence[GroupPromotionPlan], author: AuditAuthor) -> None:
+    async def _append(self, seal: ForcedPromotionSeal, plans: Sequence[GroupPromotionPlan], author: AuditAuthor) -> None:
         """Promote each group: ask the node named in its plan to append the log entries that make the standby replicas voters.
 
         Groups that are already promoted are skipped. The meta group is last, because promoting it lets all other groups resume.
@@ -234,12 +235,12 @@ class ForcedPromotionCoordinator:
         for plan in plans:
             if not plan.is_promoted and plan.group != META_GROUP:
                 orders.setdefault(plan.node, PromoteReplicasRequest(seal, [])).groups.append(
-                    (plan, Promote(seal.era, plan.complete_until_ms))
+                    (plan, RecordForcedPromotion(seal.era, plan.complete_until_ms))
                 )
         await asyncio.gather(*(self._send(node, APPEND, order) for node, order in orders.items()))
         meta = next(plan for plan in plans if plan.group == META_GROUP)
         if not meta.is_promoted:
-            command = Promote(seal.era, meta.complete_until_ms, seal.nodes, group_rows(plans), seal.hold, author)
+            command = RecordForcedPromotion(seal.era, meta.complete_until_ms, seal.nodes, group_rows(plans), seal.hold, author)
             await self._send(meta.node, APPEND, PromoteReplicasRequest(seal, [(meta, command)]))
 
     async def _give_up_late_failures(self, era: int) -> None:
@@ -275,14 +276,14 @@ class ForcedPromotionCoordinator:
         await self._clock.sleep_until(self._clock.mono_ms() + ms)
 
 
-def _new_seal(own_id: int, own: PromotionParticipantReport) -> Seal:
-    """Return the `Seal` for a new promotion: its number, the nodes that take part and those that it shuts out.
+def _new_seal(own_id: int, own: PromotionParticipantReport) -> ForcedPromotionSeal:
+    """Return the `ForcedPromotionSeal` for a new promotion: its number, the nodes that take part and those that it shuts out.
 
     The nodes come from the member table in `own`, this node's report.
     """
     side = _side_of(own_id, own.members)
     old_side = {row.raft_id: row.name for row in own.members if row.state != MemberState.REMOVED and row.raft_id not in side}
-    return Seal(own.era + 1, side, {}, old_side)
+    return ForcedPromotionSeal(own.era + 1, side, {}, old_side)
 
 
 def _side_of(own_id: int, members: Iterable[MemberRow]) -> tuple[int, ...]:
@@ -294,7 +295,7 @@ def _side_of(own_id: int, members: Iterable[MemberRow]) -> tuple[int, ...]:
     return tuple(sorted(node for node, row in rows.items() if own_id in rows and row.standby == rows[own_id].standby))
 
 
-def _leave_out(seal: Seal, without: Collection[str], hold: bool, table: MemberTable, own_id: int) -> Seal:
+def _leave_out(seal: ForcedPromotionSeal, without: Collection[str], hold: bool, table: MemberTable, own_id: int) -> ForcedPromotionSeal:
     """Return `seal` with the operator's options applied: the nodes named in `without` take no part, and `hold` keeps jobs from starting.
 
     Raise `InvalidRequest` if `without` names this node, or a node that is not a standby node.
@@ -307,10 +308,10 @@ def _leave_out(seal: Seal, without: Collection[str], hold: bool, table: MemberTa
             raise InvalidRequest(f"{name} cannot be left out, because it is not one of the standby nodes: {', '.join(sorted(names))}")
     left_out = {node: name for name, node in names.items() if name in without}
     nodes = tuple(node for node in seal.nodes if node not in left_out)
-    return Seal(seal.era, nodes, seal.left_out | left_out, seal.old_side, seal.hold or hold)
+    return ForcedPromotionSeal(seal.era, nodes, seal.left_out | left_out, seal.old_side, seal.hold or hold)
 
 
-def _merged(seal: Seal, earlier: Seal, table: MemberTable) -> Seal:
+def _merged(seal: ForcedPromotionSeal, earlier: ForcedPromotionSeal, table: MemberTable) -> ForcedPromotionSeal:
     """Merge the seals (lists of participating and excluded nodes) of two runs of one promotion into a seal that may replace both.
 
     `seal` is this run's, and `earlier` is one that a node accepted from another run. A node takes part only if it does so in both.
@@ -318,10 +319,10 @@ def _merged(seal: Seal, earlier: Seal, table: MemberTable) -> Seal:
     nodes = tuple(node for node in earlier.nodes if node in seal.nodes)
     dropped = {node: table.name_of(node) for node in earlier.nodes if node not in nodes}
     left_out = seal.left_out | dropped | earlier.left_out
-    return Seal(earlier.era, nodes, left_out, seal.old_side | earlier.old_side, seal.hold or earlier.hold)
+    return ForcedPromotionSeal(earlier.era, nodes, left_out, seal.old_side | earlier.old_side, seal.hold or earlier.hold)
 
 
-def _plan(seal: Seal, reports: Reports) -> list[GroupPromotionPlan]:
+def _plan(seal: ForcedPromotionSeal, reports: Reports) -> list[GroupPromotionPlan]:
     groups = sorted(reports[seal.nodes[0]].copies)
     return [plan_group(group, {node: report.copies[group] for node, report in reports.items()}, seal) for group in groups]
 

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.cluster.membership.member_table import MemberTable, group_name
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, promotion_entries
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -16,8 +16,8 @@ from wheelsched.cluster.replication.replica import Replica
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, VersionMismatch
 from wheelsched.model.cluster import MemberRow
-from wheelsched.model.commands import Promote
-from wheelsched.model.promotion import Seal
+from wheelsched.model.commands import RecordForcedPromotion
+from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.store import Store
 
 log = structlog.get_logger(__name__)
@@ -44,7 +44,7 @@ class PromotionParticipantReport(msgspec.Struct, array_like=True, frozen=True):
     `sealed_for_ms`: a lower bound on how long ago the node promised (`seal`) to accept nothing more from the other region.
     """
 
-    seal: Seal | None
+    seal: ForcedPromotionSeal | None
     table_version: int
     era: int
     members: tuple[MemberRow, ...]
@@ -61,8 +61,8 @@ class PromoteReplicasRequest(msgspec.Struct, array_like=True, frozen=True):
     `seal` lists the nodes that take part in the promotion. The node rejects the request unless this is still its own current seal.
     """
 
-    seal: Seal
-    groups: list[tuple[GroupPromotionPlan, Promote]]
+    seal: ForcedPromotionSeal
+    groups: list[tuple[GroupPromotionPlan, RecordForcedPromotion]]
 
 
 class PromotionParticipant:
@@ -79,7 +79,7 @@ class PromotionParticipant:
     def __init__(
         self,
         store: Store,
-        identity: LocalIdentity,
+        identity: NodeIdentityCache,
         table: MemberTable,
         replicas: MultiRaft,
         clock: Clock,
@@ -115,9 +115,11 @@ class PromotionParticipant:
         if method == APPEND:
             await self._append(_decode(body, PromoteReplicasRequest))
             return b""
-        return msgspec.msgpack.encode(await self._seal(_decode(body, Seal)) if method == SEAL else self._report(_decode(body, int)))
+        return msgspec.msgpack.encode(
+            await self._seal(_decode(body, ForcedPromotionSeal)) if method == SEAL else self._report(_decode(body, int))
+        )
 
-    async def _seal(self, seal: Seal) -> PromotionParticipantReport:
+    async def _seal(self, seal: ForcedPromotionSeal) -> PromotionParticipantReport:
         """Durably promise to accept nothing more from the nodes that `seal` excludes, and freeze this node's logs.
 
         Return this node's report, once the state that it describes is on disk. Raise `VersionMismatch` if another run of the promotion has
@@ -182,7 +184,7 @@ class PromotionParticipant:
         return VersionMismatch(f"{self._identity.name} is taking part in another run of the promotion")
 
     def _report(self, era_min: int) -> PromotionParticipantReport:
-        """Describe this node's member table, replicas and promise (`Seal`) for the node that runs the promotion.
+        """Describe this node's member table, replicas and promise (`ForcedPromotionSeal`) for the node that runs the promotion.
 
         A seal whose promotion number (era) is below `era_min` belongs to an earlier promotion, and is left out.
         """

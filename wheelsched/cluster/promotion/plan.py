@@ -11,12 +11,12 @@ import msgspec
 from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.cluster import GroupPlacementRow
-from wheelsched.model.commands import AnyCommand, EntryPayload, Promote, RaiseFormat, encode_entry
-from wheelsched.model.promotion import Seal
+from wheelsched.model.commands import AnyCommand, EntryPayload, RaiseFormat, RecordForcedPromotion, encode_entry
+from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.raft import Change, ChangeKind, ConfChange, Configuration, EntryKind, encode_change, make_configuration
 from wheelsched.raft.configuration import LEAVE_JOINT, ConfChangeType
 
-_FORMAT: Final = 2  # the first format that has the `Promote` command
+_FORMAT: Final = 2  # the first format that has the `RecordForcedPromotion` command
 
 
 class StandbyReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -27,7 +27,7 @@ class StandbyReplicaReport(msgspec.Struct, array_like=True, frozen=True, gc=Fals
     `term`: the highest Raft term that the replica has seen.
     `configuration`: the group's members as of `index`.
     `complete_until_ms`: the time of the last entry that the replica has from the formerly active nodes.
-    `is_promoted`: the replica has applied this promotion's `Promote` command.
+    `is_promoted`: the replica has applied this promotion's `RecordForcedPromotion` command.
     `has_left`: the replica was removed from the group and deleted, so it does not vote.
     """
 
@@ -55,7 +55,7 @@ class GroupPromotionPlan(msgspec.Struct, array_like=True, frozen=True, gc=False)
     is_promoted: bool = False
 
 
-def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: Seal) -> GroupPromotionPlan:
+def plan_group(group: int, copies: Mapping[int, StandbyReplicaReport], seal: ForcedPromotionSeal) -> GroupPromotionPlan:
     """Plan a group's forced promotion: choose the most complete replica to continue from, and the group's new voters.
 
     `copies` has the state of the group's replica on every node that takes part, by raft id. Raise `InvalidRequest` if none of them has any
@@ -95,7 +95,7 @@ def group_rows(plans: Iterable[GroupPromotionPlan]) -> list[GroupPlacementRow]:
 
 
 def promotion_entries(
-    before: Configuration, after: Configuration, command: Promote, *, group_format: int, stamp_ms: int
+    before: Configuration, after: Configuration, command: RecordForcedPromotion, *, group_format: int, stamp_ms: int
 ) -> Sequence[tuple[EntryKind, bytes]]:
     """Return the (kind, payload) of the log entries that change a group's members from `before` to `after`, and then apply `command`.
 

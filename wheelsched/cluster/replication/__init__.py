@@ -20,6 +20,6 @@ Read `multi_raft.py` first: it has the public interface and the order of one loo
 
 from wheelsched.cluster.replication.apply import EffectSink
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.replication.proposals import Proposer, ReplyBatch, propose_each
+from wheelsched.cluster.replication.proposals import ProposalReplyCollector, Proposer, propose_each
 
-__all__ = ["EffectSink", "MultiRaft", "Proposer", "ReplyBatch", "propose_each"]
+__all__ = ["EffectSink", "MultiRaft", "ProposalReplyCollector", "Proposer", "propose_each"]

@@ -13,12 +13,12 @@ from wheelsched.cluster.replication.checksums import ChecksumLogEntry, compare, 
 from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.replica_removal import ReplicaRemoval
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.replica_removal import ReplicaRemover
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown
 from wheelsched.model.commands import decode_entry
-from wheelsched.raft import Entry, EntryKind, RequestVerdict, decode_change
+from wheelsched.raft import Entry, EntryKind, RaftRequestVerdict, decode_change
 from wheelsched.store.raftlog import Puts, RaftLog
 
 log = structlog.get_logger()
@@ -41,9 +41,9 @@ class ApplyQueue:
         applier: LogEntryApplier,
         raft_log: RaftLog,
         clock: Clock,
-        settings: ReplicaSettings,
+        settings: RaftReplicaSettings,
         inboxes: ProposalQueues,
-        removal: ReplicaRemoval,
+        removal: ReplicaRemover,
         compactor: LogCompactor,
         *,
         dirty: dict[Replica, None],
@@ -152,7 +152,7 @@ class ApplyQueue:
         raft, index = replica.raft, replica.state.checked_index
         if (
             raft.leadership is not None
-            and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is RequestVerdict.ACCEPTED
+            and raft.propose_note(note_of(replica.state, self._settings.digest_window)) is RaftRequestVerdict.ACCEPTED
         ):
             replica.noted_index = index
             self._touch(replica)

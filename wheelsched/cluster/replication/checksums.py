@@ -41,7 +41,7 @@ class ChecksumLogEntry(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     digest: int
 
 
-class ReplicasDiffer(InvariantBroken):
+class ReplicaDivergenceError(InvariantBroken):
     """Raised if this node's rows differ from its leader's (`applied_agrees`). The node must stop, or the difference would spread."""
 
 
@@ -100,9 +100,9 @@ def read_note(payload: bytes) -> ChecksumLogEntry | None:
 
 
 def compare(group: int, state: GroupState, note: ChecksumLogEntry, window: int) -> None:
-    """Raise `ReplicasDiffer` if the leader's checksum in `note` differs from the one that this replica saved for the same entries."""
+    """Raise `ReplicaDivergenceError` if the leader's checksum in `note` differs from the one this replica saved for the same entries."""
     if (state.checked_index, window) == (note.index, note.window) and state.checked_digest != note.digest:
-        raise ReplicasDiffer(
+        raise ReplicaDivergenceError(
             f"applied_agrees: the rows of group {group} differ from its leader's after entries {note.index - window + 1} to "
             f"{note.index} (checksum {state.checked_digest:08x}, the leader's is {note.digest:08x}), so this node is stopping. If it "
             "is the only node that stops, run `wheelsched cluster replace` with its name, then start it with an empty node.data_dir. "

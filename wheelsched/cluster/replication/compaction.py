@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from wheelsched.cluster.replication.peer_outbox import PeerSender
+from wheelsched.cluster.replication.peer_outbox import RaftMessageSender
 from wheelsched.cluster.replication.replica import Replica
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
-from wheelsched.raft import ReplicationMode
+from wheelsched.raft import FollowerReplicationMode
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 
@@ -16,7 +16,9 @@ from wheelsched.store.raftlog import RaftLog
 class LogCompactor:
     """Drops old entries from the Raft logs of this node."""
 
-    def __init__(self, store: Store, raft_log: RaftLog, peers: PeerSender, settings: ReplicaSettings, snapshots: SnapshotTransfers) -> None:
+    def __init__(
+        self, store: Store, raft_log: RaftLog, peers: RaftMessageSender, settings: RaftReplicaSettings, snapshots: SnapshotTransfers
+    ) -> None:
         self._store = store
         self._log = raft_log
         self._peers = peers
@@ -60,13 +62,13 @@ class LogCompactor:
                 return
 
 
-def is_worth_compacting(count: int, held_bytes: int, settings: ReplicaSettings) -> bool:
+def is_worth_compacting(count: int, held_bytes: int, settings: RaftReplicaSettings) -> bool:
     """Return whether a log with `count` applied entries and `held_bytes` bytes is large enough to compact."""
     return count > settings.compact_entries or (held_bytes > settings.compact_bytes and count >= 2)
 
 
 def compacted_to(
-    replica: Replica, settings: ReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int], peers: PeerSender
+    replica: Replica, settings: RaftReplicaSettings, *, start: int, held_bytes: int, sending: Sequence[int], peers: RaftMessageSender
 ) -> int:
     """Return the index up to which the group's log may be dropped, or `start` (where the log begins now) to drop nothing.
 
@@ -90,7 +92,7 @@ def compacted_to(
             return start
     else:
         for node, peer in raft.leadership.peers.items():
-            if peer.state is ReplicationMode.SNAPSHOT:
+            if peer.state is FollowerReplicationMode.SNAPSHOT:
                 wanted.append(peer.snapshot_index)
             # A match of 0 means that the peer has not answered this leader yet, so it may need anything.
             elif may_wait and node != raft.node_id and (peer.recent_active or not peer.match or peer.match >= start):

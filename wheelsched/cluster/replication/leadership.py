@@ -13,10 +13,10 @@ import structlog
 
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues
 from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
-from wheelsched.raft import RequestVerdict, TimeoutNow
+from wheelsched.raft import RaftRequestVerdict, TimeoutNow
 
 # Rounds must be late for this long (ten in a row) to count, so that a moment of overload moves no leadership.
 LATE_FOR_MS: Final = 1_000
@@ -38,7 +38,7 @@ class LeadershipTracker:
     def __init__(
         self,
         clock: Clock,
-        settings: ReplicaSettings,
+        settings: RaftReplicaSettings,
         inboxes: ProposalQueues,
         touch: Callable[[Replica], None],
         on_lead: Callable[[int], None],
@@ -203,9 +203,9 @@ class LeadershipTracker:
 
     def transfer(self, replica: Replica, to: int) -> None:
         answer = replica.raft.transfer(to)
-        if answer is RequestVerdict.NOT_LEADER:
+        if answer is RaftRequestVerdict.NOT_LEADER:
             raise replica.not_leader()
-        if answer is RequestVerdict.REFUSED:
+        if answer is RaftRequestVerdict.REFUSED:
             raise InvalidRequest(f"node {to} cannot take over group {replica.group}: it is not a voter, or is already taking over")
         replica.transferring = to
         self.review(replica)  # an up-to-date target is told to campaign at once, which voids the lease

@@ -18,7 +18,7 @@ from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.leadership import LeadershipTracker
 from wheelsched.cluster.replication.peer_outbox import PeerOutbox
 from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.core.clock import Clock
 from wheelsched.engine import JobCache
@@ -34,7 +34,7 @@ from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 PASSES_MAX = 8
 
 
-class LogWriter:
+class RaftLogWriter:
     """Writes the output of all Raft cores on this node to disk, with one write and one fsync shared between the groups.
 
     A core's output is a `Ready`: the entries and state to save, the messages to send and the committed entries to apply.
@@ -51,7 +51,7 @@ class LogWriter:
         store: Store,
         raft_log: RaftLog,
         clock: Clock,
-        settings: ReplicaSettings,
+        settings: RaftReplicaSettings,
         replicas: Collection[Replica],
         *,
         outbox: PeerOutbox,

@@ -29,15 +29,15 @@ from wheelsched.cluster.replication.compaction import LogCompactor
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.leadership import LeadershipTracker
-from wheelsched.cluster.replication.log_writer import LogWriter
-from wheelsched.cluster.replication.peer_outbox import PeerOutbox, PeerSender
+from wheelsched.cluster.replication.log_writer import RaftLogWriter
+from wheelsched.cluster.replication.peer_outbox import PeerOutbox, RaftMessageSender
 from wheelsched.cluster.replication.proposal_queue import ProposalQueues, fail_all
-from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, Proposal, ReplyBatch, command_bytes
+from wheelsched.cluster.replication.proposals import RUN_COMMANDS_MIN, BatchedProposal, Proposal, ProposalReplyCollector, command_bytes
 from wheelsched.cluster.replication.recovery import load_replica
-from wheelsched.cluster.replication.replica import ConfigurationChange, Replica
-from wheelsched.cluster.replication.replica_removal import REMOVAL_CHECK_MS, ReplicaRemoval, is_removal_notice
-from wheelsched.cluster.replication.sealing import SealedReplicas
-from wheelsched.cluster.replication.settings_and_status import GroupStatus, PeerProgress, ReplicaSettings
+from wheelsched.cluster.replication.replica import PendingConfChange, Replica
+from wheelsched.cluster.replication.replica_removal import REMOVAL_CHECK_MS, ReplicaRemover, is_removal_notice
+from wheelsched.cluster.replication.sealing import PromotionSealedReplicas
+from wheelsched.cluster.replication.settings_and_status import FollowerReplicationStatus, LocalReplicaStatus, RaftReplicaSettings
 from wheelsched.cluster.replication.snapshot_transfer import SnapshotTransfers
 from wheelsched.cluster.replication.standby_lag_guard import StandbyLagGuard
 from wheelsched.core.clock import Clock, Rng
@@ -48,13 +48,23 @@ from wheelsched.model.command_traits import NEEDS_LEASE
 from wheelsched.model.commands import AnyCommand, Complete, Create
 from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP
-from wheelsched.model.promotion import Seal
+from wheelsched.model.promotion import ForcedPromotionSeal
 from wheelsched.model.rows import GroupState
-from wheelsched.raft import AnyMessage, Append, Change, ChangeKind, Configuration, InstallSnapshot, PreVoteRequest, RequestVerdict, is_sound
+from wheelsched.raft import (
+    AnyMessage,
+    Append,
+    Change,
+    ChangeKind,
+    Configuration,
+    InstallSnapshot,
+    PreVoteRequest,
+    RaftRequestVerdict,
+    is_sound,
+)
 from wheelsched.store import Store
 from wheelsched.store.raftlog import RaftLog
 
-__all__ = ["MultiRaft", "ReplicaSettings"]
+__all__ = ["MultiRaft", "RaftReplicaSettings"]
 
 
 # Limits on stepping messages in one iteration, so that sockets and timers are served. The rest goes first in the next one.
@@ -96,7 +106,7 @@ class MultiRaft:
         raft_log: RaftLog,
         clock: Clock,
         rng: Rng,
-        peers: PeerSender,
+        peers: RaftMessageSender,
         node_id: int,
         groups: Sequence[int],
         *,
@@ -107,11 +117,11 @@ class MultiRaft:
         on_replaced: Callable[[int], None] = _ignore,
         on_commit_ms: Callable[[float], None] = lambda _ms: None,
         commands_max: Callable[[int, Sequence[Proposal | BatchedProposal]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
-        settings: ReplicaSettings | None = None,
+        settings: RaftReplicaSettings | None = None,
     ) -> None:
         """Load every group from disk, and finish any snapshot installation that a crash interrupted."""
         self.node_id = node_id
-        self.settings = settings or ReplicaSettings()
+        self.settings = settings or RaftReplicaSettings()
         self._store = store
         self._log = raft_log
         self._clock = clock
@@ -130,7 +140,7 @@ class MultiRaft:
         self._inboxes = ProposalQueues()
         self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
         self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._enqueue_message)
-        self._removal = ReplicaRemoval(store, raft_log, self.settings, rng, self._outbox.add, self._on_removed)
+        self._removal = ReplicaRemover(store, raft_log, self.settings, rng, self._outbox.add, self._on_removed)
         self._compactor = LogCompactor(store, raft_log, peers, self.settings, self._snapshots)
         self._committed = ApplyQueue(
             self._applier,
@@ -145,7 +155,7 @@ class MultiRaft:
             review=self._review,
             on_configuration=self._on_configuration,
         )
-        self._writer = LogWriter(
+        self._writer = RaftLogWriter(
             store,
             raft_log,
             clock,
@@ -162,7 +172,7 @@ class MultiRaft:
             on_replaced=on_replaced,
             on_commit_ms=on_commit_ms,
         )
-        self.sealed: SealedReplicas | None = None  # set on a node that takes part, or has taken part, in a forced promotion
+        self.sealed: PromotionSealedReplicas | None = None  # set on a node that takes part, or has taken part, in a forced promotion
         self._standby_guard = StandbyLagGuard()
         self._check_ticks = max(REMOVAL_CHECK_MS // self.settings.tick_ms, 1)
         self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
@@ -272,11 +282,11 @@ class MultiRaft:
         """Return the group's voters and learners, as applied on this node."""
         return self._replicas[group].raft.configuration
 
-    def status(self, group: int) -> GroupStatus:
+    def status(self, group: int) -> LocalReplicaStatus:
         replica = self._replicas[group]
         status = replica.raft.status()
-        peers = {node: PeerProgress(peer.state, peer.match, peer.is_heard) for node, peer in status.progress.items()}
-        return GroupStatus(
+        peers = {node: FollowerReplicationStatus(peer.state, peer.match, peer.is_heard) for node, peer in status.progress.items()}
+        return LocalReplicaStatus(
             group=group,
             role=status.role.value,
             term=status.term,
@@ -297,7 +307,7 @@ class MultiRaft:
 
     def propose_many(
         self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False, each: bool = False
-    ) -> ReplyBatch:
+    ) -> ProposalReplyCollector:
         """Queue (group, command) pairs for the log, and return a batch whose future completes when all are applied.
 
         `urgent`: allow a longer queue than usual. This is for commands that end attempts, because rejecting them would only add load.
@@ -319,7 +329,7 @@ class MultiRaft:
                 self._check_leads(self._replicas[group], by_lease=False)
         if self._stopping:
             raise Unavailable("the node is shutting down; try another node, or retry shortly", retry_after_s=1)
-        batch = ReplyBatch(len(commands), self._loop, each=each)
+        batch = ProposalReplyCollector(len(commands), self._loop, each=each)
         inboxes = self._inboxes
         if grouped is None:
             inboxes.check_capacity(len(commands), sum(sizes), urgent=urgent, own=own)
@@ -349,7 +359,7 @@ class MultiRaft:
             self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
             raise replica.not_leader()
 
-    def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> ReplyBatch:
+    def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> ProposalReplyCollector:
         return self.propose_many(((group, command),), urgent=urgent)
 
     def on_messages(self, node: int, batch: Sequence[tuple[int, AnyMessage]]) -> None:
@@ -479,20 +489,20 @@ class MultiRaft:
         check_change(
             raft.configuration, changes, matches=known, last_index=raft.log.last_index, voters_min=self.settings.voters_min, force=force
         )
-        if replica.change is not None or raft.propose_conf(changes) is not RequestVerdict.ACCEPTED:
+        if replica.change is not None or raft.propose_conf(changes) is not RaftRequestVerdict.ACCEPTED:
             raise Unavailable(f"group {group} has another change or a transfer in progress; retry in a second", retry_after_s=1)
         future: asyncio.Future[Configuration] = asyncio.get_running_loop().create_future()
-        replica.change = ConfigurationChange(raft.log.last_index, future)
+        replica.change = PendingConfChange(raft.log.last_index, future)
         self._touch(replica)
         return future
 
-    def seal(self, seal: Seal) -> None:
+    def seal(self, seal: ForcedPromotionSeal) -> None:
         """Begin this node's part in a forced promotion, in which the standby nodes take over from the lost active nodes.
 
         Each replica that has not been promoted yet stops taking part in Raft until it is. Messages from the nodes that `seal` excludes are
         ignored.
         """
-        self.sealed = SealedReplicas(seal, self._replicas, self._store, self._touch)
+        self.sealed = PromotionSealedReplicas(seal, self._replicas, self._store, self._touch)
 
     def limit_standby_lag(self, lag_max_ms: int, standby: Collection[int]) -> None:
         """Make each data group stop accepting writes while most of its standby replicas are more than `lag_max_ms` behind.

@@ -9,7 +9,7 @@ from typing import Protocol
 from wheelsched.raft import AnyMessage
 
 
-class PeerSender(Protocol):
+class RaftMessageSender(Protocol):
     """Sends Raft messages and snapshots to other nodes, which are identified by their Raft ids.
 
     The implementation passes what it receives to `MultiRaft.on_messages` and `MultiRaft.take_snapshot`.
@@ -29,7 +29,7 @@ class PeerSender(Protocol):
 
 
 class NullPeerSender:
-    """The `PeerSender` of a single node, which sends nothing."""
+    """The `RaftMessageSender` of a single node, which sends nothing."""
 
     def send(self, node: int, messages: Sequence[tuple[int, AnyMessage]]) -> None:
         """Discard the messages."""
@@ -46,7 +46,7 @@ class NullPeerSender:
 class PeerOutbox:
     """Collects outgoing Raft messages of all groups, so that each peer gets them in one `send`."""
 
-    def __init__(self, peers: PeerSender) -> None:
+    def __init__(self, peers: RaftMessageSender) -> None:
         self._peers = peers
         self._messages: dict[int, list[tuple[int, AnyMessage]]] = {}
 

@@ -11,7 +11,7 @@ from wheelsched.core.limits import INBOX_BYTES_MAX, INBOX_COMMANDS_MAX
 from wheelsched.model.command_traits import NEEDS_LEASE
 from wheelsched.model.commands import EntryPayload, Fire, RaiseFormat, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
-from wheelsched.raft import RequestVerdict
+from wheelsched.raft import RaftRequestVerdict
 
 
 class ProposalQueues:
@@ -70,7 +70,7 @@ class ProposalQueues:
             version = max([version, *(command.format for command in commands if type(command) is RaiseFormat)])
         entry = EntryPayload(version, stamp_ms, commands, fires)
         raft = replica.raft
-        if raft.propose([encode_entry(entry)]) is not RequestVerdict.ACCEPTED:
+        if raft.propose([encode_entry(entry)]) is not RaftRequestVerdict.ACCEPTED:
             # A leadership transfer is in progress or too much is uncommitted. The commands stay queued until that passes.
             inbox.extendleft(reversed(proposals))
             return False

@@ -12,13 +12,13 @@ import msgspec
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSchedule, Reply, StartRun, Update
+from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSchedule, Reply, StartManualRun, UpdateJob
 
 # With at least this many commands, it is cheaper to queue each group's share as one `BatchedProposal`.
 RUN_COMMANDS_MIN = 4
 
 
-class ReplyBatch:
+class ProposalReplyCollector:
     """Collects the replies to commands that were proposed together, and delivers them through one future.
 
     The future is shared because one future for each command would cost more than the command itself. If any command is lost or has an
@@ -71,7 +71,7 @@ class Proposer(Protocol):
 
     def propose_many(
         self, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool = False, own: bool = False, each: bool = False
-    ) -> ReplyBatch: ...
+    ) -> ProposalReplyCollector: ...
 
 
 async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyCommand]], *, urgent: bool) -> list[Reply | Exception]:
@@ -90,7 +90,7 @@ async def propose_each(replicas: Proposer, commands: Sequence[tuple[int, AnyComm
     for position, (group, _) in enumerate(commands):
         by_group.setdefault(group, []).append(position)
     outcomes: list[Reply | Exception] = [OutcomeUnknown("not answered")] * len(commands)
-    waiting: list[tuple[list[int], ReplyBatch]] = []
+    waiting: list[tuple[list[int], ProposalReplyCollector]] = []
     for positions in by_group.values():
         try:
             batch = replicas.propose_many([commands[position] for position in positions], urgent=urgent)
@@ -124,7 +124,7 @@ class Proposal(msgspec.Struct, gc=False):
     """One queued command, and the position of its reply in `batch`. `batch` is None if nobody waits for the reply."""
 
     command: AnyCommand
-    batch: ReplyBatch | None
+    batch: ProposalReplyCollector | None
     position: int
 
     def answer(self, replies: Sequence[Reply], start: int) -> int:
@@ -147,7 +147,7 @@ class BatchedProposal(msgspec.Struct, gc=False):
 
     commands: list[AnyCommand]
     positions: list[int]
-    batch: ReplyBatch
+    batch: ProposalReplyCollector
     size: int
     due_from_ms: int
 
@@ -239,11 +239,11 @@ def command_bytes(command: AnyCommand) -> int:
         return 160 + len(command.payload) + len(command.spec)
     if type(command) is Complete:
         return 64 + len(command.error) + len(command.result)
-    if isinstance(command, Update):
+    if isinstance(command, UpdateJob):
         return 128 + len(command.payload or b"")
     if isinstance(command, PutSchedule):
         return 128 + len(command.definition)
-    if isinstance(command, StartRun):
+    if isinstance(command, StartManualRun):
         return 128 + len(command.payload or b"")
     return 96
 

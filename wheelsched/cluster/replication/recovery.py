@@ -9,12 +9,12 @@ from functools import partial
 import structlog
 
 from wheelsched.cluster.replication.replica import Replica, StaggeredElectionTimeouts, decode_removal
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshots import SnapshotInstaller, decode_description, staged_range
 from wheelsched.core.clock import Rng
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
-from wheelsched.raft import Configuration, HardState, Raft, RestoredState, decode_configuration
+from wheelsched.raft import Configuration, HardState, PersistedRaftState, Raft, decode_configuration
 from wheelsched.store import Store
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges
 
@@ -26,7 +26,7 @@ def load_replica(
     raft_log: RaftLog,
     group: int,
     node_id: int,
-    settings: ReplicaSettings,
+    settings: RaftReplicaSettings,
     rng: Rng,
     first_configuration: Callable[[int], Configuration],
 ) -> Replica:
@@ -42,7 +42,7 @@ def load_replica(
 
 
 def make_raft(
-    raft_log: RaftLog, group: int, node_id: int, settings: ReplicaSettings, rng: Rng, configuration: Configuration, state: GroupState
+    raft_log: RaftLog, group: int, node_id: int, settings: RaftReplicaSettings, rng: Rng, configuration: Configuration, state: GroupState
 ) -> tuple[Raft, StaggeredElectionTimeouts]:
     """Build a group's Raft core from its stored log, and return it with its source of election timeouts."""
     hard = raft_log.hard_state(group)
@@ -50,7 +50,7 @@ def make_raft(
     # Load at least one entry, if there is one, because the core learns from it where the log ends.
     from_index = min(state.applied_index + 1, last)
     has_entries = from_index >= first
-    restored = RestoredState(
+    restored = PersistedRaftState(
         configuration=configuration,
         snapshot_index=first - 1,
         snapshot_term=raft_log.term(group, first - 1),

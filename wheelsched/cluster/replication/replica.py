@@ -82,14 +82,14 @@ class SnapshotInstallation:
 
 
 @dataclass(slots=True)
-class ConfigurationChange:
+class PendingConfChange:
     """A proposed membership change. `future` completes when it is applied and any joint configuration has ended."""
 
     index: int
     future: asyncio.Future[Configuration]
 
 
-class RemovalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ReplicaRemovalProof(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Proof that a node was removed from a group: the log is committed up to `index`, and `configuration` then excludes the node.
 
     It is stored on disk (the row `L`), so new fields may only be appended.
@@ -103,8 +103,8 @@ class RemovalRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return msgspec.msgpack.encode(self)
 
 
-def decode_removal(row: bytes) -> RemovalRecord:
-    return msgspec.msgpack.decode(row, type=RemovalRecord)
+def decode_removal(row: bytes) -> ReplicaRemovalProof:
+    return msgspec.msgpack.decode(row, type=ReplicaRemovalProof)
 
 
 class Replica(GroupApplyState):
@@ -160,9 +160,9 @@ class Replica(GroupApplyState):
         self.incoming: IncomingSnapshot | None = None
         self.installed: asyncio.Future[bool] | None = None
         self.installation: SnapshotInstallation | None = None
-        self.change: ConfigurationChange | None = None
-        self.left: RemovalRecord | None = None  # set once this node was removed and has deleted its data; see `replica_removal.py`
-        self.removal_notice: RemovalRecord | None = None  # a peer's claim that this node was removed
+        self.change: PendingConfChange | None = None
+        self.left: ReplicaRemovalProof | None = None  # set once this node was removed and has deleted its data; see `replica_removal.py`
+        self.removal_notice: ReplicaRemovalProof | None = None  # a peer's claim that this node was removed
         self.leaves_at_ms = 0  # when to delete the data; 0 unless the removal is proven
         self.asks_at_ms = 0  # the earliest time to ask peers again whether this node is still a member
         self.noted_index = 0  # the index covered by the last checksum note that was applied or proposed here

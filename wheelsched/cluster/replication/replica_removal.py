@@ -9,7 +9,7 @@ applied, and therefore committed, index you are not a member". Older releases dr
 That is so if the log ends by that index, or has a different entry there. Everything that it usefully acknowledged is then committed without
 it. If its log has that same entry, it learns that the entry is committed. Applying its own removal is equal proof, provided that no further
 membership change waits in its log. In both cases one batch deletes the rows and the log. Only the term, the vote and a row `L` with the
-`RemovalRecord` remain.
+`ReplicaRemovalProof` remain.
 
 **Afterwards.** The node does not vote until a snapshot from after that index makes it a member again. With an empty log it would vote for
 anyone, so a lagging candidate that still counts it as a voter could be elected without some committed entries. It does tell such a
@@ -25,8 +25,8 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.recovery import make_raft
-from wheelsched.cluster.replication.replica import RemovalRecord, Replica
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.replica import Replica, ReplicaRemovalProof
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.clock import Rng
 from wheelsched.model.keys import META_GROUP
@@ -55,7 +55,7 @@ _NO_MEMBERS: Final = Configuration()
 Send = Callable[[int, int, AnyMessage], None]
 
 
-class ReplicaRemoval:
+class ReplicaRemover:
     """Tells nodes that they were removed from a group, and deletes this node's own removed replicas, at most one per second.
 
     A removed node is told with a *removal notice*: an `InstallSnapshot` without data, whose configuration excludes that node.
@@ -65,7 +65,7 @@ class ReplicaRemoval:
     """
 
     def __init__(
-        self, store: Store, raft_log: RaftLog, settings: ReplicaSettings, rng: Rng, send: Send, on_removed: Callable[[Replica], None]
+        self, store: Store, raft_log: RaftLog, settings: RaftReplicaSettings, rng: Rng, send: Send, on_removed: Callable[[Replica], None]
     ) -> None:
         self._store = store
         self._log = raft_log
@@ -88,10 +88,10 @@ class ReplicaRemoval:
             # While a snapshot is being installed, the core still has the old configuration but the state is already the new one.
             is_consistent = state.applied_index == raft.applied_index and not raft.is_installing
             if is_consistent and not raft.configuration.is_joint:
-                self._send_notice(replica, RemovalRecord(state.applied_index, state.applied_term, raft.configuration), message)
+                self._send_notice(replica, ReplicaRemovalProof(state.applied_index, state.applied_term, raft.configuration), message)
         return message
 
-    def _admit_after_removal(self, replica: Replica, left: RemovalRecord, message: AnyMessage) -> AnyMessage | None:
+    def _admit_after_removal(self, replica: Replica, left: ReplicaRemovalProof, message: AnyMessage) -> AnyMessage | None:
         kind = type(message)
         if kind is VoteRequest:
             return None
@@ -108,7 +108,7 @@ class ReplicaRemoval:
             return msgspec.structs.replace(message, commit=0)
         return message
 
-    def _send_notice(self, replica: Replica, left: RemovalRecord, request: PreVoteRequest) -> bool:
+    def _send_notice(self, replica: Replica, left: ReplicaRemovalProof, request: PreVoteRequest) -> bool:
         """Tell the sender of a pre-vote request that it was removed from the group, if it was. Return whether a notice was sent.
 
         The sender counts as removed if it is missing from `left.configuration`, a membership that is known to be committed.
@@ -127,12 +127,12 @@ class ReplicaRemoval:
         after = replica.raft.configuration
         for node in before.members():
             if not after.is_joint and node not in after.members() and node != replica.raft.node_id:
-                self._send(node, replica.group, removal_notice(replica, RemovalRecord(index, term, after), node))
+                self._send(node, replica.group, removal_notice(replica, ReplicaRemovalProof(index, term, after), node))
 
     def on_notice(self, replica: Replica, message: InstallSnapshot) -> None:
         """Record a peer's notice that this node was removed from the group, and tell the Raft core that the notice's index is committed."""
         if replica.left is None:
-            replica.removal_notice = RemovalRecord(message.index, message.snap_term, message.conf)
+            replica.removal_notice = ReplicaRemovalProof(message.index, message.snap_term, message.conf)
             replica.raft.learn_commit(message.index, message.snap_term)
 
     # ---- deletion
@@ -175,7 +175,7 @@ class ReplicaRemoval:
             )
             self._send(voter, replica.group, request)
 
-    def _leave(self, replica: Replica, left: RemovalRecord) -> None:
+    def _leave(self, replica: Replica, left: ReplicaRemovalProof) -> None:
         group, raft = replica.group, replica.raft
         hard = HardState(raft.term, raft.vote, 0)
         puts: Puts = {}
@@ -190,7 +190,7 @@ class ReplicaRemoval:
         self._on_removed(replica)
 
 
-def removal_notice(replica: Replica, left: RemovalRecord, to: int) -> InstallSnapshot:
+def removal_notice(replica: Replica, left: ReplicaRemovalProof, to: int) -> InstallSnapshot:
     """Build the message that proves to node `to` that it is no longer a member."""
     raft = replica.raft
     return InstallSnapshot(replica.group, raft.node_id, to, raft.term, left.index, left.term, left.configuration)
@@ -201,7 +201,7 @@ def is_removal_notice(message: InstallSnapshot) -> bool:
     return bool(conf.voters) and not conf.is_joint and message.to not in conf.members()
 
 
-def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
+def _proof_of_removal(replica: Replica) -> ReplicaRemovalProof | None:
     """Return the record of this node's removal from the group if its replica is safe to delete, or else None.
 
     Deleting is safe if the removal is known to be committed and no peer can still depend on this replica's log.
@@ -219,7 +219,7 @@ def _proof_of_removal(replica: Replica) -> RemovalRecord | None:
     unapplied = raft.log.slice(state.applied_index + 1, raft.log.last_index)
     if any(entry.kind == EntryKind.CONFIGURATION for entry in unapplied):
         return None
-    return RemovalRecord(state.applied_index, state.applied_term, own)
+    return ReplicaRemovalProof(state.applied_index, state.applied_term, own)
 
 
 def _is_quiescent(replica: Replica) -> bool:

@@ -1,8 +1,9 @@
 """Holds this node's Raft logs still during a forced promotion, and appends the entries that make the standby copies voters.
 
 A promotion compares the copies of each group and continues from the most complete one, so no copy may change meanwhile. From the moment
-that the node is sealed, a replica is *frozen* until it has applied the new era's `Promote` command. A frozen replica starts nothing: it
-neither leads nor campaigns. It only responds to messages of the new era, and those can only come from a copy that has been promoted.
+that the node is sealed, a replica is *frozen* until it has applied the new era's `RecordForcedPromotion` command. A frozen replica starts
+nothing: it neither leads nor campaigns. It only responds to messages of the new era, and those can only come from a copy that has been
+promoted.
 
 The meta group is promoted last, and no data group takes part in Raft on a node until that node's meta group is promoted. So no job starts
 before the node knows the new members and whether the cluster is on hold.
@@ -15,14 +16,14 @@ from collections.abc import Callable, Mapping, Sequence
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.core.invariants import invariant
 from wheelsched.model import keys, promotion
-from wheelsched.model.promotion import PromotionRow, Seal
+from wheelsched.model.promotion import ForcedPromotionSeal, PromotionRow
 from wheelsched.raft import AnyMessage, Append, EntryKind, make_entry
 from wheelsched.store import Store
 
 _NO_LEADER = 0
 
 
-class SealedReplicas:
+class PromotionSealedReplicas:
     """Keeps this node's replicas from changing while the standby nodes take over the cluster by force (a *forced promotion*).
 
     A replica is *frozen* until both it and the meta group have been promoted: it starts no election, and gets no Raft message from before
@@ -31,7 +32,7 @@ class SealedReplicas:
     `touch(replica)`: marks the replica's Raft core as having work.
     """
 
-    def __init__(self, seal: Seal, replicas: Mapping[int, Replica], store: Store, touch: Callable[[Replica], None]) -> None:
+    def __init__(self, seal: ForcedPromotionSeal, replicas: Mapping[int, Replica], store: Store, touch: Callable[[Replica], None]) -> None:
         self._seal = seal
         self._excluded = seal.excluded()
         self._replicas = replicas
@@ -46,7 +47,9 @@ class SealedReplicas:
                 touch(replica)
 
     def promotion_of(self, replica: Replica) -> PromotionRow | None:
-        """Return the row in which the replica recorded the current promotion, or None if it has not applied the `Promote` command yet."""
+        """Return the row in which the replica recorded the current promotion, or None if it has not applied the `RecordForcedPromotion`
+        command yet.
+        """
         if replica.state.applied_term < self._seal.first_term or replica.installation is not None:
             return None
         data = self._store.get(keys.META, promotion.promotion_key(replica.group))

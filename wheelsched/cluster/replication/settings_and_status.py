@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 from wheelsched.cluster.replication.checksums import DIGEST_WINDOW
 from wheelsched.cluster.replication.snapshots import CHUNK_ROWS, SMALL_ROWS_MAX
-from wheelsched.raft import Configuration, RaftConfig, ReplicationMode
+from wheelsched.raft import Configuration, FollowerReplicationMode, RaftConfig
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaSettings:
+class RaftReplicaSettings:
     """Timing, compaction and snapshot settings, shared by all replicas on a node.
 
     `lease_reads`: let reads trust the leader lease instead of asking a majority. Off by default, so that reads do not depend on clocks.
@@ -57,20 +57,20 @@ class ReplicaSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerProgress:
+class FollowerReplicationStatus:
     """What a leader knows about one member of its group.
 
     `match`: the index of the last entry that the member is known to hold.
     `is_heard`: whether the member responded recently.
     """
 
-    state: ReplicationMode
+    state: FollowerReplicationMode
     match: int
     is_heard: bool
 
 
 @dataclass(frozen=True, slots=True)
-class GroupStatus:
+class LocalReplicaStatus:
     """An immutable view of one group on this node.
 
     `leader`: None if no leader is known.
@@ -91,4 +91,4 @@ class GroupStatus:
     configuration: Configuration
     transferee: int
     is_installing: bool
-    peers: dict[int, PeerProgress]
+    peers: dict[int, FollowerReplicationStatus]

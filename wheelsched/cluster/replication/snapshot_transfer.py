@@ -10,13 +10,13 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication.peer_outbox import PeerSender
+from wheelsched.cluster.replication.peer_outbox import RaftMessageSender
 from wheelsched.cluster.replication.replica import Replica, SnapshotInstallation, matches
-from wheelsched.cluster.replication.settings_and_status import ReplicaSettings
+from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshots import (
     IncomingSnapshot,
     SnapshotInstaller,
-    SnapshotRefused,
+    SnapshotNotInstallableError,
     SnapshotView,
     merge,
     staged_range,
@@ -43,8 +43,8 @@ class SnapshotTransfers:
         self,
         store: Store,
         raft_log: RaftLog,
-        peers: PeerSender,
-        settings: ReplicaSettings,
+        peers: RaftMessageSender,
+        settings: RaftReplicaSettings,
         touch: Callable[[Replica], None],
         offer: Callable[[Replica, InstallSnapshot], None],
     ) -> None:
@@ -143,16 +143,18 @@ class SnapshotTransfers:
                 incoming.take(chunk)
                 left = replica.left
                 if left is not None and incoming.message.index <= left.index:
-                    raise SnapshotRefused(
+                    raise SnapshotNotInstallableError(
                         f"this node left the group at index {left.index}, but the snapshot ends at {incoming.message.index}"
                     )
             if not incoming.is_complete:
-                raise SnapshotRefused("the snapshot's last chunk is missing")
+                raise SnapshotNotInstallableError("the snapshot's last chunk is missing")
             message = incoming.message
             if (message.sender, message.snapshot_id) != (node, snapshot_id):
-                raise SnapshotRefused(f"the header describes a different snapshot: number {message.snapshot_id} of node {message.sender}")
+                raise SnapshotNotInstallableError(
+                    f"the header describes a different snapshot: number {message.snapshot_id} of node {message.sender}"
+                )
             is_whole = True
-        except SnapshotRefused as refused:
+        except SnapshotNotInstallableError as refused:
             log.warning("snapshot_refused", group=replica.group, sender=node, reason=str(refused))
         finally:
             if not is_whole:

@@ -46,7 +46,7 @@ JOINED_BYTES_MAX: Final = 256 * 1024 * 1024
 _STAGING: Final = b"\xff\xfe"
 
 
-class SnapshotRefused(Exception):
+class SnapshotNotInstallableError(Exception):
     """Raised if the received data is not a snapshot that this replica can install. The replica's state is unchanged."""
 
 
@@ -161,13 +161,13 @@ class SnapshotChunkValidator:
         return decode_group(self._header.state)
 
     def take(self, data: bytes) -> SnapshotRowsChunk | None:
-        """Validate the next chunk, and return it if it holds rows. Raise `SnapshotRefused` if it is invalid."""
+        """Validate the next chunk, and return it if it holds rows. Raise `SnapshotNotInstallableError` if it is invalid."""
         try:
             chunk = _decode_chunk(data)
         except msgspec.MsgspecError as error:
-            raise SnapshotRefused(f"a chunk cannot be read: {error}") from error
+            raise SnapshotNotInstallableError(f"a chunk cannot be read: {error}") from error
         if self.is_complete:
-            raise SnapshotRefused("a chunk arrived after the last one")
+            raise SnapshotNotInstallableError("a chunk arrived after the last one")
         match chunk:
             case SnapshotHeader():
                 self._begin(chunk)
@@ -178,16 +178,18 @@ class SnapshotChunkValidator:
                 return self._join(chunk)
             case SnapshotTrailer() if self._header is not None:
                 if (chunk.row_count, chunk.crc) != (self.row_count, self._crc):
-                    raise SnapshotRefused(f"the snapshot ends after {self.row_count} rows, but the sender read {chunk.row_count}")
+                    raise SnapshotNotInstallableError(
+                        f"the snapshot ends after {self.row_count} rows, but the sender read {chunk.row_count}"
+                    )
                 self.is_complete = True
             case _:
-                raise SnapshotRefused("the snapshot's first chunk is missing")
+                raise SnapshotNotInstallableError("the snapshot's first chunk is missing")
         return None
 
     def _join(self, part: SnapshotChunkPart) -> SnapshotRowsChunk | None:
         self._parts += part.data
         if len(self._parts) > JOINED_BYTES_MAX:
-            raise SnapshotRefused(f"a chunk is larger than {JOINED_BYTES_MAX:,} bytes")
+            raise SnapshotNotInstallableError(f"a chunk is larger than {JOINED_BYTES_MAX:,} bytes")
         if not part.is_last:
             return None
         whole, self._parts = bytes(self._parts), bytearray()
@@ -195,24 +197,24 @@ class SnapshotChunkValidator:
 
     def _begin(self, header: SnapshotHeader) -> None:
         if self._header is not None:
-            raise SnapshotRefused("the snapshot has a second header")
+            raise SnapshotNotInstallableError("the snapshot has a second header")
         try:
             message = decode_message(header.message)
             decode_group(header.state)
         except msgspec.MsgspecError as error:
-            raise SnapshotRefused(f"the snapshot's header cannot be read: {error}") from error
+            raise SnapshotNotInstallableError(f"the snapshot's header cannot be read: {error}") from error
         if not isinstance(message, InstallSnapshot) or message.group != self.group:
-            raise SnapshotRefused(f"the snapshot does not belong to group {self.group}")
+            raise SnapshotNotInstallableError(f"the snapshot does not belong to group {self.group}")
         self._header, self._message = header, message
 
     def _add(self, chunk: SnapshotRowsChunk) -> None:
         crc = _chain_crc(self._crc, chunk.family, chunk.rows)
         if crc != chunk.crc:
-            raise SnapshotRefused(f"rows of {chunk.family} do not match their checksum, or a chunk is missing")
+            raise SnapshotNotInstallableError(f"rows of {chunk.family} do not match their checksum, or a chunk is missing")
         if chunk.family not in keys.STATE_FAMILIES:
-            raise SnapshotRefused(f"this release does not know the family {chunk.family}; use the release that wrote it")
+            raise SnapshotNotInstallableError(f"this release does not know the family {chunk.family}; use the release that wrote it")
         if not all(key.startswith(self._prefix) for key, _ in chunk.rows):
-            raise SnapshotRefused(f"rows of {chunk.family} belong to another group")
+            raise SnapshotNotInstallableError(f"rows of {chunk.family} belong to another group")
         self._crc = crc
         self.row_count += len(chunk.rows)
 
@@ -233,9 +235,11 @@ class IncomingSnapshot(SnapshotChunkValidator):
         super()._begin(header)
         message, state = self.message, self.state
         if message.to != self._node_id:
-            raise SnapshotRefused(f"the snapshot is not meant for node {self._node_id}")
+            raise SnapshotNotInstallableError(f"the snapshot is not meant for node {self._node_id}")
         if (state.applied_index, state.applied_term) != (message.index, message.snap_term):
-            raise SnapshotRefused(f"the snapshot's state ends at index {state.applied_index}, but its header says {message.index}")
+            raise SnapshotNotInstallableError(
+                f"the snapshot's state ends at index {state.applied_index}, but its header says {message.index}"
+            )
 
     def _add(self, chunk: SnapshotRowsChunk) -> None:
         super()._add(chunk)

@@ -3,9 +3,9 @@
 **A node that cannot serve says so, and callers move on.** A node is *cut off* if, for `CUT_OFF_AFTER_S`, some group has had no leader that
 it can reach, and either
 
-- a peer reaches the leaders of more groups (`LeaderConnectivityStatus.BEHIND`), or
+- a peer reaches the leaders of more groups (`NodeServingStatus.BEHIND`), or
 - it reaches no leader at all, or fewer than half of the nodes, so the others may be working without it
-  (`LeaderConnectivityStatus.ISOLATED`).
+  (`NodeServingStatus.ISOLATED`).
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
 
@@ -53,7 +53,7 @@ class LeaderGossip(msgspec.Struct, array_like=True, frozen=True, gc=False):
     missed_count: int | None = None
 
 
-class LeaderConnectivityStatus(Enum):
+class NodeServingStatus(Enum):
     """Whether this node reaches enough group leaders to serve requests.
 
     `BEHIND`: a peer reaches the leaders of more groups than this node does.
@@ -65,7 +65,7 @@ class LeaderConnectivityStatus(Enum):
     ISOLATED = "isolated"
 
 
-class LeaderReachability:
+class LeaderReachabilityTracker:
     """Works out from the peers' periodic gossip which nodes and leaders this node can reach, and so whether it should serve requests.
 
     The result is `connectivity`. Times are monotonic seconds.
@@ -91,18 +91,18 @@ class LeaderReachability:
         self._worse_since_s: float | None = None
         self.missed_count = len(self._groups)  # groups with no leader that this node can reach
         self._is_starting = True
-        self.connectivity = LeaderConnectivityStatus.SERVING
+        self.connectivity = NodeServingStatus.SERVING
         self.unreached: tuple[int, ...] = ()  # peers with which gossip fails in either direction
 
     @property
     def is_cut_off(self) -> bool:
-        return self.connectivity is not LeaderConnectivityStatus.SERVING
+        return self.connectivity is not NodeServingStatus.SERVING
 
     def reason(self) -> str:
         """Return why callers should use another node, or "" if this one serves as well as any."""
-        if self.connectivity is LeaderConnectivityStatus.BEHIND:
+        if self.connectivity is NodeServingStatus.BEHIND:
             return f"this node cannot reach the leaders of {self.missed_count} groups, and another node reaches more of them"
-        if self.connectivity is LeaderConnectivityStatus.ISOLATED:
+        if self.connectivity is NodeServingStatus.ISOLATED:
             return f"this node cannot reach {len(self.unreached)} of its peers or the leaders of {self.missed_count} groups"
         return f"{self.missed_count} groups have no leader that this node knows of" if self._is_starting else ""
 
@@ -139,7 +139,7 @@ class LeaderReachability:
         """Recompute from the latest gossip which peers are unreachable, how many groups have no reachable leader, and `connectivity`."""
         if self._is_standby():
             # A standby node takes no part in the gossip, and misses no leader. Once promoted, it is like a node that has just started.
-            self.unreached, self.missed_count, self.connectivity = (), 0, LeaderConnectivityStatus.SERVING
+            self.unreached, self.missed_count, self.connectivity = (), 0, NodeServingStatus.SERVING
             self._is_starting, self._first_update_s, self._worse_since_s = True, None, None
             return
         peers = self._peers()
@@ -157,21 +157,21 @@ class LeaderReachability:
             self._is_starting = False
 
         connectivity = self._compare(missed, reached, node_count=len(peers) + 1)
-        if connectivity is LeaderConnectivityStatus.SERVING:
+        if connectivity is NodeServingStatus.SERVING:
             self._worse_since_s = None
         elif self._worse_since_s is None:
             self._worse_since_s = now_s
         if self._worse_since_s is None or now_s - self._worse_since_s >= CUT_OFF_AFTER_S:
             self._set_connectivity(connectivity)
 
-    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> LeaderConnectivityStatus:
+    def _compare(self, missed: Collection[int], reached: Sequence[int], *, node_count: int) -> NodeServingStatus:
         if not missed:
-            return LeaderConnectivityStatus.SERVING
+            return NodeServingStatus.SERVING
         if any(self._reaches_more(node, missed, reached) for node in reached):
-            return LeaderConnectivityStatus.BEHIND
+            return NodeServingStatus.BEHIND
         if len(missed) == len(self._groups) or 2 * (len(reached) + 1) < node_count:
-            return LeaderConnectivityStatus.ISOLATED
-        return LeaderConnectivityStatus.SERVING
+            return NodeServingStatus.ISOLATED
+        return NodeServingStatus.SERVING
 
     def _reaches_more(self, node: int, missed: Collection[int], reached: Sequence[int]) -> bool:
         if (missed_count := self._gossip[node].missed_count) is not None:
@@ -180,7 +180,7 @@ class LeaderReachability:
         up = {self._replicas.node_id, *reached}
         return any(2 * len(up.intersection(voters := self._replicas.configuration(group).voters)) > len(voters) for group in missed)
 
-    def _set_connectivity(self, connectivity: LeaderConnectivityStatus) -> None:
+    def _set_connectivity(self, connectivity: NodeServingStatus) -> None:
         was_cut_off, self.connectivity = self.is_cut_off, connectivity
         if self.is_cut_off and not was_cut_off:
             log.warning("node_cut_off", reason=self.reason(), remedy="check the network between this node and its peers")

@@ -18,14 +18,14 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from wheelsched.cluster.replication import MultiRaft, ReplyBatch, propose_each
+from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
-from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, LeaderReachability
+from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, LeaderReachabilityTracker
 from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.command_traits import NEW_WORK, is_safe_to_repeat
-from wheelsched.model.commands import AnyCommand, Backfill, Discard, PutSchedule, Reply, StartRun
+from wheelsched.model.commands import AnyCommand, BackfillSchedule, DiscardJob, PutSchedule, Reply, StartManualRun
 from wheelsched.model.keys import META_GROUP
 
 Result = TypeVar("Result")
@@ -58,7 +58,7 @@ Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
 RpcHandler = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
-class CommandResult(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class CommandReplyOrError(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The outcome of one proposed command: its reply or, if that is None, an error's code and detail."""
 
     reply: Reply | None
@@ -68,7 +68,7 @@ class CommandResult(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 LEADS: Final[Rpc[None]] = Rpc("leads", tuple[LeaderGossip], None, is_safe=True)
 META_INDEX: Final[Rpc[int]] = Rpc("meta_index", tuple[()], int, is_safe=True)
-PROPOSE: Final[Rpc[list[CommandResult]]] = Rpc("propose", tuple[list[tuple[int, AnyCommand]]], list[CommandResult])
+PROPOSE: Final[Rpc[list[CommandReplyOrError]]] = Rpc("propose", tuple[list[tuple[int, AnyCommand]]], list[CommandReplyOrError])
 
 
 async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> bytes:
@@ -101,7 +101,7 @@ class LeaderRouter:
         self.peers = peers
         self.own_id = replicas.node_id
         self.is_removed = False  # set when this node was removed from the cluster, so that no peer will respond
-        self.reach = LeaderReachability(replicas, group_count, led, peers, is_standby)
+        self.reach = LeaderReachabilityTracker(replicas, group_count, led, peers, is_standby)
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
         self._local_handlers: dict[str, Callable[..., Awaitable[Any]]] = {}
@@ -386,7 +386,7 @@ class LeaderRouter:
             raise BY_CODE.get(answer.code, WheelschedError)(answer.detail)
         return [answer.reply or _as_rejection(answer) for answer in answers]
 
-    def _propose_if_all_led(self, pairs: Sequence[tuple[int, AnyCommand]]) -> ReplyBatch | None:
+    def _propose_if_all_led(self, pairs: Sequence[tuple[int, AnyCommand]]) -> ProposalReplyCollector | None:
         """Queue the commands locally if this node leads all their groups, and return the batch that collects their replies.
 
         This is a fast path that avoids creating a task. If it does not apply, queue nothing and return None.
@@ -400,7 +400,7 @@ class LeaderRouter:
 
     async def _propose_lost_again(
         self, pairs: Sequence[tuple[int, AnyCommand]], outcomes: Sequence[Reply | Exception]
-    ) -> list[CommandResult]:
+    ) -> list[CommandReplyOrError]:
         """Retry at the new leader each command that was lost because this node stopped leading. Return the results of all commands.
 
         `outcomes` has each command's reply or error from the first try, which was on this node.
@@ -411,10 +411,10 @@ class LeaderRouter:
             answers[index] = answer
         return answers
 
-    async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandResult]:
+    async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandReplyOrError]:
         maybe: set[int] = set()
 
-        async def ask(node: int | None, indexes: list[int]) -> list[CommandResult]:
+        async def ask(node: int | None, indexes: list[int]) -> list[CommandReplyOrError]:
             answers = await self._propose_to(node, pairs, indexes)
             if maybe:
                 answers = [
@@ -431,7 +431,9 @@ class LeaderRouter:
         # A command that an earlier leader may have accepted has an unknown outcome, even if the group has no leader now.
         return [_UNKNOWN if index in maybe and answer.code == NOT_LEADER else answer for index, answer in enumerate(answers)]
 
-    async def _propose_to(self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], indexes: Sequence[int]) -> list[CommandResult]:
+    async def _propose_to(
+        self, node: int | None, pairs: Sequence[tuple[int, AnyCommand]], indexes: Sequence[int]
+    ) -> list[CommandReplyOrError]:
         if node is None:
             return [_NO_LEADER] * len(indexes)
         if len(indexes) > 1 and node != self.own_id and sum(command_bytes(pairs[index][1]) for index in indexes) > FORWARD_BYTES_MAX:
@@ -444,15 +446,15 @@ class LeaderRouter:
             return [_NO_LEADER] * len(indexes)
         except WheelschedError as error:
             if not all(is_safe_to_repeat(pairs[index][1]) for index in indexes):
-                return [CommandResult(None, error.code, error.detail)] * len(indexes)
+                return [CommandReplyOrError(None, error.code, error.detail)] * len(indexes)
             return [_MAYBE] * len(indexes)
 
-    async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[CommandResult]:
+    async def _propose_here(self, pairs: list[tuple[int, AnyCommand]]) -> list[CommandReplyOrError]:
         return _as_results(await propose_each(self._replicas, pairs, urgent=_is_urgent(pairs)))
 
     async def propose_led(self, group: int, command: AnyCommand) -> Reply:
         """Propose a command to a group that this node leads, without forwarding or retries, and return its reply."""
-        urgent = not isinstance(command, (PutSchedule, StartRun, Backfill))
+        urgent = not isinstance(command, (PutSchedule, StartManualRun, BackfillSchedule))
         return (await asyncio.shield(self._replicas.propose(group, command, urgent=urgent).future))[0]
 
     def propose_later(self, group: int, command: AnyCommand) -> None:
@@ -513,11 +515,11 @@ class LeaderRouter:
 
 # The codes of commands that were lost or may have been, and that are worth retrying.
 AGAIN: Final = frozenset({NOT_LEADER, Unavailable.code, OutcomeUnknown.code})
-_UNKNOWN: Final = CommandResult(None, OutcomeUnknown.code, "no node responded in time; the request may still have taken effect")
+_UNKNOWN: Final = CommandReplyOrError(None, OutcomeUnknown.code, "no node responded in time; the request may still have taken effect")
 # Retried like `_NO_LEADER`, but marks a command that was sent and may have taken effect. It is used only if repeating is safe.
-_MAYBE: Final = CommandResult(None, NOT_LEADER, "not answered")
+_MAYBE: Final = CommandReplyOrError(None, NOT_LEADER, "not answered")
 NO_LEADER: Final = "the job's group has no leader right now; retry in a second"
-_NO_LEADER: Final = CommandResult(None, NOT_LEADER, NO_LEADER)
+_NO_LEADER: Final = CommandReplyOrError(None, NOT_LEADER, NO_LEADER)
 _ONLY_REPLIES: Final = frozenset({Reply})
 _command_of: Final = itemgetter(1)
 
@@ -532,24 +534,24 @@ def _now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _as_results(outcomes: Sequence[Reply | Exception]) -> list[CommandResult]:
-    return [CommandResult(outcome) if isinstance(outcome, Reply) else _failed(outcome) for outcome in outcomes]
+def _as_results(outcomes: Sequence[Reply | Exception]) -> list[CommandReplyOrError]:
+    return [CommandReplyOrError(outcome) if isinstance(outcome, Reply) else _failed(outcome) for outcome in outcomes]
 
 
-def _failed(error: Exception) -> CommandResult:
+def _failed(error: Exception) -> CommandReplyOrError:
     if isinstance(error, NotLeader):
-        return CommandResult(None, NOT_LEADER, error.detail)
+        return CommandReplyOrError(None, NOT_LEADER, error.detail)
     if isinstance(error, WheelschedError):
-        return CommandResult(None, error.code, error.detail)
+        return CommandReplyOrError(None, error.code, error.detail)
     raise error
 
 
-def _public_result(answer: CommandResult) -> CommandResult:
+def _public_result(answer: CommandReplyOrError) -> CommandReplyOrError:
     """Replace the internal `NOT_LEADER` code with `Unavailable`, because API callers are not told which node leads."""
-    return CommandResult(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
+    return CommandReplyOrError(None, Unavailable.code, answer.detail) if answer.code == NOT_LEADER else answer
 
 
-def _as_rejection(answer: CommandResult) -> Reply:
+def _as_rejection(answer: CommandReplyOrError) -> Reply:
     return Reply(_public_result(answer).code, answer.detail)
 
 
@@ -558,6 +560,6 @@ def _is_urgent(pairs: Sequence[tuple[int, AnyCommand]]) -> bool:
     return NEW_WORK.isdisjoint(map(type, map(_command_of, pairs)))
 
 
-def _is_discard_not_found(command: AnyCommand, answer: CommandResult) -> bool:
-    """Return whether the command is a `Discard` that found no job. On a retry this is ambiguous: the first try may have deleted the job."""
-    return isinstance(command, Discard) and answer.reply is not None and answer.reply.refusal == NotFound.code
+def _is_discard_not_found(command: AnyCommand, answer: CommandReplyOrError) -> bool:
+    """Return whether the command is a `DiscardJob` that found no job. On a retry this is ambiguous: the first try may have deleted it."""
+    return isinstance(command, DiscardJob) and answer.reply is not None and answer.reply.refusal == NotFound.code

@@ -1,8 +1,8 @@
 """The network layer between the nodes of a cluster.
 
 `Transport` carries Raft messages, RPCs and snapshots between nodes, which it addresses by raft id, and measures their clock offsets. It
-implements the `PeerSender` protocol of `cluster/replication/peer_outbox.py`. It knows nothing about jobs or the contents of a group, and
-passes whatever arrives to the callbacks in `TransportCallbacks`.
+implements the `RaftMessageSender` protocol of `cluster/replication/peer_outbox.py`. It knows nothing about jobs or the contents of a group,
+and passes whatever arrives to the callbacks in `TransportCallbacks`.
 
 Guarantees:
 

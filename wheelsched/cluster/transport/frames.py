@@ -63,11 +63,11 @@ class FrameError(Exception):
 Short = Annotated[str, msgspec.Meta(max_length=200)]
 
 
-class FrameBody(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class PeerFrameBody(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all frame bodies except the Raft batch, which is a plain list of (group, message) pairs."""
 
 
-class HandshakeHello(FrameBody, frozen=True, array_like=True, gc=False):
+class HandshakeHello(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """The first frame in each direction (`HELLO`, then `WELCOME`): the sender's identity and the values that must match.
 
     `cluster_id`: empty until the node has joined a cluster.
@@ -99,13 +99,13 @@ class HandshakeHello(FrameBody, frozen=True, array_like=True, gc=False):
     era: int = 0
 
 
-class HandshakeConfirm(FrameBody, frozen=True, array_like=True, gc=False):
+class HandshakeConfirm(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """Completes the handshake. The dialing node's frame proves that it knows the shared secret, and the listener's is empty."""
 
     proof: bytes = b""
 
 
-class HandshakeRefusal(FrameBody, frozen=True, array_like=True, gc=False):
+class HandshakeRefusal(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """Tells the peer why its handshake was rejected, just before the connection closes.
 
     `raft_id`: with the code "other-raft-id", the id that the cluster has recorded for the rejected peer's name.
@@ -118,7 +118,7 @@ class HandshakeRefusal(FrameBody, frozen=True, array_like=True, gc=False):
     era: int = 0
 
 
-class RequestFrame(FrameBody, frozen=True, array_like=True, gc=False):
+class RequestFrame(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """An RPC request. `timeout_ms` is the caller's remaining time, because an absolute deadline would need synchronized clocks."""
 
     number: int
@@ -127,7 +127,7 @@ class RequestFrame(FrameBody, frozen=True, array_like=True, gc=False):
     body: bytes
 
 
-class ResponseStatus(IntEnum):
+class RpcResponseStatus(IntEnum):
     """The outcome of an RPC."""
 
     OK = 0
@@ -135,15 +135,15 @@ class ResponseStatus(IntEnum):
     REFUSED = 2  # the request was not executed; `body` is an encoded `RpcErrorBody`
 
 
-class ResponseFrame(FrameBody, frozen=True, array_like=True, gc=False):
+class ResponseFrame(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """The response to the request with the same `number`."""
 
     number: int
-    status: ResponseStatus
+    status: RpcResponseStatus
     body: bytes
 
 
-class RpcErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
+class RpcErrorBody(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """The wire form of a `WheelschedError`."""
 
     code: str
@@ -153,20 +153,20 @@ class RpcErrorBody(FrameBody, frozen=True, array_like=True, gc=False):
     quota: str = ""
 
 
-class CancelFrame(FrameBody, frozen=True, array_like=True, gc=False):
+class CancelFrame(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """Cancels a request whose caller no longer waits for the response."""
 
     number: int
 
 
-class Ping(FrameBody, frozen=True, array_like=True, gc=False):
+class Ping(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """A keepalive that also measures the clock offset. `sent_at_ms` is the sender's wall time (t0 in NTP)."""
 
     number: int
     sent_at_ms: int
 
 
-class Pong(FrameBody, frozen=True, array_like=True, gc=False):
+class Pong(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """The reply to a `Ping`. It echoes the ping, and adds the responder's wall times at receipt and reply (t1 and t2 in NTP)."""
 
     number: int
@@ -175,7 +175,7 @@ class Pong(FrameBody, frozen=True, array_like=True, gc=False):
     answered_at_ms: int
 
 
-class SnapshotChunkFrame(FrameBody, frozen=True, array_like=True, gc=False):
+class SnapshotChunkFrame(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """One chunk of a snapshot. The transport does not interpret `data`.
 
     `stream`: a random id of this transfer, needed because a restarted sender may reuse snapshot ids.
@@ -202,7 +202,7 @@ class SnapshotChunkResult(IntEnum):
     REFUSED = 2  # the transfer failed; a retry must start from the first chunk
 
 
-class ChunkAck(FrameBody, frozen=True, array_like=True, gc=False):
+class ChunkAck(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """Acknowledges the chunks of a transfer up to `sequence`, or rejects the transfer."""
 
     group: int
@@ -212,14 +212,14 @@ class ChunkAck(FrameBody, frozen=True, array_like=True, gc=False):
     reason: str = ""
 
 
-class AbandonSnapshot(FrameBody, frozen=True, array_like=True, gc=False):
+class AbortSnapshotFrame(PeerFrameBody, frozen=True, array_like=True, gc=False):
     """Tells the receiver that the sender will not finish a snapshot."""
 
     group: int
     stream: int
 
 
-_BODIES: Final[dict[FrameKind, type[FrameBody]]] = {
+_BODIES: Final[dict[FrameKind, type[PeerFrameBody]]] = {
     FrameKind.HELLO: HandshakeHello,
     FrameKind.WELCOME: HandshakeHello,
     FrameKind.CONFIRM: HandshakeConfirm,
@@ -231,7 +231,7 @@ _BODIES: Final[dict[FrameKind, type[FrameBody]]] = {
     FrameKind.PONG: Pong,
     FrameKind.CHUNK: SnapshotChunkFrame,
     FrameKind.CHUNK_ACK: ChunkAck,
-    FrameKind.ABANDON: AbandonSnapshot,
+    FrameKind.ABANDON: AbortSnapshotFrame,
 }
 _DECODERS: Final = {kind: msgspec.msgpack.Decoder(body) for kind, body in _BODIES.items()}
 _RAFT: Final = msgspec.msgpack.Decoder(list[tuple[int, AnyMessage]])
@@ -240,7 +240,7 @@ _ENCODER: Final = msgspec.msgpack.Encoder()
 # Deeply nested arrays in an ignored field take only a few bytes per level and raise `RecursionError`.
 _UNREADABLE: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
-B = TypeVar("B", bound=FrameBody)
+B = TypeVar("B", bound=PeerFrameBody)
 
 
 def chunk_crc(group: int, snapshot_id: int, sequence: int, data: bytes) -> int:
@@ -255,11 +255,11 @@ def encode_frame(kind: int, body: bytes, version: int) -> bytes:
     return b"".join((head, _CRC.pack(crc32(body, crc32(head))), body))
 
 
-def encode_body(body: FrameBody) -> bytes:
+def encode_body(body: PeerFrameBody) -> bytes:
     return _ENCODER.encode(body)
 
 
-def encode(kind: FrameKind, body: FrameBody, version: int) -> bytes:
+def encode(kind: FrameKind, body: PeerFrameBody, version: int) -> bytes:
     return encode_frame(kind, _ENCODER.encode(body), version)
 
 

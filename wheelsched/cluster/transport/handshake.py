@@ -70,7 +70,7 @@ class HandshakeIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class PromotionFence:
+class PromotionPeerDenylist:
     """The nodes that may no longer connect, because the standby nodes took over the cluster without them (a forced promotion).
 
     `is_final`: the promotion is complete, so these nodes are told that they were removed. Until then their connections are merely rejected,

@@ -22,7 +22,7 @@ from wheelsched.cluster.transport.frames import (
 from wheelsched.cluster.transport.handshake import (
     NONCE_BYTES,
     HandshakeIdentity,
-    PromotionFence,
+    PromotionPeerDenylist,
     advertised_address,
     agreed_version,
     certificate_refusal,
@@ -46,7 +46,7 @@ class HandshakeTransportState(Protocol):
     identity: HandshakeIdentity
     tls: PeerTlsContexts | None
     tombstones: Mapping[int, str]
-    fence: PromotionFence
+    fence: PromotionPeerDenylist
     removed_because: str
     offered_raft_id: int
 

@@ -16,8 +16,8 @@ from wheelsched.cluster.transport.frames import (
     FrameKind,
     RequestFrame,
     ResponseFrame,
-    ResponseStatus,
     RpcErrorBody,
+    RpcResponseStatus,
     decode_problem,
     encode_body,
 )
@@ -63,7 +63,7 @@ class InboundRpcs:
             problem = RpcErrorBody(
                 "unavailable", f"{self._count_max:,} requests from one node are already in progress; retry in a second", 1.0
             )
-            self._respond(request.number, ResponseStatus.REFUSED, encode_body(problem))
+            self._respond(request.number, RpcResponseStatus.REFUSED, encode_body(problem))
             return
         deadline = self._mono_ms() + min(request.timeout_ms, _TIMEOUT_MS_MAX)
         task = self._start(self._serve(request), f"request {request.method}")
@@ -95,25 +95,25 @@ class InboundRpcs:
         status, body = await self._handle(request)
         self._respond(request.number, status, body)
 
-    async def _handle(self, request: RequestFrame) -> tuple[ResponseStatus, bytes]:
+    async def _handle(self, request: RequestFrame) -> tuple[RpcResponseStatus, bytes]:
         try:
             body = await self._handler(self._node, request.method, request.body)
             check_response(request.method, body)
         except WheelschedError as error:
             errors = tuple(dict(fault) for fault in error.errors)
             quota = error.quota if isinstance(error, QuotaExceeded) else ""
-            return ResponseStatus.ERROR, encode_body(RpcErrorBody(error.code, error.detail, error.retry_after_s, errors, quota))
+            return RpcResponseStatus.ERROR, encode_body(RpcErrorBody(error.code, error.detail, error.retry_after_s, errors, quota))
         except InvariantBroken:
             raise
         except Exception:
             # As in the HTTP API, an unexpected exception fails only this request, and the details go to the log.
             log.exception("peer_request_failed", method=request.method)
-            return ResponseStatus.ERROR, encode_body(
+            return RpcResponseStatus.ERROR, encode_body(
                 RpcErrorBody(WheelschedError.code, f"{request.method} failed; see that node's log for the reason")
             )
-        return ResponseStatus.OK, body
+        return RpcResponseStatus.OK, body
 
-    def _respond(self, number: int, status: ResponseStatus, body: bytes) -> None:
+    def _respond(self, number: int, status: RpcResponseStatus, body: bytes) -> None:
         self._connection.write(FrameKind.RESPONSE, encode_body(ResponseFrame(number, status, body)))
 
 
@@ -132,7 +132,7 @@ def check_response(method: str, body: bytes) -> None:
 def error_of(response: ResponseFrame, name: str) -> WheelschedError:
     """Return the exception that an error response encodes. Raise `FrameError` if it cannot be decoded."""
     problem = decode_problem(response.body)
-    if response.status is ResponseStatus.REFUSED:
+    if response.status is RpcResponseStatus.REFUSED:
         return PeerBusy(f"{name}: {problem.detail}", retry_after_s=problem.retry_after_s)
     fields = {"code": problem.code, "quota": problem.quota, "detail": problem.detail, "errors": problem.errors}
     return from_problem(fields, retry_after_s=problem.retry_after_s)

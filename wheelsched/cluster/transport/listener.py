@@ -19,7 +19,7 @@ log = structlog.get_logger(__name__)
 _REFUSED_KEPT: Final = 100
 
 
-class Listener:
+class PeerSocketListener:
     """The socket on which this node accepts connections from its peers."""
 
     def __init__(

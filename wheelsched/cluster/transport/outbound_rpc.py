@@ -7,9 +7,9 @@ import heapq
 from collections.abc import Iterator, Mapping
 
 from wheelsched.cluster.transport.errors import PeerBusy, PeerNotConnected
-from wheelsched.cluster.transport.frames import CancelFrame, FrameKind, RequestFrame, ResponseFrame, ResponseStatus, encode_body
+from wheelsched.cluster.transport.frames import CancelFrame, FrameKind, RequestFrame, ResponseFrame, RpcResponseStatus, encode_body
 from wheelsched.cluster.transport.inbound_rpc import check_request, error_of
-from wheelsched.cluster.transport.peer import Peer, PendingRequest
+from wheelsched.cluster.transport.peer import Peer, PendingPeerRpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown
 
@@ -34,7 +34,7 @@ class OutboundRpcs:
         check_request(method, body, peer.address.name)
         number, deadline = next(self._numbers), self._clock.mono_ms() + timeout_ms
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        request = PendingRequest(number, method, deadline, future, encode_body(RequestFrame(number, method, timeout_ms, body)))
+        request = PendingPeerRpc(number, method, deadline, future, encode_body(RequestFrame(number, method, timeout_ms, body)))
         if not peer.add_request(request):
             raise PeerBusy(f"too much data is queued for {peer.address.name}; retry in a second", retry_after_s=1)
         heapq.heappush(self._deadlines, (deadline, node, number))
@@ -52,7 +52,7 @@ class OutboundRpcs:
         request = peer.pending_requests.get(response.number)
         if request is None or request.future.done():
             return  # the request has already timed out or been cancelled
-        if response.status is ResponseStatus.OK:
+        if response.status is RpcResponseStatus.OK:
             request.future.set_result(response.body)
         else:
             request.future.set_exception(error_of(response, peer.address.name))
@@ -90,7 +90,7 @@ class OutboundRpcs:
                     OutcomeUnknown(f"{peer.address.name} did not respond to {request.method} in time; retry with the same idempotency key")
                 )
 
-    def _cancel(self, peer: Peer, request: PendingRequest) -> None:
+    def _cancel(self, peer: Peer, request: PendingPeerRpc) -> None:
         """Tell the peer to cancel a request that was already sent, so that it does not claim jobs for a caller that has gone."""
         if not request.frame and peer.connection is not None:
             peer.connection.write(FrameKind.CANCEL, encode_body(CancelFrame(request.number)))

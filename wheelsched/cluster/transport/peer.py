@@ -45,7 +45,7 @@ class PeerAddress:
 
 
 @dataclass(slots=True)
-class PendingRequest:
+class PendingPeerRpc:
     """A request that is waiting for its response. `frame` holds the encoded request until it is sent, and is empty afterwards."""
 
     number: int
@@ -67,7 +67,7 @@ class Peer:
         self.accepted: PeerConnection | None = None  # the established inbound connection
         self.has_cluster = False  # whether both ends of `connection` have joined the cluster
         self.connected = asyncio.Event()
-        self.pending_requests: dict[int, PendingRequest] = {}
+        self.pending_requests: dict[int, PendingPeerRpc] = {}
         # Counted over all connections.
         self.connects = 0
         self.sent_messages = self.received_messages = self.dropped_messages = 0
@@ -77,7 +77,7 @@ class Peer:
         self.settings_differ: tuple[str, ...] = ()
         self._raft: deque[tuple[int, AnyMessage]] = deque()
         self._raft_bytes = 0
-        self._requests: deque[PendingRequest] = deque()
+        self._requests: deque[PendingPeerRpc] = deque()
         self._requests_bytes = 0
 
     # ---- addresses
@@ -134,7 +134,7 @@ class Peer:
     def _has_capacity(self, count: int) -> bool:
         return 4 * self._raft_bytes <= 3 * RAFT_BYTES_MAX and 4 * count <= 3 * RAFT_MESSAGES_MAX
 
-    def add_request(self, request: PendingRequest) -> bool:
+    def add_request(self, request: PendingPeerRpc) -> bool:
         """Queue a request. Return False if the queue is full."""
         if len(self.pending_requests) >= REQUESTS_MAX or (
             self._requests and self._requests_bytes + len(request.frame) > REQUESTS_BYTES_MAX

@@ -17,7 +17,7 @@ from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.settings import PeerTlsSettings, Settings, peer_listener, raft_ids, shared_settings, split_address
-from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, InputError, read_bytes
+from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, TextFileReadError, read_bytes
 from wheelsched.core.tokens import secret_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -100,7 +100,7 @@ def read_secret(file: str) -> bytes:
         secret = secret_of(read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX))
     except OSError as error:
         raise ValueError(f"cluster.secret_file {file} cannot be read: {error.strerror}") from error
-    except InputError as error:
+    except TextFileReadError as error:
         raise ValueError(f"cluster.secret_file {file} cannot be read: {error}") from error
     if len(secret) < SECRET_BYTES_MIN:
         raise ValueError(f"cluster.secret_file {file} has only {len(secret)} bytes; use at least {SECRET_BYTES_MIN} random bytes")

@@ -17,7 +17,7 @@ import structlog
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import (
     CHUNK_BYTES_MAX,
-    AbandonSnapshot,
+    AbortSnapshotFrame,
     ChunkAck,
     FrameError,
     FrameKind,
@@ -200,7 +200,7 @@ class OutgoingSnapshot:
         connection, self._connection = self._connection, None
         if connection is not None and connection.is_open:
             if self._verdict is None:
-                connection.write(FrameKind.ABANDON, encode_body(AbandonSnapshot(self.group, self.stream)))
+                connection.write(FrameKind.ABANDON, encode_body(AbortSnapshotFrame(self.group, self.stream)))
             connection.close("the snapshot is done")
 
     def _resolve(self, installed: bool) -> None:
@@ -269,7 +269,7 @@ class SnapshotStreamReceiver:
         if kind == FrameKind.CHUNK:
             self._take(connection, sender, decode_body(FrameKind.CHUNK, body, SnapshotChunkFrame))
         else:
-            abandon = decode_body(FrameKind.ABANDON, body, AbandonSnapshot)
+            abandon = decode_body(FrameKind.ABANDON, body, AbortSnapshotFrame)
             incoming = self._incoming.get((sender, abandon.group))
             if incoming is not None and incoming.stream == abandon.stream:
                 self._forget(incoming, "the sender abandoned the snapshot")

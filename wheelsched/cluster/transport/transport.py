@@ -37,10 +37,10 @@ from wheelsched.cluster.transport.frames import (
     decode_raft_batch,
     encode_body,
 )
-from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionFence
+from wheelsched.cluster.transport.handshake import HandshakeIdentity, PromotionPeerDenylist
 from wheelsched.cluster.transport.handshake_exchange import HandshakeExchange
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
-from wheelsched.cluster.transport.listener import Listener
+from wheelsched.cluster.transport.listener import PeerSocketListener
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
 from wheelsched.cluster.transport.peer import Peer, PeerAddress
@@ -59,8 +59,8 @@ _DEFAULT_OPTIONS: Final = TransportOptions()
 class Transport:
     """Carries Raft messages, RPCs and snapshots between this node and its peers, which are identified by raft id.
 
-    It implements the `PeerSender` protocol of `cluster/replication/peer_outbox.py`. Connections exist only while `run` is running. At other
-    times, messages are dropped and requests are rejected.
+    It implements the `RaftMessageSender` protocol of `cluster/replication/peer_outbox.py`. Connections exist only while `run` is running.
+    At other times, messages are dropped and requests are rejected.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Transport:
         self._counts = {"frames_refused": 0, "frames_unknown": 0, "messages_unsound": 0}
         # The names of removed nodes, by raft id. The handshake tells such a node that it was removed, so that it stops dialing.
         self.tombstones: Mapping[int, str] = {}
-        self.fence = PromotionFence()
+        self.fence = PromotionPeerDenylist()
         self.removed_because = ""  # set when a peer reports that this node was removed from the cluster
         self.offered_raft_id = 0  # the raft id that the cluster has for this node's name, if it differs and this node has not joined yet
         self._outbound_rpcs = OutboundRpcs(self._peers, self._numbers, clock)
@@ -116,7 +116,7 @@ class Transport:
             establish=self._establish_outbound,
             on_not_connected=handlers.on_not_connected,
         )
-        self._listener = Listener(
+        self._listener = PeerSocketListener(
             listen, self._links, options, tls=lambda: self.tls, new_connection=self._new_inbound, establish=self._establish_inbound
         )
         self._set_peers(peers)
@@ -182,7 +182,7 @@ class Transport:
         """Replace the cluster-wide settings that future handshakes send for comparison."""
         self.identity = replace(self.identity, settings=settings)
 
-    def set_fence(self, era: int, fence: PromotionFence) -> None:
+    def set_fence(self, era: int, fence: PromotionPeerDenylist) -> None:
         """Make future handshakes reject the nodes that a forced promotion (a failover to the standby nodes) has excluded.
 
         `fence` lists those nodes. `era` is the promotion's number, which future handshakes announce.

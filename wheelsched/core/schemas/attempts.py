@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import BATCH_LENGTH, Instant, Json, LeaseS, Model, Name, ResponseModel, Result, batch_item
+from wheelsched.core.schemas.base import BATCH_LENGTH, BatchItemResponse, Instant, Json, LeaseS, Model, Name, ResponseModel, batch_item
 from wheelsched.core.schemas.enums import OutcomeName, OutcomeShown, StatusName, TriggerName
 from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
 
@@ -146,7 +146,7 @@ class ReleaseInfo(ResponseModel, kw_only=True):
     next_attempt_at: Instant | UnsetType = UNSET
 
 
-class HeartbeatResult(Result, kw_only=True):
+class HeartbeatResult(BatchItemResponse, kw_only=True):
     lease_expires_at: Instant | UnsetType = UNSET
     cancel_requested: bool | UnsetType = UNSET
 
@@ -155,7 +155,7 @@ class HeartbeatResults(ResponseModel, kw_only=True):
     results: list[HeartbeatResult]
 
 
-class CompletionResult(Result, kw_only=True):
+class CompletionResult(BatchItemResponse, kw_only=True):
     job_id: str | UnsetType = UNSET
     job_status: StatusName | UnsetType = UNSET
     next_attempt_at: Instant | UnsetType = UNSET

@@ -82,7 +82,7 @@ class ResponseModel(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, gc
     """The base class of response bodies. Fields that are `UNSET` are omitted from the JSON."""
 
 
-class Result(ResponseModel, kw_only=True):
+class BatchItemResponse(ResponseModel, kw_only=True):
     """The result of one item in a batch. `status` is the HTTP status that the item would have received as a request of its own."""
 
     status: int

@@ -56,7 +56,7 @@ _REFUSED: Final = frozenset(
 _REFUSED_PREFIXES: Final = ("webhook-", "wheelsched-")
 
 
-class Origin(NamedTuple):
+class CallbackUrlOrigin(NamedTuple):
     """The normalised origin of a URL, which identifies a callback target.
 
     `name` is `scheme://host:port`, always with the port. `host` is in lower case, and an IPv6 address has no brackets.
@@ -66,7 +66,7 @@ class Origin(NamedTuple):
     host: str
 
 
-class StoredTarget(msgspec.Struct, frozen=True, gc=False):
+class StoredCallbackTarget(msgspec.Struct, frozen=True, gc=False):
     """An HTTP target as it is stored, in JSON, in a job's row and passed to the executor. The timeout is stored with the job."""
 
     url: str
@@ -76,11 +76,11 @@ class StoredTarget(msgspec.Struct, frozen=True, gc=False):
     body: str | UnsetType = UNSET  # sent instead of the payload; left out of the JSON if there is none
 
 
-class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
+class OutgoingWebhookRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the executor needs to send one signed HTTP request: a job's callback, or a batch of events for a sink."""
 
     tenant: str
-    target: StoredTarget
+    target: StoredCallbackTarget
     timeout_s: float
     idempotency_key: str
     signing_secrets: tuple[str, ...]
@@ -88,13 +88,13 @@ class OutgoingCall(msgspec.Struct, frozen=True, kw_only=True):
     payload_ref: str | None = None
 
 
-_decode = msgspec.json.Decoder(StoredTarget).decode
+_decode = msgspec.json.Decoder(StoredCallbackTarget).decode
 
 
 _decode_cached = lru_cache(maxsize=4_096)(_decode)
 
 
-def decode_target(row: bytes) -> StoredTarget:
+def decode_target(row: bytes) -> StoredCallbackTarget:
     return _decode_cached(row) if len(row) <= limits.CACHED_TARGET_BYTES_MAX else _decode(row)
 
 
@@ -118,7 +118,7 @@ def check_payload_allowed(row: bytes, payload: bytes | None) -> None:
 
 
 @lru_cache(maxsize=4_096)
-def origin_of(url: str) -> Origin:
+def origin_of(url: str) -> CallbackUrlOrigin:
     """Return the origin of a target URL. Raise `ValueError` with the reason if the URL is not allowed."""
     if _VISIBLE.match(url) is None:
         raise ValueError("contains a character that is not visible ASCII; percent-encode it, and write a host name in its xn-- form")
@@ -130,13 +130,13 @@ def origin_of(url: str) -> Origin:
     if not 1 <= port <= _PORT_MAX:
         raise ValueError(f"has port {port}; the port must be 1 to {_PORT_MAX}")
     if host[0] != "[":
-        return Origin(f"{scheme}://{host}:{port}", host)
+        return CallbackUrlOrigin(f"{scheme}://{host}:{port}", host)
     address, percent, zone = host[1:-1].partition("%25")
     try:
         host = ipaddress.IPv6Address(address).compressed + (f"%{zone}" if percent else "")
     except ValueError:
         raise ValueError(f"has an invalid IPv6 address, {shown(address)}") from None
-    return Origin(f"{scheme}://[{host}]:{port}", host)
+    return CallbackUrlOrigin(f"{scheme}://[{host}]:{port}", host)
 
 
 def host_of(text: str) -> str:
@@ -166,7 +166,9 @@ def store_target(target: HttpTarget, timeout_s: float | UnsetType, faults: list[
 
     `timeout_s` is the job's own timeout. Validation errors are appended to `faults`.
     """
-    stored = StoredTarget(target.url, given(target.method, "POST"), given(target.headers, {}), given(target.retry_on, []), target.body)
+    stored = StoredCallbackTarget(
+        target.url, given(target.method, "POST"), given(target.headers, {}), given(target.retry_on, []), target.body
+    )
     if stored.body is not UNSET and stored.method in METHODS_WITHOUT_BODY:
         faults.append({"pointer": "/target/body", "detail": f"a {stored.method} callback sends no body; use POST, PUT or PATCH"})
     check_target(stored, faults, "target.")
@@ -180,7 +182,7 @@ def _timeout_s(own: float | UnsetType, job: float | UnsetType, faults: list[Faul
     return given(own, given(job, limits.CALL_TIMEOUT_S_DEFAULT))
 
 
-def check_target(target: StoredTarget, faults: list[Fault], within: str) -> None:
+def check_target(target: StoredCallbackTarget, faults: list[Fault], within: str) -> None:
     """Append the errors in a target's URL and headers to `faults`. `within` is the prefix of their field names, such as `target.`."""
     pointer = "/" + within.replace(".", "/")
     try:

@@ -1,8 +1,9 @@
 """The private protocol between a node and its executor processes. None of it is in the OpenAPI document.
 
-The node writes `ExecutorSettings` to the process's standard input. The executor then acts as a worker over a Unix socket:
+The node writes `ExecutorStartupMessage` to the process's standard input. The executor then acts as a worker over a Unix socket:
 `POST /v1/claims` returns the due callbacks of all tenants, and heartbeats, completions and releases use the usual paths.
-Event sinks have two paths of their own: `/v1/batches:take` returns `OutgoingCall`s by number, and `/v1/batches:report` takes the result.
+Event sinks have two paths of their own: `/v1/batches:take` returns `OutgoingWebhookRequest`s by number, and `/v1/batches:report` takes the
+result.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from wheelsched.core.schemas.attempts import ClaimedJobInfo
-from wheelsched.core.schemas.callbacks import OutgoingCall, StoredTarget
+from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, StoredCallbackTarget
 
 # How a target's circuit breaker counts a request. "alive" means that the target responded, but rejected the request.
 Endpoint: TypeAlias = Literal["success", "failure", "alive"]
 
 
-class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
+class ExecutorStartupMessage(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of an executor process, sent as the first line of its standard input.
 
     `drain_s` is how long requests in flight may continue after the executor is asked to stop.
@@ -37,10 +38,10 @@ class ExecutorSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_format: str = "text"
 
 
-class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
+class ClaimedCallback(OutgoingWebhookRequest, frozen=True, kw_only=True):
     """A claimed callback job as the executor decodes it, with only the fields that it needs.
 
-    The node sends the fuller `CallbackInfo`. Timestamps stay strings, because they are copied into request headers.
+    The node sends the fuller `ClaimedCallbackInfo`. Timestamps stay strings, because they are copied into request headers.
     """
 
     job_id: str
@@ -55,15 +56,15 @@ class ClaimedCallback(OutgoingCall, frozen=True, kw_only=True):
     traceparent: str | None = None
 
 
-class CallbackInfo(ClaimedJobInfo, kw_only=True):
+class ClaimedCallbackInfo(ClaimedJobInfo, kw_only=True):
     """A claimed callback as the node sends it: an ordinary claimed job, plus its tenant, target and signing secrets."""
 
     tenant: str
-    target: StoredTarget
+    target: StoredCallbackTarget
     signing_secrets: list[str]
 
 
-class CallbackClaim(msgspec.Struct, forbid_unknown_fields=True):
+class CallbackClaimRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The executor's request for up to `max` due callbacks. The node waits up to `wait_s` for the first one."""
 
     max: int = 1
@@ -86,7 +87,7 @@ class CallbackCompletion(msgspec.Struct, forbid_unknown_fields=True):
     retry_after_s: float | UnsetType = UNSET
 
 
-class CallbackCompletions(msgspec.Struct, forbid_unknown_fields=True):
+class CallbackCompletionBatchRequest(msgspec.Struct, forbid_unknown_fields=True):
     """A request that completes several callback attempts."""
 
     completions: list[CallbackCompletion]
@@ -98,13 +99,13 @@ class CallbackHeartbeat(msgspec.Struct, forbid_unknown_fields=True):
     token: str
 
 
-class CallbackHeartbeats(msgspec.Struct, forbid_unknown_fields=True):
+class CallbackHeartbeatBatchRequest(msgspec.Struct, forbid_unknown_fields=True):
     """A request that renews several leases."""
 
     heartbeats: list[CallbackHeartbeat]
 
 
-class BatchReport(msgspec.Struct, forbid_unknown_fields=True):
+class SinkDeliveryReport(msgspec.Struct, forbid_unknown_fields=True):
     """The result of sending one batch of events to a sink, as the executor reports it to the node.
 
     `number` identifies the batch. `error` is empty after a 2xx response. `http_status` and `retry_after_s` are 0 if there was none.

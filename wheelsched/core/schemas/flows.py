@@ -9,10 +9,10 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from wheelsched.core.limits import FLOW_TASKS_MAX
 from wheelsched.core.schemas.base import Model, Name
 from wheelsched.core.schemas.enums import WhenName
-from wheelsched.core.schemas.jobs import JobContent
+from wheelsched.core.schemas.jobs import CommonJobRequestFields
 
 
-class FlowTask(JobContent, kw_only=True):
+class FlowTask(CommonJobRequestFields, kw_only=True):
     """One step of a flow. Its queue defaults to its name, and its payload and priority default to the flow's."""
 
     queue: Name | UnsetType = UNSET
@@ -33,7 +33,7 @@ class FlowTask(JobContent, kw_only=True):
     ) = UNSET
 
 
-class FlowTasks(Model, kw_only=True):
+class RawFlowTasksSchema(Model, kw_only=True):
     """The `tasks` of a flow by name, each still as raw JSON.
 
     The tasks are decoded one by one so that an error can name its task. msgspec does not say which value of a mapping is invalid.

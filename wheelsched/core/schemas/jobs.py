@@ -12,6 +12,7 @@ from wheelsched.core.placed_keys import KEY_PATTERN
 from wheelsched.core.schemas.base import (
     BATCH_LENGTH,
     NAME_PATTERN,
+    BatchItemResponse,
     DelayS,
     Instant,
     Json,
@@ -19,7 +20,6 @@ from wheelsched.core.schemas.base import (
     Model,
     Name,
     ResponseModel,
-    Result,
     SpreadS,
     TimeoutS,
     batch_item,
@@ -99,7 +99,7 @@ Target = TaskTarget | HttpTarget
 PayloadRef = Annotated[str, Meta(description="A blob uploaded within the last 24 hours, to use instead of `payload`.")]
 
 
-class JobContent(Model, kw_only=True):
+class CommonJobRequestFields(Model, kw_only=True):
     """The fields that a job and a flow's task have in common."""
 
     timing: Timing | UnsetType = UNSET
@@ -141,7 +141,7 @@ TasksJson = Annotated[
 ]
 
 
-class JobTemplate(JobContent, kw_only=True):
+class JobTemplate(CommonJobRequestFields, kw_only=True):
     """The definition of a job, without the time at which it runs."""
 
     queue: Name
@@ -262,7 +262,7 @@ class Job(ResponseModel, kw_only=True):
     replaced: Annotated[list[str], Meta(description="The ids of the jobs that this create replaced, oldest first.")] | UnsetType = UNSET
 
 
-class JobResult(Result, kw_only=True):
+class JobResult(BatchItemResponse, kw_only=True):
     job: Job | UnsetType = UNSET
 
 

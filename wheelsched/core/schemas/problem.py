@@ -100,7 +100,7 @@ def refuse(faults: Sequence[Fault]) -> InvalidRequest:
     return InvalidRequest(faults[0]["detail"] + tail, errors=faults)
 
 
-class Refused(Protocol):
+class RejectableReply(Protocol):
     """A reply to a command that may have been rejected. If it was, `refusal` holds the error code and `detail` the message."""
 
     @property
@@ -110,7 +110,7 @@ class Refused(Protocol):
     def detail(self) -> str: ...
 
 
-def refusal(reply: Refused) -> WheelschedError:
+def refusal(reply: RejectableReply) -> WheelschedError:
     """Return the API error to raise for a command that was rejected, based on the error code and message in its `reply`."""
     if pointer := getattr(reply, "pointer", ""):
         return invalid(pointer, reply.detail)

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import BATCH_LENGTH, DelayS, Instant, Json, Model, Name, ResponseModel, Result, batch_item
+from wheelsched.core.schemas.base import BATCH_LENGTH, BatchItemResponse, DelayS, Instant, Json, Model, Name, ResponseModel, batch_item
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy, PriorityName, StatusName
 from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
 from wheelsched.core.schemas.queues import PauseInfo
@@ -257,7 +257,7 @@ class Schedule(ResponseModel, kw_only=True):
     time_zone_data: Annotated[str, Meta(description="The version of the time zone data used to compute the next occurrence.")] | None
 
 
-class ScheduleResult(Result, kw_only=True):
+class ScheduleResult(BatchItemResponse, kw_only=True):
     schedule: Schedule | UnsetType = UNSET
 
 

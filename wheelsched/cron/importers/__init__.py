@@ -1,9 +1,9 @@
 """Convert the schedules of other schedulers into an `ImportPlan` of wheelsched schedules.
 
-There are five readers: crontab, Kubernetes, Celery beat, Airflow and EventBridge. Each turns an export into `PlannedSchedule`s, and reports
-whatever it cannot import as an `ImportProblem` with a location and a remedy. `compare` checks the runs that a plan would have fired against
-a log of the old scheduler. The functions are pure: the text, zone data and current time are arguments, and nothing is executed, opened or
-fetched. Python is parsed with `ast`, and JSON and YAML with the parsers in `core`.
+There are five readers: crontab, Kubernetes, Celery beat, Airflow and EventBridge. Each turns an export into `ScheduleToImport`s, and
+reports whatever it cannot import as an `ImportProblem` with a location and a remedy. `compare` checks the runs that a plan would have fired
+against a log of the old scheduler. The functions are pure: the text, zone data and current time are arguments, and nothing is executed,
+opened or fetched. Python is parsed with `ast`, and JSON and YAML with the parsers in `core`.
 
 Guarantees:
 - `same_instants`: a planned schedule without a warning about its times runs at the same minutes as in its source. Whatever our grammar
@@ -14,9 +14,9 @@ cannot express exactly is reported as a problem and never approximated.
 A plan preserves its source's behaviour. For example, cron neither retries nor catches up, so imported crontab entries do not either,
 although our defaults do. Each reader's docstring says what it sets and why, and `docs/migrating.md` tells the user.
 
-Read `plan.py` first, then `crontab.py`, the simplest reader. `cron_fields.py` has what the cron dialects share, `kubernetes_manifest_reader.py`
-finds Kubernetes objects, and `python_reader.py` reads Python files without running them. `run_logs.py` and `run_comparison.py` compare a
-plan with past runs, and `dst_differences.py` with the old scheduler's behaviour in the coming year.
+Read `plan.py` first, then `crontab.py`, the simplest reader. `cron_fields.py` has what the cron dialects share,
+`kubernetes_manifest_reader.py` finds Kubernetes objects, and `python_reader.py` reads Python files without running them. `run_logs.py` and
+`run_comparison.py` compare a plan with past runs, and `dst_differences.py` with the old scheduler's behaviour in the coming year.
 """
 
 from wheelsched.cron.importers.airflow import read_airflow
@@ -24,30 +24,30 @@ from wheelsched.cron.importers.celery_beat import read_celery_beat
 from wheelsched.cron.importers.crontab import first_of, read_crontab
 from wheelsched.cron.importers.eventbridge import read_eventbridge
 from wheelsched.cron.importers.kubernetes import read_kubernetes
-from wheelsched.cron.importers.plan import MARK, ImportPlan, ImportProblem, ImportSettings, PlannedSchedule, read_plan
+from wheelsched.cron.importers.plan import MARK, ImportPlan, ImportProblem, ImportSettings, ScheduleToImport, read_plan
 from wheelsched.cron.importers.run_comparison import (
-    PlannedRuns,
-    RecordedRunRange,
+    ImportedScheduleFireTimes,
+    RecordedScheduleRunRange,
     RunLogComparison,
-    ScheduleComparison,
+    ScheduleRunLogComparison,
     compare,
     planned_runs,
     recorded_runs,
 )
-from wheelsched.cron.importers.run_logs import LogFormat, LoggedRun, read_log
+from wheelsched.cron.importers.run_logs import LogFormat, OldSchedulerLoggedRun, read_log
 
 __all__ = [
     "MARK",
     "ImportPlan",
     "ImportProblem",
     "ImportSettings",
+    "ImportedScheduleFireTimes",
     "LogFormat",
-    "LoggedRun",
-    "PlannedRuns",
-    "PlannedSchedule",
-    "RecordedRunRange",
+    "OldSchedulerLoggedRun",
+    "RecordedScheduleRunRange",
     "RunLogComparison",
-    "ScheduleComparison",
+    "ScheduleRunLogComparison",
+    "ScheduleToImport",
     "compare",
     "first_of",
     "planned_runs",

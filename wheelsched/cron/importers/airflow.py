@@ -24,12 +24,18 @@ from wheelsched.cron.importers.plan import (
     ImportPlan,
     ImportPlanBuilder,
     ImportSettings,
-    PlannedSchedule,
+    ScheduleToImport,
     timing_of,
     whole,
 )
-from wheelsched.cron.importers.python_values import LibraryCall, StaticDatetime, UnknownPythonValue, ZoneName, first_unknown
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
+from wheelsched.cron.importers.python_values import (
+    ParsedLibraryCall,
+    ParsedTimeZone,
+    PythonSourceDatetime,
+    UnknownPythonValue,
+    first_unknown,
+)
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, json_documents, quoted
 
 DEFAULT_QUEUE: Final = "airflow"
 _PRESETS: Final = {"@quarterly": "0 0 1 */3 *"}  # Airflow's other presets are also our macros
@@ -107,8 +113,8 @@ def _read_export(collector: ImportPlanBuilder, text: str) -> None:
         for value in dags if isinstance(dags, list) else [dags]:
             with collector.entry(f"line {line}"):
                 # Airflow's CLI writes every value as a string.
-                dag = TypedFieldReader(
-                    {key: None if one in ("None", "") else one for key, one in TypedFieldReader.of(value, "").value.items()}
+                dag = JsonFieldReader(
+                    {key: None if one in ("None", "") else one for key, one in JsonFieldReader.of(value, "").value.items()}
                 )
                 name = dag.needed_text("dag_id")
                 collector.identify(collector.full_name(name), place=f"DAG {name}")
@@ -119,7 +125,7 @@ def _read_export(collector: ImportPlanBuilder, text: str) -> None:
         collector.problem("total_entries", f"the export lists {listed} of {total} DAGs", "append the other pages, fetched with ?offset=")
 
 
-def _exported(collector: ImportPlanBuilder, name: str, timetable: str, dag: TypedFieldReader) -> _Dag:
+def _exported(collector: ImportPlanBuilder, name: str, timetable: str, dag: JsonFieldReader) -> _Dag:
     next_run_ms = _instant(dag, "next_dagrun_run_after") or _instant(dag, "next_dagrun_create_after")
     # Airflow 2 writes `Timezone('Europe/Berlin')`.
     zone = collector.settings.zone or re.sub(r"Timezone\('(.*)'\)", r"\1", dag.text("timezone") or "")
@@ -141,7 +147,7 @@ def _exported(collector: ImportPlanBuilder, name: str, timetable: str, dag: Type
     )
 
 
-def _exported_timetable(dag: TypedFieldReader) -> str:
+def _exported_timetable(dag: JsonFieldReader) -> str:
     if not dag.value.keys() & {"timetable_summary", "schedule_interval"}:
         raise ImportEntryRejected(
             "it has neither timetable_summary nor schedule_interval", "export it with `airflow dags details DAG -o json`"
@@ -150,7 +156,7 @@ def _exported_timetable(dag: TypedFieldReader) -> str:
         case str(text) | {"value": str(text)}:
             return text.strip()
         case {"__type": "TimeDelta"} as parts:
-            given = TypedFieldReader(parts, "schedule_interval")
+            given = JsonFieldReader(parts, "schedule_interval")
             try:
                 return str(timedelta(*(given.count(unit) or 0 for unit in ("days", "seconds", "microseconds"))))
             except OverflowError:
@@ -160,11 +166,11 @@ def _exported_timetable(dag: TypedFieldReader) -> str:
     raise ImportEntryRejected("its schedule is neither a cron expression nor a timedelta", REWRITE)
 
 
-def _flag(dag: TypedFieldReader, name: str) -> bool:
+def _flag(dag: JsonFieldReader, name: str) -> bool:
     return dag.get(name) == "True" if dag.get(name) in ("True", "False") else dag.flag(name)
 
 
-def _instant(dag: TypedFieldReader, name: str) -> int | None:
+def _instant(dag: JsonFieldReader, name: str) -> int | None:
     text = dag.text(name)
     try:
         return None if text is None else max(parse_instant(text), 0)
@@ -220,20 +226,20 @@ def _written_timetable(dag: DagCall, version: int | None) -> tuple[str, str | No
             )
         return (str(timedelta(days=1)) if version == 2 else "None"), None
     value = dag.arguments[names[0]]
-    if isinstance(value, list | tuple) or (isinstance(value, LibraryCall) and _ASSETS.fullmatch(value.name)):
+    if isinstance(value, list | tuple) or (isinstance(value, ParsedLibraryCall) and _ASSETS.fullmatch(value.name)):
         return "Asset", None
     return _summary(names[0], value)
 
 
 def _summary(name: str, value: Any) -> tuple[str, str | None]:
-    if not isinstance(value, LibraryCall):
+    if not isinstance(value, ParsedLibraryCall):
         return str(_known(name, value, str | timedelta, "a cron expression, a timedelta or a timetable")).strip(), None
     if value.name in ("CronTriggerTimetable", "CronDataIntervalTimetable"):
-        given = _known(name, value, LibraryCall, "").bound("cron", "timezone")
-        zone = _known("timezone", given.get("timezone"), str | ZoneName, "a time zone")
+        given = _known(name, value, ParsedLibraryCall, "").bound("cron", "timezone")
+        zone = _known("timezone", given.get("timezone"), str | ParsedTimeZone, "a time zone")
         if not isinstance(given.get("cron"), str) or zone is None:
             raise ImportEntryRejected(f"{value!r} needs a cron expression and a timezone", "correct it at the source")
-        return given["cron"].strip(), zone.name if isinstance(zone, ZoneName) else zone
+        return given["cron"].strip(), zone.name if isinstance(zone, ParsedTimeZone) else zone
     if value.name in ("DeltaTriggerTimetable", "DeltaDataIntervalTimetable"):
         return _summary(name, value.bound("delta").get("delta", value.keywords))
     if value.name == "MultipleCronTriggerTimetable" and all(isinstance(one, str) for one in value.args):
@@ -252,12 +258,14 @@ def _written(collector: ImportPlanBuilder, place: str, dag: DagCall, timetable: 
     if not name:
         raise ImportEntryRejected("it has no dag_id", "add one")
     given, warnings = dag.arguments, []
-    start, end = (_known(key, given.get(key) or dag.default_dates[key], StaticDatetime, "a datetime") for key in ("start_date", "end_date"))
+    start, end = (
+        _known(key, given.get(key) or dag.default_dates[key], PythonSourceDatetime, "a datetime") for key in ("start_date", "end_date")
+    )
     if end is not None and end.local is None:
         raise ImportEntryRejected("end_date depends on when the file is read", EXPORT)
     if zone is None and start is not None:
         zone, other = start.zone, dag.default_dates["start_date"]
-        if zone is None and isinstance(other, StaticDatetime) and other.zone not in (None, "UTC"):
+        if zone is None and isinstance(other, PythonSourceDatetime) and other.zone not in (None, "UTC"):
             raise ImportEntryRejected(
                 "only the start_date in default_args has a zone, which Airflow 2 and 3 treat differently", "give both the zone"
             )
@@ -298,7 +306,7 @@ def _written(collector: ImportPlanBuilder, place: str, dag: DagCall, timetable: 
     )
 
 
-def _moment_ms(collector: ImportPlanBuilder, moment: StaticDatetime | None, default_zone: str) -> int | None:
+def _moment_ms(collector: ImportPlanBuilder, moment: PythonSourceDatetime | None, default_zone: str) -> int | None:
     if moment is None or moment.local is None:
         return None
     zone = collector.settings.zones.zone(moment.zone or default_zone)
@@ -326,7 +334,7 @@ def _add(collector: ImportPlanBuilder, dag: _Dag) -> None:
     else:
         warnings.append("Airflow counts an interval from its last run; compare the next runs, and set anchor_at if they differ")
     template = {"payload": {"dag_id": dag.name}, "retry": {"max_attempts": 1}, "timeout_s": TIMEOUT_S_MAX}
-    schedule = PlannedSchedule(
+    schedule = ScheduleToImport(
         name=collector.full_name(dag.name),
         place=dag.place,
         source=dag.timetable,
@@ -347,7 +355,7 @@ def _add(collector: ImportPlanBuilder, dag: _Dag) -> None:
     collector.note("all DAGs", "their tasks are code and are not imported", "add them with `wheelsched schedules set NAME --tasks @FILE`")
 
 
-def _agreeing(collector: ImportPlanBuilder, schedule: PlannedSchedule, run_ms: int) -> PlannedSchedule:
+def _agreeing(collector: ImportPlanBuilder, schedule: ScheduleToImport, run_ms: int) -> ScheduleToImport:
     """Make a schedule agree with `run_ms`, the time of the next run according to Airflow's export, and return the schedule.
 
     An interval schedule gets its anchor moved to `run_ms` if necessary. A cron schedule cannot be adjusted, so raise `ImportEntryRejected`

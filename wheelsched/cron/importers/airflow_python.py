@@ -10,7 +10,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.python_reader import StaticModuleReader, parse_module
 from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, source_of
-from wheelsched.cron.importers.python_values import LibraryCall, StaticDict, UnknownPythonValue
+from wheelsched.cron.importers.python_values import ParsedLibraryCall, StaticDict, UnknownPythonValue
 
 EXPORT: Final = "import the output of `airflow dags details DAG -o json`, or of the REST API's /dags/DAG/details, which has the value"
 SCHEDULE_ARGUMENTS: Final = ("schedule", "schedule_interval", "timetable")
@@ -91,7 +91,7 @@ class _DagReader(StaticModuleReader):
     def on_call(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         last, line = name.rpartition(".")[2], node.lineno
         if _LIBRARY_VALUES.fullmatch(last):
-            return LibraryCall(last, args, keywords, line)
+            return ParsedLibraryCall(last, args, keywords, line)
         if last in ("DAG", "dag") and _is_airflows(name):
             dag = _dag_call(line, args, keywords)
             if last == "DAG":

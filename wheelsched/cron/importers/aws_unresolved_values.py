@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedObject
+from wheelsched.core.json_documents import ParsedJsonObject
 from wheelsched.core.yaml_documents import json_scalar
 from wheelsched.cron.importers.plan import ImportEntryRejected
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 GAP: Final = "\0"
 STEPS_MAX: Final = 1_000_000
@@ -51,22 +51,22 @@ class UnresolvedTemplateValue:
         return ImportEntryRejected(f"{path}{f' (line {self.line})' if self.line else ''} {self.cause}", self.remedy or export)
 
 
-class AmbiguousNumber(str):
+class AmbiguousYamlScalar(str):
     """An unquoted scalar such as `010` or `12:30`, which YAML parsers read in different ways."""
 
 
-class UnquotedDate(str):
+class UnquotedYamlDate(str):
     """An unquoted date, which some YAML parsers rewrite as a full timestamp."""
 
 
 def template_scalar(text: str) -> Any:
     value = json_scalar(text)
     if isinstance(value, str) and _OTHER_NUMBER.fullmatch(text):
-        return AmbiguousNumber(text)
-    return UnquotedDate(text) if isinstance(value, str) and _DATE.fullmatch(text) else value
+        return AmbiguousYamlScalar(text)
+    return UnquotedYamlDate(text) if isinstance(value, str) and _DATE.fullmatch(text) else value
 
 
-class ExpansionBudget:
+class AwsTemplateExpansionBudget:
     """A limit on the work of resolving one template, because nested references can multiply a value many times."""
 
     def __init__(self) -> None:
@@ -94,19 +94,19 @@ def mark_repeated_keys(document: Any) -> None:
     The repetition is then reported only if the importer uses that value.
     """
     for one in walk(document):
-        for repeated in one.repeated if isinstance(one, ParsedObject) else ():
+        for repeated in one.repeated if isinstance(one, ParsedJsonObject) else ():
             if repeated.differs:
                 first = f", first on line {repeated.first_line}" if repeated.first_line else ""
                 one[repeated.key] = UnresolvedTemplateValue(f"appears twice{first}", "remove or rename one", repeated.line)
 
 
 def line_of(parent: Any, key: str, default: int) -> int:
-    return parent.lines.get(key, default) if isinstance(parent, ParsedObject) else default
+    return parent.lines.get(key, default) if isinstance(parent, ParsedJsonObject) else default
 
 
-def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedObject:
+def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedJsonObject:
     """Return a copy of a mapping with `resolve` applied to each value, keeping the line numbers of its keys."""
-    found = ParsedObject(getattr(value, "line", None))
+    found = ParsedJsonObject(getattr(value, "line", None))
     for key, member in value.items():
         resolved, line = resolve(member), line_of(value, key, 0) or None
         if isinstance(resolved, UnresolvedTemplateValue) and not (resolved.remedy and resolved.line):
@@ -126,7 +126,7 @@ def joined(parts: Sequence[Any]) -> str | UnresolvedTemplateValue:
             texts.append(part.pattern)
         elif part is None or isinstance(part, dict | list):
             return UnresolvedTemplateValue(f"puts {quoted(part)} into a string", "use a string or a number there")
-        elif isinstance(part, AmbiguousNumber):
+        elif isinstance(part, AmbiguousYamlScalar):
             return _ambiguous(part)
         else:
             texts.append(part if isinstance(part, str) else exact_json.write(part))
@@ -158,22 +158,22 @@ def require_all(value: Any, path: str, export: str, *, allow_dates: bool = True)
     its deployed value.
     """
     for one in walk(value):
-        is_ambiguous = isinstance(one, AmbiguousNumber) or (isinstance(one, UnquotedDate) and not allow_dates)
+        is_ambiguous = isinstance(one, AmbiguousYamlScalar) or (isinstance(one, UnquotedYamlDate) and not allow_dates)
         require_value(_ambiguous(one) if is_ambiguous else one, path, export)
     return value
 
 
-def require_object(value: Any, path: str, export: str) -> TypedFieldReader:
-    """Wrap a mapping from a template in a `TypedFieldReader`. None counts as an empty mapping.
+def require_object(value: Any, path: str, export: str) -> JsonFieldReader:
+    """Wrap a mapping from a template in a `JsonFieldReader`. None counts as an empty mapping.
 
     Raise `ImportEntryRejected` if the value cannot be determined from the file, or is not a mapping.
     """
     if not isinstance(require_value(value, path, export), dict | None):
         raise ImportEntryRejected(f"{path} is {quoted(value)}, not a mapping", "check its indentation")
-    return TypedFieldReader({} if value is None else value)
+    return JsonFieldReader({} if value is None else value)
 
 
-def check_members(item: TypedFieldReader, *known: str) -> None:
+def check_members(item: JsonFieldReader, *known: str) -> None:
     """Raise `ImportEntryRejected` if the object has a property that is not in `known`. It may be a typo, and ignoring it would change the
     schedule.
     """

@@ -20,7 +20,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import TIMEOUT_S_MAX
-from wheelsched.core.text_files import InputError
+from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers.celery_python import read_module
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
@@ -32,13 +32,13 @@ from wheelsched.cron.importers.plan import (
     ImportPlan,
     ImportPlanBuilder,
     ImportSettings,
-    PlannedSchedule,
+    ScheduleToImport,
     capped_timeout,
     valid_name,
     whole,
 )
-from wheelsched.cron.importers.python_values import LibraryCall, contents, first_unknown
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, json_documents, quoted
+from wheelsched.cron.importers.python_values import ParsedLibraryCall, contents, first_unknown
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, json_documents, quoted
 
 _LITERAL: Final = "use a literal value there, or export the schedule as JSON"
 _CRONTAB_ORDER: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
@@ -57,14 +57,14 @@ _WEEKS: Final = tuple(frozenset(range(7 * week + 1, min(7 * week + 7, 31) + 1)) 
 
 
 @dataclass(frozen=True, slots=True)
-class CrontabCall:
+class CeleryCrontabSchedule:
     """A `crontab(...)` schedule. `fields` has the arguments that were given, under Celery's names."""
 
     fields: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class IntervalCall:
+class CeleryIntervalSchedule:
     """An interval schedule, written as a number of seconds, `timedelta(...)` or `schedule(...)`."""
 
     every_s: float
@@ -78,7 +78,7 @@ class _BeatEntry:
     place: str
     name: str
     task: str
-    timing: CrontabCall | IntervalCall
+    timing: CeleryCrontabSchedule | CeleryIntervalSchedule
     zone: str | None
     args: list[Any] = field(default_factory=list)
     kwargs: Mapping[str, Any] = field(default_factory=dict)
@@ -115,7 +115,7 @@ def _read_python(collector: ImportPlanBuilder, text: str) -> None:
             if not isinstance(value, dict):
                 raise ImportEntryRejected("the entry is not a dict", _LITERAL)
             members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
-            _add(collector, _entry(place, name, TypedFieldReader(members, "")), module.settings)
+            _add(collector, _entry(place, name, JsonFieldReader(members, "")), module.settings)
     for problem in sorted(module.problems, key=lambda problem: problem.line):
         collector.problem(f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or export them as JSON")
     for note in module.notes:
@@ -123,12 +123,12 @@ def _read_python(collector: ImportPlanBuilder, text: str) -> None:
 
 
 def _read_json(collector: ImportPlanBuilder, text: str) -> None:
-    rows: list[tuple[str, TypedFieldReader]] = []
+    rows: list[tuple[str, JsonFieldReader]] = []
     for line, document in json_documents(text):
         if isinstance(document, list):
             for number, row in enumerate(document, 1):
                 with collector.at(f"row {number}"):
-                    rows.append((f"row {number}", TypedFieldReader.of(row, "")))
+                    rows.append((f"row {number}", JsonFieldReader.of(row, "")))
             continue
         if not isinstance(document, dict):
             raise InvalidRequest(f"line {line}: {quoted(document)} is not a beat schedule; see docs/migrating.md for the supported formats")
@@ -138,7 +138,7 @@ def _read_json(collector: ImportPlanBuilder, text: str) -> None:
             place = f"entry {name}"
             with collector.entry(place):
                 collector.identify(collector.full_name(name))
-                _add(collector, _entry(place, name, TypedFieldReader.of(value, "")), settings)
+                _add(collector, _entry(place, name, JsonFieldReader.of(value, "")), settings)
     if rows:
         _read_rows(collector, rows)
 
@@ -153,13 +153,13 @@ def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[s
     return (settings, entries) if isinstance(entries, dict) else (CelerySettings(), document)
 
 
-def _entry(place: str, name: str, members: TypedFieldReader) -> _BeatEntry:
+def _entry(place: str, name: str, members: JsonFieldReader) -> _BeatEntry:
     unknown = sorted(members.value.keys() - _ENTRY_MEMBERS)
     if unknown:
         raise ImportEntryRejected(f"{', '.join(unknown)} is not a valid key of an entry", f"use one of {', '.join(sorted(_ENTRY_MEMBERS))}")
     timing = _timing(members.get("schedule"))
-    if members.flag("relative") and isinstance(timing, IntervalCall):
-        timing = IntervalCall(timing.every_s, relative=True)
+    if members.flag("relative") and isinstance(timing, CeleryIntervalSchedule):
+        timing = CeleryIntervalSchedule(timing.every_s, relative=True)
     return _BeatEntry(
         place=place,
         name=name,
@@ -173,41 +173,41 @@ def _entry(place: str, name: str, members: TypedFieldReader) -> _BeatEntry:
     )
 
 
-def _is_disabled(members: TypedFieldReader) -> bool:
+def _is_disabled(members: JsonFieldReader) -> bool:
     return members.get("enabled") is not None and not members.flag("enabled")
 
 
-def _timing(value: Any) -> CrontabCall | IntervalCall:
+def _timing(value: Any) -> CeleryCrontabSchedule | CeleryIntervalSchedule:
     """Convert the `schedule` of a beat entry to a crontab or an interval. Raise `ImportEntryRejected` if it is neither.
 
     `value` comes from JSON (seconds, `{"crontab": {...}}` or `{"every_s": 30}`) or from a parsed Python module.
     """
     match value:
-        case LibraryCall(name="crontab"):
+        case ParsedLibraryCall(name="crontab"):
             fields = value.bound(*_CRONTAB_ORDER)
-            return CrontabCall({name: sorted(one) if isinstance(one, frozenset) else one for name, one in fields.items()})
-        case LibraryCall(name="schedule"):
-            given = TypedFieldReader(value.bound("run_every", "relative"), "schedule")
+            return CeleryCrontabSchedule({name: sorted(one) if isinstance(one, frozenset) else one for name, one in fields.items()})
+        case ParsedLibraryCall(name="schedule"):
+            given = JsonFieldReader(value.bound("run_every", "relative"), "schedule")
             if given.others("run_every", "relative") or not isinstance(given.get("run_every"), int | float | timedelta):
                 raise ImportEntryRejected("schedule(...) takes a number or a timedelta, and only `relative` beside it", _LITERAL)
             inner = _timing(given.get("run_every"))
-            assert isinstance(inner, IntervalCall)
-            return IntervalCall(inner.every_s, relative=given.flag("relative"))
-        case LibraryCall(name=name):
+            assert isinstance(inner, CeleryIntervalSchedule)
+            return CeleryIntervalSchedule(inner.every_s, relative=given.flag("relative"))
+        case ParsedLibraryCall(name=name):
             raise _not_recurring(name)
         case timedelta():
-            return IntervalCall(value.total_seconds())
+            return CeleryIntervalSchedule(value.total_seconds())
         case bool() | None:
             pass
         case int() | float() | Decimal():
-            return IntervalCall(TypedFieldReader({"schedule": value}).number("schedule") or 0)
+            return CeleryIntervalSchedule(JsonFieldReader({"schedule": value}).number("schedule") or 0)
         case {"crontab": dict(fields), **rest} if not rest:
-            return CrontabCall(fields)
+            return CeleryCrontabSchedule(fields)
         case {"every_s": int() | float() | Decimal() as every_s, **rest} if not rest and not isinstance(every_s, bool):
             return _timing(every_s)
         case {"timedelta": dict(parts), **rest} if not rest and parts and parts.keys() <= _PERIODS_S.keys():
-            given = TypedFieldReader(parts, "schedule.timedelta")
-            return IntervalCall(sum((given.number(unit) or 0) * _PERIODS_S[unit] for unit in parts))
+            given = JsonFieldReader(parts, "schedule.timedelta")
+            return CeleryIntervalSchedule(sum((given.number(unit) or 0) * _PERIODS_S[unit] for unit in parts))
         case {"solar": _}:
             raise _not_recurring("solar")
         case {"clocked": _}:
@@ -227,9 +227,9 @@ def _not_recurring(kind: str) -> ImportEntryRejected:
 # dumpdata
 
 
-def _read_rows(collector: ImportPlanBuilder, rows: Iterable[tuple[str, TypedFieldReader]]) -> None:
-    tables: dict[str, dict[Any, TypedFieldReader]] = {model: {} for model in _MODELS}
-    tasks: list[tuple[str, TypedFieldReader]] = []
+def _read_rows(collector: ImportPlanBuilder, rows: Iterable[tuple[str, JsonFieldReader]]) -> None:
+    tables: dict[str, dict[Any, JsonFieldReader]] = {model: {} for model in _MODELS}
+    tasks: list[tuple[str, JsonFieldReader]] = []
     for place, row in rows:
         with collector.at(place):
             app, _, model = row.needed_text("model").lower().partition(".")
@@ -251,9 +251,7 @@ def _key(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=str)
 
 
-def _add_row(
-    collector: ImportPlanBuilder, place: str, task: TypedFieldReader, tables: Mapping[str, Mapping[Any, TypedFieldReader]]
-) -> None:
+def _add_row(collector: ImportPlanBuilder, place: str, task: JsonFieldReader, tables: Mapping[str, Mapping[Any, JsonFieldReader]]) -> None:
     name = task.needed_text("name")
     collector.identify(collector.full_name(name))
     kinds = [kind for kind in _KINDS if task.get(kind) is not None]
@@ -298,16 +296,16 @@ def _add_row(
     )
 
 
-def _row_timing(kind: str, row: TypedFieldReader) -> CrontabCall | IntervalCall:
+def _row_timing(kind: str, row: JsonFieldReader) -> CeleryCrontabSchedule | CeleryIntervalSchedule:
     if kind == "crontab":
-        return CrontabCall({name: row.get(name) for name in _FIELDS if row.get(name) is not None})
+        return CeleryCrontabSchedule({name: row.get(name) for name in _FIELDS if row.get(name) is not None})
     period = row.needed_text("period")
     if period not in _PERIODS_S:
         raise ImportEntryRejected(f"period {period!r} is unknown", f"use one of {', '.join(_PERIODS_S)}")
-    return IntervalCall((row.number("every") or 0) * _PERIODS_S[period])
+    return CeleryIntervalSchedule((row.number("every") or 0) * _PERIODS_S[period])
 
 
-def _embedded(task: TypedFieldReader, name: str, empty: str) -> Any:
+def _embedded(task: JsonFieldReader, name: str, empty: str) -> Any:
     """Parse the JSON text in the column `name` of a task from a django-celery-beat dump.
 
     `empty` is `"[]"` if the column must hold a list, or `"{}"` if it must hold an object. It is also used if the column is blank.
@@ -315,7 +313,7 @@ def _embedded(task: TypedFieldReader, name: str, empty: str) -> Any:
     text = task.text(name) or empty
     try:
         value = load_one_json(text)
-    except InputError as error:
+    except TextFileReadError as error:
         what = error.what if error.what.startswith("not JSON") else f"in which {error.what}"
         raise ImportEntryRejected(f"{name} is {quoted(text)}, {what}", "correct it at the source") from None
     if not isinstance(value, list if empty == "[]" else dict):
@@ -323,7 +321,7 @@ def _embedded(task: TypedFieldReader, name: str, empty: str) -> Any:
     return value
 
 
-def _instant(task: TypedFieldReader, name: str, zones: ZoneData) -> int | None:
+def _instant(task: JsonFieldReader, name: str, zones: ZoneData) -> int | None:
     text = task.text(name)
     if text is None:
         return None
@@ -346,7 +344,7 @@ def _add(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CelerySettin
     cron: str | None = None
     every_s: float | None = None
     zone = "UTC"
-    if isinstance(entry.timing, CrontabCall):
+    if isinstance(entry.timing, CeleryCrontabSchedule):
         cron = translate(entry.timing.fields)
         source = "crontab(" + ", ".join(f"{name}={value!r}" for name, value in entry.timing.fields.items()) + ")"
         zone = entry.zone or settings.zone(collector)
@@ -358,7 +356,7 @@ def _add(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CelerySettin
         if entry.timing.relative:
             warnings.append("relative: beat rounds the run to the interval's unit; set anchor_at to a full minute or hour")
     collector.add(
-        PlannedSchedule(
+        ScheduleToImport(
             name=collector.full_name(entry.name),
             place=entry.place,
             source=source,
@@ -383,7 +381,7 @@ def _seconds(every_s: float) -> float:
 
 
 def _template(collector: ImportPlanBuilder, entry: _BeatEntry, settings: CelerySettings, warnings: list[str]) -> dict[str, Any]:
-    options = TypedFieldReader(entry.options, "options")
+    options = JsonFieldReader(entry.options, "options")
     queue = collector.settings.queue or _queue(options) or settings.queue(collector, entry.task)
     named = valid_name(queue)
     if not NAME.fullmatch(queue):
@@ -422,7 +420,7 @@ def _plain(value: Any) -> Any:
     return [_plain(one) for one in value] if isinstance(value, list | tuple) else value
 
 
-def _queue(options: TypedFieldReader) -> str | None:
+def _queue(options: JsonFieldReader) -> str | None:
     """Return the name in the `queue` option, which is a string or, in old configurations, a dict with a `name`."""
     value = options.get("queue")
     if isinstance(value, dict):

@@ -13,7 +13,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.cron.importers.celery_settings import CelerySettings, setting_name
 from wheelsched.cron.importers.python_reader import StaticModuleReader, parse_module
 from wheelsched.cron.importers.python_reader_state import ParsedPythonFunction, source_of
-from wheelsched.cron.importers.python_values import LibraryCall, StaticDict, UnknownPythonValue
+from wheelsched.cron.importers.python_values import ParsedLibraryCall, StaticDict, UnknownPythonValue
 
 _SCHEDULE: Final = "beat_schedule"
 _TIMINGS: Final = {"crontab", "schedule", "solar", "clocked"}
@@ -23,7 +23,7 @@ _TASK_OPTIONS: Final = {"queue", "time_limit", "soft_time_limit"}
 
 
 @dataclass
-class BeatModule:
+class ParsedCeleryBeatModule:
     """The beat schedule found in a Python module.
 
     `entries` are keyed by name. `problems` describe code that could not be followed and may add entries. `notes` describe code that may
@@ -36,7 +36,7 @@ class BeatModule:
     notes: list[UnknownPythonValue] = field(default_factory=list)
 
 
-def read_module(text: str) -> BeatModule:
+def read_module(text: str) -> ParsedCeleryBeatModule:
     """Return the beat schedule of a module. Raise `InvalidRequest` if the text is not Python or has no schedule."""
     tree = parse_module(text, "give the file with beat_schedule")
     reader = _CeleryReader()
@@ -45,7 +45,7 @@ def read_module(text: str) -> BeatModule:
     settings = CelerySettings.of([*layers, *holders[:1], reader.prefixed_names()])
     gaps = [gap for table in (*layers, *holders[:1]) for gap in table.gaps]
     settings.elsewhere = [*reader.loaded, *gaps, *(() if _schedule_keys(reader.conf) else reader.star_imports)]
-    found = BeatModule(StaticDict(), settings, list(reader.problems.values()), list(reader.notes.values()))
+    found = ParsedCeleryBeatModule(StaticDict(), settings, list(reader.problems.values()), list(reader.notes.values()))
     if not holders:
         if not found.problems:
             raise InvalidRequest(_no_schedule(tree, settings))
@@ -190,7 +190,7 @@ class _CeleryReader(StaticModuleReader):
     def on_call(self, name: str, args: list[Any], keywords: StaticDict, node: ast.Call) -> Any:
         last, line = name.rpartition(".")[2], node.lineno
         if last in _TIMINGS:
-            return LibraryCall(last, args, keywords, line)
+            return ParsedLibraryCall(last, args, keywords, line)
         if last == "Celery":
             if not self.condition:
                 self.app_lines.add(line)

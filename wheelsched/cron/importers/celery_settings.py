@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
-from wheelsched.cron.importers.python_values import StaticDict, UnknownPythonValue, ZoneName
+from wheelsched.cron.importers.python_values import ParsedTimeZone, StaticDict, UnknownPythonValue
 
 DEFAULT_QUEUE: Final = "celery"
 _NAMES: Final = (
@@ -89,7 +89,7 @@ class CelerySettings:
         """
         name = "timezone" if self.values.get("timezone") else "TIME_ZONE"
         value = self.values.get(name) or None
-        if isinstance(value, ZoneName | str):
+        if isinstance(value, ParsedTimeZone | str):
             return value if isinstance(value, str) else value.name
         if value is not None:
             why = value.why if isinstance(value, UnknownPythonValue) else "it is not the name of a zone"

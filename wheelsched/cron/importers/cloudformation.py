@@ -17,7 +17,7 @@ from wheelsched.cron.importers.aws_unresolved_values import (
 from wheelsched.cron.importers.cloudformation_functions import CloudFormationEvaluator
 from wheelsched.cron.importers.eventbridge_rules import RULE_EXPORT, SCHEDULE_EXPORT, TIME_MEMBERS, EventBridgeRuleOrigin, add_rule
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 DEPLOYED_EXPORT: Final = "import the deployed schedules, from `aws events list-rules` and `aws scheduler get-schedule`"
 
@@ -101,7 +101,7 @@ class _TemplateResourceReader:
                     "correct the type, or create the schedule manually",
                 )
 
-    def _add(self, resource: TypedFieldReader, properties: TypedFieldReader, origin: EventBridgeRuleOrigin) -> None:
+    def _add(self, resource: JsonFieldReader, properties: JsonFieldReader, origin: EventBridgeRuleOrigin) -> None:
         condition = resource.get("Condition")
         holds = True if condition is None else self._evaluator.condition(condition)
         if isinstance(holds, UnresolvedTemplateValue):
@@ -111,7 +111,7 @@ class _TemplateResourceReader:
             return
         add_rule(self._collector, properties, origin)
 
-    def _read_events(self, resource: TypedFieldReader, export: str) -> None:
+    def _read_events(self, resource: JsonFieldReader, export: str) -> None:
         properties = require_object(self._evaluator.resolve(resource.get("Properties")), "Properties", export)
         for part, read in ((resource, "Properties"), (properties, "Events")):
             if mentions_schedule({key: value for key, value in part.value.items() if key != read}):
@@ -130,7 +130,7 @@ class _TemplateResourceReader:
                 elif mentions_schedule(event.value):
                     raise ImportEntryRejected(f"it has a schedule, but its Type is {quoted(kind)}", "write Schedule or ScheduleV2")
 
-    def _add_event(self, resource: TypedFieldReader, event: TypedFieldReader, origin: EventBridgeRuleOrigin) -> None:
+    def _add_event(self, resource: JsonFieldReader, event: JsonFieldReader, origin: EventBridgeRuleOrigin) -> None:
         check_members(event, "Type", "Properties")
         given = require_object(event.get("Properties"), "Properties", RULE_EXPORT if origin.is_rule else SCHEDULE_EXPORT)
         check_members(given, *_SAM_MEMBERS[event.needed_text("Type")], *_SAM_TARGET_MEMBERS)
@@ -139,10 +139,10 @@ class _TemplateResourceReader:
             rule = {"Name": given.get("Name"), "ScheduleExpression": given.get("Schedule"), "State": _state(given), "Targets": [target]}
         else:
             rule = {member: given.get(member) for member in (*TIME_MEMBERS, "Name", "GroupName")} | {"Target": target}
-        self._add(resource, TypedFieldReader(rule), origin)
+        self._add(resource, JsonFieldReader(rule), origin)
 
 
-def _state(event: TypedFieldReader) -> Any:
+def _state(event: JsonFieldReader) -> Any:
     enabled = event.get("Enabled")
     if enabled is None:
         return event.get("State")

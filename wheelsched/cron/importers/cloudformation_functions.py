@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from wheelsched.core import exact_json
 from wheelsched.cron.importers.aws_unresolved_values import (
-    AmbiguousNumber,
-    ExpansionBudget,
+    AmbiguousYamlScalar,
+    AwsTemplateExpansionBudget,
     UnresolvedTemplateValue,
     joined,
     map_members,
@@ -51,7 +51,7 @@ class CloudFormationEvaluator:
 
     def __init__(self, template: Mapping[str, Any]) -> None:
         self._template = template
-        self._budget = ExpansionBudget()
+        self._budget = AwsTemplateExpansionBudget()
 
     def resolve(self, value: Any) -> Any:
         """Return the value with each function replaced by its result or an `UnresolvedTemplateValue`. `AWS::NoValue` removes a member."""
@@ -135,7 +135,7 @@ class CloudFormationEvaluator:
             case "Fn::Split", [str(separator), str(text)] if separator:
                 return text.split(separator)
             case "Fn::ToJsonString", dict() | list():
-                ambiguous = [one for one in walk(arguments) if isinstance(one, AmbiguousNumber)]
+                ambiguous = [one for one in walk(arguments) if isinstance(one, AmbiguousYamlScalar)]
                 return joined(ambiguous) if ambiguous else exact_json.write(arguments)
             case "Fn::FindInMap", [name, first, second, *options]:
                 found = _member(_member(self._section("Mappings", name), joined([first])), joined([second]))

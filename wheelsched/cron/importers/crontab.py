@@ -24,7 +24,7 @@ from wheelsched.cron.importers.plan import (
     ImportPlan,
     ImportPlanBuilder,
     ImportSettings,
-    PlannedSchedule,
+    ScheduleToImport,
     name_with_digest,
 )
 from wheelsched.cron.importers.typed_fields import quoted
@@ -240,7 +240,7 @@ def _add_entry(collector: ImportPlanBuilder, reading: _ParserState, place: str, 
     if reading.env:
         payload["env"] = dict(reading.env)
     collector.add(
-        PlannedSchedule(
+        ScheduleToImport(
             name=name,
             place=place,
             source=" ".join(time),

@@ -65,7 +65,7 @@ DIALECTS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class FireTimeDifferences:
+class ImportFireTimeDifferences:
     """The instants, in ascending order, at which only the old scheduler ("there") or only wheelsched ("here") would run."""
 
     scheduler: str
@@ -89,7 +89,9 @@ class FireTimeDifferences:
 
 
 @lru_cache(maxsize=256)
-def divergence(dialect: SchedulerDstProfile, source: str, ours: ScheduleTiming, zones: ZoneData, now_ms: int) -> FireTimeDifferences | None:
+def divergence(
+    dialect: SchedulerDstProfile, source: str, ours: ScheduleTiming, zones: ZoneData, now_ms: int
+) -> ImportFireTimeDifferences | None:
     """Find the instants in the coming year at which only one of the old scheduler and wheelsched would run a schedule.
 
     `dialect` describes the old scheduler, `source` is its cron expression, and `ours` is the translated schedule. Return None if there are
@@ -115,7 +117,7 @@ def divergence(dialect: SchedulerDstProfile, source: str, ours: ScheduleTiming, 
         within = range(max(start_ms, from_ms), min(end_ms, to_ms))
         there.update(at_ms for at_ms in _instants(_between(readings, zone, within), rules, zone) if at_ms in within)
         here.update(_runs(ours, within))
-    return None if there == here else FireTimeDifferences(dialect.name, tuple(sorted(there - here)), tuple(sorted(here - there)))
+    return None if there == here else ImportFireTimeDifferences(dialect.name, tuple(sorted(there - here)), tuple(sorted(here - there)))
 
 
 # Matching local times, as three tuples: the days' midnights (as if local time were UTC), the hours, and the minutes.

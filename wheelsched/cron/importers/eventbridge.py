@@ -9,7 +9,7 @@ import re
 from typing import Any, Final
 
 from wheelsched.core.json_documents import load_json
-from wheelsched.core.text_files import MIB, InputError, normalise
+from wheelsched.core.text_files import MIB, TextFileReadError, normalise
 from wheelsched.core.yaml_documents import load_yaml
 from wheelsched.cron.importers.aws_unresolved_values import line_of, mark_repeated_keys, require_value, template_scalar
 from wheelsched.cron.importers.cloudformation import DEPLOYED_EXPORT, is_cloudformation, read_cloudformation
@@ -17,7 +17,7 @@ from wheelsched.cron.importers.cloudformation_functions import short_tag
 from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlan, ImportPlanBuilder, ImportSettings
 from wheelsched.cron.importers.serverless import is_serverless, read_serverless
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, whole_file
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, whole_file
 
 _PROGRAMS: Final = (
     (re.compile(r'^(?:resource|module|provider) +"[\w-]+"', re.MULTILINE), "a Terraform configuration", DEPLOYED_EXPORT),
@@ -52,7 +52,7 @@ def read_eventbridge(text: str, settings: ImportSettings) -> ImportPlan:
 def _documents(text: str) -> list[tuple[int, Any]]:
     try:
         documents = list(load_json(text, allow_repeats=True))
-    except InputError as error:
+    except TextFileReadError as error:
         not_json = error
     else:
         return _with_lines(text, documents)
@@ -60,13 +60,13 @@ def _documents(text: str) -> list[tuple[int, Any]]:
         documents = [found for found in _load_yaml(text) if found[1] is not None]
         for line, document in documents:
             if not isinstance(document, dict | list):
-                raise InputError("not JSON or YAML with schedules", "give a template, or JSON from the AWS CLI", line=line)
-    except InputError:
+                raise TextFileReadError("not JSON or YAML with schedules", "give a template, or JSON from the AWS CLI", line=line)
+    except TextFileReadError:
         if re.match(r"\s*[\[{](?![{%])", text):
             raise not_json from None
         for pattern, what, remedy in _PROGRAMS:
             if found := pattern.search(text):
-                raise InputError(f"this is {what}", remedy, line=text.count("\n", 0, found.start()) + 1) from None
+                raise TextFileReadError(f"this is {what}", remedy, line=text.count("\n", 0, found.start()) + 1) from None
         raise
     # YAML accepts some damaged JSON, such as a member without a value.
     if re.match(r'\s*(?:\[\s*)?\{\s*"', text):
@@ -88,7 +88,7 @@ def _with_lines(text: str, documents: list[tuple[int, Any]]) -> list[tuple[int, 
         return documents
     try:
         located = _load_yaml(text.replace("\t", " "))
-    except InputError:
+    except TextFileReadError:
         return documents
     return located if located == documents else documents
 
@@ -111,7 +111,7 @@ def _read(collector: ImportPlanBuilder, document: Any, line: int, path: str) -> 
         for key in lists:
             with collector.at(place):
                 require_value(document[key], key, "")
-                for number, one in enumerate(TypedFieldReader(document).items(key)):
+                for number, one in enumerate(JsonFieldReader(document).items(key)):
                     _read_export(collector, one, f"line {getattr(one, 'line', None) or line}{path}, {key}[{number}]")
         if document.get("NextToken"):
             place = f"line {line_of(document, 'NextToken', line)}{path}"
@@ -124,7 +124,7 @@ def _read_export(collector: ImportPlanBuilder, value: Any, place: str) -> None:
     if isinstance(value, dict) and isinstance(value.get("Name"), str) and value["Name"]:
         place = f"{place} ({value['Name']})"
     with collector.entry(place):
-        item = TypedFieldReader.of(value, "")
+        item = JsonFieldReader.of(value, "")
         if "TemplateBody" in item.value:
             raise ImportEntryRejected(
                 "this is the output of get-template, with the template as text", "extract it with `jq -r .TemplateBody`"

@@ -14,14 +14,14 @@ from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import format_instant
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
-from wheelsched.core.text_files import InputError
+from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron import Zone
 from wheelsched.cron.importers.aws_unresolved_values import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
 from wheelsched.cron.importers.local_time_conversion import parse_instant
-from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, PlannedSchedule, capped_attempts, valid_name
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, ScheduleToImport, capped_attempts, valid_name
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "eventbridge"
 RULE_EXPORT: Final = "import the output of `aws events describe-rule --name NAME`, with `list-targets-by-rule` as its Targets"
@@ -70,7 +70,7 @@ class EventBridgeRuleOrigin:
         return self.export or (RULE_EXPORT if self.is_rule else SCHEDULE_EXPORT)
 
 
-def add_rule(collector: ImportPlanBuilder, item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> None:
+def add_rule(collector: ImportPlanBuilder, item: JsonFieldReader, origin: EventBridgeRuleOrigin) -> None:
     """Add one schedule to the plan for each target of an EventBridge rule or schedule. Call this inside `collector.entry`.
 
     Skip a rule that another AWS service manages, or that has only an event pattern.
@@ -100,7 +100,7 @@ def add_rule(collector: ImportPlanBuilder, item: TypedFieldReader, origin: Event
             collector.add(_planned(collector, item, origin, full_name, f"{group}/{one}" if group else one, template, own))
 
 
-def _check_members(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> list[str]:
+def _check_members(item: JsonFieldReader, origin: EventBridgeRuleOrigin) -> list[str]:
     """Check an EventBridge rule or schedule for unknown properties, and return the warnings about them.
 
     In a template, an unknown property raises `ImportEntryRejected`, because AWS would reject it too. In output of the AWS CLI, it is only a
@@ -116,7 +116,7 @@ def _check_members(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> lis
     return [f"not imported: {', '.join(others)}"] if others else []
 
 
-def _group_and_name(item: TypedFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str | None, str]:
+def _group_and_name(item: JsonFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str | None, str]:
     group_member = "EventBusName" if origin.is_rule else "GroupName"
     for member in ("Name", group_member):
         value = item.get(member)
@@ -128,7 +128,7 @@ def _group_and_name(item: TypedFieldReader, origin: EventBridgeRuleOrigin, warni
     return None if group == "default" else group, item.text("Name") or origin.default_name or item.needed_text("Name")
 
 
-def _targets(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> list[TypedFieldReader]:
+def _targets(item: JsonFieldReader, origin: EventBridgeRuleOrigin) -> list[JsonFieldReader]:
     if item.get("Target") is not None:
         if item.get("Targets") is not None:
             raise ImportEntryRejected("it has both Target and Targets", "remove one")
@@ -136,10 +136,10 @@ def _targets(item: TypedFieldReader, origin: EventBridgeRuleOrigin) -> list[Type
     else:
         require_value(item.get("Targets"), "Targets", origin.remedy)
         found = {f"Targets[{number}]": target for number, target in enumerate(item.items("Targets"))}
-    return [TypedFieldReader.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
+    return [JsonFieldReader.of(require_value(target, path, origin.remedy), path) for path, target in found.items()]
 
 
-def _target_id(target: TypedFieldReader) -> str | None:
+def _target_id(target: JsonFieldReader) -> str | None:
     value = target.get("Id")
     if isinstance(value, UnresolvedTemplateValue) and not value.remedy:
         return None
@@ -147,7 +147,7 @@ def _target_id(target: TypedFieldReader) -> str | None:
     return str(value) if type(value) is int else target.text("Id")
 
 
-def _check_expression_is_given(item: TypedFieldReader, origin: EventBridgeRuleOrigin, group: str | None, name: str) -> None:
+def _check_expression_is_given(item: JsonFieldReader, origin: EventBridgeRuleOrigin, group: str | None, name: str) -> None:
     if item.text("ScheduleExpression"):
         if item.get("EventPattern") is not None:
             raise ImportEntryRejected(
@@ -164,13 +164,13 @@ def _check_expression_is_given(item: TypedFieldReader, origin: EventBridgeRuleOr
 
 def _planned(
     collector: ImportPlanBuilder,
-    item: TypedFieldReader,
+    item: JsonFieldReader,
     origin: EventBridgeRuleOrigin,
     name: str,
     source_name: str,
     template: dict[str, Any],
     warnings: list[str],
-) -> PlannedSchedule:
+) -> ScheduleToImport:
     zone, expression = _zone(collector, item), item.needed_text("ScheduleExpression")
     start_ms, end_ms = _instant(item, "StartDate"), _instant(item, "EndDate")
     timing = read_expression(expression, zone, warnings)
@@ -188,7 +188,7 @@ def _planned(
     state = item.text("State") or "ENABLED"
     if state not in _STATES:
         raise ImportEntryRejected(f"State is {quoted(state)}", "it must be ENABLED or DISABLED")
-    return PlannedSchedule(
+    return ScheduleToImport(
         name=name,
         place=origin.place,
         source=expression,
@@ -205,7 +205,7 @@ def _planned(
     )
 
 
-def _zone(collector: ImportPlanBuilder, item: TypedFieldReader) -> Zone:
+def _zone(collector: ImportPlanBuilder, item: JsonFieldReader) -> Zone:
     """Return a rule's time zone. A rule that names no zone runs in UTC, even if the user gave `--zone`."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:
@@ -215,7 +215,7 @@ def _zone(collector: ImportPlanBuilder, item: TypedFieldReader) -> Zone:
         raise ImportEntryRejected(f"ScheduleExpressionTimezone: {what}", remedy or REWRITE) from error
 
 
-def _instant(item: TypedFieldReader, name: str) -> int | None:
+def _instant(item: JsonFieldReader, name: str) -> int | None:
     """Return the timestamp field `name` in Unix milliseconds, or None if it is missing.
 
     The field holds ISO 8601 text, or Unix seconds if version 1 of the AWS CLI wrote it.
@@ -241,10 +241,10 @@ def _instant(item: TypedFieldReader, name: str) -> int | None:
 
 def _job_template(
     collector: ImportPlanBuilder,
-    item: TypedFieldReader,
+    item: JsonFieldReader,
     origin: EventBridgeRuleOrigin,
     name: str,
-    target: TypedFieldReader | None,
+    target: JsonFieldReader | None,
     warnings: list[str],
 ) -> dict[str, Any]:
     payload: dict[str, Any] = {"schedule": name}
@@ -275,7 +275,7 @@ def _job_template(
     return template
 
 
-def _check_target(target: TypedFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> None:
+def _check_target(target: JsonFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> None:
     extras = [name for name in sorted(target.value) if name.endswith("Parameters")]
     check_members(target, *_TARGET_MEMBERS, *extras)
     for member in ("Input", "InputPath", "RetryPolicy"):
@@ -292,7 +292,7 @@ def _check_target(target: TypedFieldReader, origin: EventBridgeRuleOrigin, warni
         warnings.append(f"left out of the payload: {', '.join(used)}")
 
 
-def _address_and_queue(target: TypedFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str, str]:
+def _address_and_queue(target: JsonFieldReader, origin: EventBridgeRuleOrigin, warnings: list[str]) -> tuple[str, str]:
     """Return the ARN of an EventBridge target, and the name of the queue for its jobs.
 
     In a template, the ARN is usually only known at deploy time. In that case, return the target's name instead of the ARN, and append a
@@ -319,7 +319,7 @@ def _input(text: str, warnings: list[str]) -> Any:
         )
     try:
         value = load_one_json(text, allow_repeats=True)
-    except InputError as error:
+    except TextFileReadError as error:
         if text.lstrip().startswith(("{", "[")):
             warnings.append(f"Input is {error.what}, so it is passed as text")
         return text
@@ -343,7 +343,7 @@ def target_name(arn: str) -> str:
     return pieces[1] if parts[2] == "lambda" and len(pieces) > 1 else pieces[-1]
 
 
-def _retry(target: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
+def _retry(target: JsonFieldReader, warnings: list[str]) -> dict[str, Any]:
     policy = target.members("RetryPolicy")
     check_members(policy, "MaximumRetryAttempts", "MaximumEventAgeInSeconds")
     found: dict[str, Any] = {}

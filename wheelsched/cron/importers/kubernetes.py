@@ -12,22 +12,22 @@ from typing import Any, Final
 
 from wheelsched import cron
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedObject
+from wheelsched.core.json_documents import ParsedJsonObject
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import DAY, FIELDS, WEEKDAY, CronFieldItem, CronFieldKind, check_plain, items_of, translated
-from wheelsched.cron.importers.kubernetes_manifest_reader import ManifestObject, check_keys, manifests, placeholder_in
+from wheelsched.cron.importers.kubernetes_manifest_reader import KubernetesObject, check_keys, manifests, placeholder_in
 from wheelsched.cron.importers.plan import (
     ImportEntryRejected,
     ImportPlan,
     ImportPlanBuilder,
     ImportSettings,
-    PlannedSchedule,
+    ScheduleToImport,
     capped_attempts,
     capped_timeout,
 )
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "kubernetes"
 # `Forbid` delays a run instead of dropping it: the controller starts the latest one as soon as the previous run ends, if
@@ -64,8 +64,8 @@ def read_kubernetes(text: str, settings: ImportSettings) -> ImportPlan:
     return collector.plan()
 
 
-def _add(collector: ImportPlanBuilder, manifest: ManifestObject) -> None:
-    top = TypedFieldReader.of(manifest.value, "")
+def _add(collector: ImportPlanBuilder, manifest: KubernetesObject) -> None:
+    top = JsonFieldReader.of(manifest.value, "")
     check_keys(top.value, deep=False)
     if manifest.kind != "CronJob":
         _skip(collector, manifest, top)
@@ -86,12 +86,12 @@ def _add(collector: ImportPlanBuilder, manifest: ManifestObject) -> None:
     collector.add(_planned(collector, place, spec, metadata, name, namespace))
 
 
-def _check_rendered(manifest: ManifestObject, path: str, value: Any) -> None:
+def _check_rendered(manifest: KubernetesObject, path: str, value: Any) -> None:
     if found := placeholder_in(value):
         raise ImportEntryRejected(f"{path} has the placeholder {found}", manifest.render_remedy(found))
 
 
-def _skip(collector: ImportPlanBuilder, manifest: ManifestObject, top: TypedFieldReader) -> None:
+def _skip(collector: ImportPlanBuilder, manifest: KubernetesObject, top: JsonFieldReader) -> None:
     """Skip a Kubernetes object that is not a CronJob, with a note. Raise `ImportEntryRejected` instead if it seems to have a schedule."""
     if manifest.kind is None and re.search("(?i)schedule|cron", exact_json.write(top.value)):
         raise ImportEntryRejected(
@@ -105,7 +105,7 @@ def _skip(collector: ImportPlanBuilder, manifest: ManifestObject, top: TypedFiel
     collector.skip(manifest.place, f"skipped kind {quoted(manifest.kind)}", "only CronJobs have a schedule")
 
 
-def _check_members(members: TypedFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
+def _check_members(members: JsonFieldReader, known: tuple[str, ...], warnings: list[str]) -> None:
     """Check one object of a CronJob manifest for fields that are not in `known`.
 
     Raise `ImportEntryRejected` for a misspelling of a known field, because its author expects it to take effect. List the other fields that
@@ -121,8 +121,8 @@ def _check_members(members: TypedFieldReader, known: tuple[str, ...], warnings: 
 
 
 def _planned(
-    collector: ImportPlanBuilder, place: str, spec: TypedFieldReader, metadata: TypedFieldReader, name: str, namespace: str | None
-) -> PlannedSchedule:
+    collector: ImportPlanBuilder, place: str, spec: JsonFieldReader, metadata: JsonFieldReader, name: str, namespace: str | None
+) -> ScheduleToImport:
     warnings: list[str] = []
     source = spec.needed_text("schedule")
     zone, rest = _zone_of(collector, spec, source, warnings)
@@ -140,7 +140,7 @@ def _planned(
     deadline_s = spec.count("startingDeadlineSeconds")
     if timing.every_s is not None:
         warnings.append("@every counts from the CronJob's creation, but every_s counts from the import")
-    return PlannedSchedule(
+    return ScheduleToImport(
         name=collector.full_name(f"{namespace}.{name}" if namespace else name),
         place=place,
         source=source,
@@ -156,9 +156,9 @@ def _planned(
     )
 
 
-def _labels(labels: TypedFieldReader) -> dict[str, str]:
+def _labels(labels: JsonFieldReader) -> dict[str, str]:
     """Return labels as strings, exactly as they were typed. For example, an unquoted `1.10` stays "1.10" and does not become "1.1"."""
-    written = labels.value.written if isinstance(labels.value, ParsedObject) else {}
+    written = labels.value.written if isinstance(labels.value, ParsedJsonObject) else {}
     found = {}
     for key, value in labels.value.items():
         if isinstance(value, dict | list):
@@ -167,7 +167,7 @@ def _labels(labels: TypedFieldReader) -> dict[str, str]:
     return found
 
 
-def _zone_of(collector: ImportPlanBuilder, spec: TypedFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
+def _zone_of(collector: ImportPlanBuilder, spec: JsonFieldReader, source: str, warnings: list[str]) -> tuple[str, str]:
     """Return a CronJob's time zone, and its cron expression `source` without any `TZ=` or `CRON_TZ=` prefix."""
     named = spec.text("timeZone")
     zone, rest = split_zone(source)
@@ -230,7 +230,7 @@ def _plain(item: CronFieldItem) -> CronFieldItem:
     return CronFieldItem(item.text.replace("?", "*", 1), "*", item.last, item.step)
 
 
-def _overlap(spec: TypedFieldReader) -> str | None:
+def _overlap(spec: JsonFieldReader) -> str | None:
     policy = spec.text("concurrencyPolicy")
     if policy is None or policy == "Allow":
         return None
@@ -239,7 +239,7 @@ def _overlap(spec: TypedFieldReader) -> str | None:
     return _OVERLAPS[policy]
 
 
-def _limits(job: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
+def _limits(job: JsonFieldReader, warnings: list[str]) -> dict[str, Any]:
     limit = job.count("backoffLimit")
     attempts, description = capped_attempts(_BACKOFF_LIMIT_DEFAULT if limit is None else limit)
     warnings += description
@@ -256,11 +256,9 @@ def _limits(job: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
     return {"retry": {"max_attempts": attempts, "initial_backoff_s": 10, "max_backoff_s": 360}, "timeout_s": timeout_s}
 
 
-def _payload(job: TypedFieldReader, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
+def _payload(job: JsonFieldReader, name: str, namespace: str | None, warnings: list[str]) -> dict[str, Any]:
     pod = job.members("template").members("spec")
-    containers = [
-        TypedFieldReader.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))
-    ]
+    containers = [JsonFieldReader.of(value, f"{pod.where('containers')}[{number}]") for number, value in enumerate(pod.items("containers"))]
     if not containers:
         raise ImportEntryRejected(f"{pod.where('containers')} is missing", "export the complete CronJob: kubectl get cronjob NAME -o yaml")
     payload: dict[str, Any] = {"cronjob": name}
@@ -278,7 +276,7 @@ def _payload(job: TypedFieldReader, name: str, namespace: str | None, warnings: 
     return payload
 
 
-def _container(container: TypedFieldReader, warnings: list[str]) -> dict[str, Any]:
+def _container(container: JsonFieldReader, warnings: list[str]) -> dict[str, Any]:
     described: dict[str, Any] = {}
     if container.text("name"):
         described["container"] = container.text("name")
@@ -289,7 +287,7 @@ def _container(container: TypedFieldReader, warnings: list[str]) -> dict[str, An
             described[name] = container.texts(name)
     env, elsewhere = {}, []
     for number, value in enumerate(container.items("env")):
-        variable = TypedFieldReader.of(value, f"{container.where('env')}[{number}]")
+        variable = JsonFieldReader.of(value, f"{container.where('env')}[{number}]")
         if variable.get("valueFrom") is not None:
             elsewhere.append(variable.needed_text("name"))
         else:

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedObject, load_json, repeated_keys
-from wheelsched.core.text_files import InputError, normalise
+from wheelsched.core.json_documents import ParsedJsonObject, load_json, repeated_keys
+from wheelsched.core.text_files import TextFileReadError, normalise
 from wheelsched.core.yaml_documents import kubernetes_scalar, load_yaml
 from wheelsched.cron.importers.plan import ImportEntryRejected
 from wheelsched.cron.importers.typed_fields import whole_file
@@ -22,7 +22,7 @@ _IDENTITY: Final = ("apiVersion", "kind", "metadata", "spec", "items", "objects"
 
 
 @dataclass(frozen=True, slots=True)
-class ManifestObject:
+class KubernetesObject:
     """One Kubernetes object from a manifest. `parameters` are those of the OpenShift template that contains it, if any."""
 
     place: str
@@ -48,7 +48,7 @@ def placeholder_in(value: Any) -> str | None:
     return found[0] if found else None
 
 
-def manifests(text: str) -> Iterator[ManifestObject]:
+def manifests(text: str) -> Iterator[KubernetesObject]:
     """Yield every Kubernetes object in the text of a manifest file. Raise `InvalidRequest` if the text is neither JSON nor YAML."""
     with whole_file():
         documents = _documents(normalise(text))
@@ -60,20 +60,20 @@ def manifests(text: str) -> Iterator[ManifestObject]:
 def _documents(text: str) -> list[tuple[int, Any]]:
     try:
         return list(load_json(text, allow_repeats=True))
-    except InputError as error:
+    except TextFileReadError as error:
         not_json = error
     try:
         return load_yaml(text, scalars=kubernetes_scalar, allow_repeats=True)
-    except InputError as error:
+    except TextFileReadError as error:
         if re.match(r'\s*(?:\[\s*)?\{\s*"', text):
             raise not_json from None
         if found := _HELM.search(text) or re.search(r"(?m)(?:^ *|[:-] +)\{[{%]", text):
             line = text.count("\n", 0, found.end()) + 1
-            raise InputError("this is a template, such as a Helm chart has, and not yet YAML", _RENDER_HELM, line=line) from error
+            raise TextFileReadError("this is a template, such as a Helm chart has, and not yet YAML", _RENDER_HELM, line=line) from error
         raise
 
 
-def _objects(value: Any, place: str, line: int, default_kind: str | None, parameters: tuple[str, ...] | None) -> Iterator[ManifestObject]:
+def _objects(value: Any, place: str, line: int, default_kind: str | None, parameters: tuple[str, ...] | None) -> Iterator[KubernetesObject]:
     line = getattr(value, "line", None) or line
     kind = value.get("kind", default_kind) if isinstance(value, dict) else None
     inner: Any = None
@@ -87,7 +87,7 @@ def _objects(value: Any, place: str, line: int, default_kind: str | None, parame
             inner, declared = value["objects"] or [], value.get("parameters")
             parameters = tuple(str(one.get("name")) for one in declared if isinstance(one, dict)) if isinstance(declared, list) else ()
     if inner is None:
-        yield ManifestObject(f"{place}, line {line}", value, kind, parameters)
+        yield KubernetesObject(f"{place}, line {line}", value, kind, parameters)
         return
     for number, item in enumerate(inner if isinstance(inner, list) else [inner], 1):
         yield from _objects(item, f"{place}, item {number}", line, default_kind, parameters)
@@ -98,7 +98,7 @@ def check_keys(value: Any, *, deep: bool) -> None:
 
     Helm charts often repeat a label with the same value, which is harmless.
     """
-    own = value.repeated if isinstance(value, ParsedObject) else []
+    own = value.repeated if isinstance(value, ParsedJsonObject) else []
     is_list = isinstance(value, dict) and value.keys() & {"items", "objects"}
     for repeated in repeated_keys(value) if deep else own:
         if repeated.differs or (is_list and not deep):

@@ -27,9 +27,9 @@ from wheelsched.core.limits import (
     TIMEOUT_S_MIN,
     WINDOW_S_MAX,
 )
-from wheelsched.core.text_files import STRAY_BYTE, InputError
+from wheelsched.core.text_files import STRAY_BYTE, TextFileReadError
 from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
-from wheelsched.cron.importers.dst_differences import DIALECTS, FireTimeDifferences, divergence
+from wheelsched.cron.importers.dst_differences import DIALECTS, ImportFireTimeDifferences, divergence
 from wheelsched.cron.importers.local_time_conversion import parse_instant
 
 NEXT_RUNS: Final = 5
@@ -89,7 +89,7 @@ class ImportSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PlannedSchedule:
+class ScheduleToImport:
     """A schedule to be created, with either `cron` or `every_s`.
 
     `source` is the timing as it was originally written, and `source_name` is what the old scheduler's logs call the schedule.
@@ -112,7 +112,7 @@ class PlannedSchedule:
     jitter_s: float | None = None
     next_runs_ms: tuple[int, ...] = ()
     warnings: tuple[str, ...] = ()
-    divergence: FireTimeDifferences | None = None
+    divergence: ImportFireTimeDifferences | None = None
 
     @property
     def when(self) -> str:
@@ -161,7 +161,7 @@ class ImportPlan:
     """
 
     source: str
-    schedules: tuple[PlannedSchedule, ...] = ()
+    schedules: tuple[ScheduleToImport, ...] = ()
     problems: tuple[ImportProblem, ...] = ()
     notes: tuple[ImportProblem, ...] = ()
     mark: str | None = None
@@ -198,7 +198,7 @@ class ImportPlanBuilder:
 
     source: str
     settings: ImportSettings
-    _schedules: dict[str, PlannedSchedule] = field(default_factory=dict)
+    _schedules: dict[str, ScheduleToImport] = field(default_factory=dict)
     _problems: list[ImportProblem] = field(default_factory=list)
     _notes: dict[ImportProblem, None] = field(default_factory=dict)
     _skipped: int = 0
@@ -230,7 +230,7 @@ class ImportPlanBuilder:
             yield
         except ImportEntryRejected as rejected:
             self.problem(rejected.place or self._place, rejected.what, rejected.remedy)
-        except InputError as error:
+        except TextFileReadError as error:
             self.problem(self._place, error.what, error.remedy)
         except InvalidSchedule as error:
             self.problem(self._place, *_what_and_remedy(error))
@@ -289,7 +289,7 @@ class ImportPlanBuilder:
     def is_taken(self, name: str) -> bool:
         return name in self._schedules
 
-    def add(self, schedule: PlannedSchedule) -> None:
+    def add(self, schedule: ScheduleToImport) -> None:
         """Validate a schedule, compute its next runs and warnings, and add it to the plan. Raise `ImportEntryRejected` if it is invalid."""
         try:
             self._add(schedule)
@@ -297,7 +297,7 @@ class ImportPlanBuilder:
             self._names = tuple(dict.fromkeys((*self._names, schedule.name)))
             raise
 
-    def _add(self, schedule: PlannedSchedule) -> None:
+    def _add(self, schedule: ScheduleToImport) -> None:
         if not NAME.fullmatch(schedule.name):
             raise ImportEntryRejected(
                 f"{schedule.name!r} is not a valid name", f"names have 1 to {NAME_LENGTH_MAX} of A-Z a-z 0-9 . _ -; give another --prefix"
@@ -326,7 +326,7 @@ class ImportPlanBuilder:
         # A path may contain bytes that are not UTF-8.
         return " ".join(filter(None, parts)).encode("utf-8", "replace").decode()[-LABEL_VALUE_LENGTH_MAX:]
 
-    def _marked(self, schedule: PlannedSchedule) -> PlannedSchedule:
+    def _marked(self, schedule: ScheduleToImport) -> ScheduleToImport:
         marks = {} if self._mark is None else {MARK: self._mark}
         # The mark comes first so that it survives the label limit, and last so that no label of the source overrides it.
         labels, dropped = kept_labels(marks | schedule.job_template.get("labels", {}) | marks)
@@ -334,7 +334,7 @@ class ImportPlanBuilder:
             return schedule
         return replace(schedule, job_template={**schedule.job_template, "labels": labels}, warnings=(*schedule.warnings, *dropped))
 
-    def _with_runs(self, schedule: PlannedSchedule) -> PlannedSchedule:
+    def _with_runs(self, schedule: ScheduleToImport) -> ScheduleToImport:
         now_ms = self.settings.now_ms
         # The server counts an interval without an anchor from its start time, or from when it was stored.
         anchor_ms = max(now_ms, schedule.start_at_ms or 0)
@@ -353,7 +353,7 @@ class ImportPlanBuilder:
         return replace(schedule, next_runs_ms=runs, warnings=description, divergence=found)
 
 
-def timing_of(schedule: PlannedSchedule, zones: ZoneData, *, anchor_ms: int | None = None) -> ScheduleTiming:
+def timing_of(schedule: ScheduleToImport, zones: ZoneData, *, anchor_ms: int | None = None) -> ScheduleTiming:
     """Return a schedule's `ScheduleTiming`, using `anchor_ms` for an interval without an anchor. Raise `ImportEntryRejected` if the server
     would reject it.
     """
@@ -378,7 +378,7 @@ def interval_ms(every_s: float) -> int:
     return every_ms
 
 
-def _refused(schedule: PlannedSchedule, error: InvalidSchedule) -> ImportEntryRejected:
+def _refused(schedule: ScheduleToImport, error: InvalidSchedule) -> ImportEntryRejected:
     what, remedy = _what_and_remedy(error)
     quoted = schedule.source if schedule.source == schedule.cron or schedule.cron is None else f"{schedule.source} ({schedule.cron})"
     return ImportEntryRejected(f"{quoted}: {what}", remedy)
@@ -449,7 +449,7 @@ def _check_template(template: Mapping[str, Any]) -> None:
         )
 
 
-def _check_bounds(schedule: PlannedSchedule) -> None:
+def _check_bounds(schedule: ScheduleToImport) -> None:
     template = schedule.job_template
     for name, value, low, high in (
         ("every_s", schedule.every_s, EVERY_S_MIN, DELAY_S_MAX),
@@ -480,11 +480,11 @@ def kept_labels(labels: Mapping[str, str]) -> tuple[dict[str, str], tuple[str, .
     return kept, (f"left out of the labels ({LABELS_MAX} at most, keys up to {LABEL_KEY_LENGTH_MAX} characters): {', '.join(dropped)}",)
 
 
-def read_plan(text: str, place: str) -> list[PlannedSchedule]:
+def read_plan(text: str, place: str) -> list[ScheduleToImport]:
     """Parse the schedules from the JSON of `ImportPlan.document`. Raise `InvalidRequest` if the text is not a plan."""
     try:
         document = load_one_json(text)
-    except InputError as error:
+    except TextFileReadError as error:
         raise InvalidRequest(f"{place}: {error.place}: {error.what}; write it with `wheelsched import ... --json`") from error
     entries = document.get("schedules") if isinstance(document, dict) else None
     if not isinstance(entries, list):
@@ -492,14 +492,14 @@ def read_plan(text: str, place: str) -> list[PlannedSchedule]:
     return [_planned(entry, f"{place}, schedule {number}") for number, entry in enumerate(entries, 1)]
 
 
-def _planned(entry: Any, place: str) -> PlannedSchedule:
+def _planned(entry: Any, place: str) -> ScheduleToImport:
     def instant(name: str) -> int | None:
         value = spec.get(name)
         return None if value is None else parse_instant(value)
 
     try:
         spec = entry["spec"]
-        planned = PlannedSchedule(
+        planned = ScheduleToImport(
             name=str(entry["name"]),
             place=str(entry.get("place", place)),
             source=str(entry.get("source", "")),

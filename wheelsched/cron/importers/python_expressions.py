@@ -9,8 +9,14 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from wheelsched.cron.importers import python_values as values
-from wheelsched.cron.importers.python_reader_state import NameScope, ParsedPythonFunction, StaticReaderState, own_nodes, source_of
-from wheelsched.cron.importers.python_values import SIZE_MAX, LibraryCall, StaticDict, UnknownPythonValue
+from wheelsched.cron.importers.python_reader_state import (
+    ParsedPythonFunction,
+    PythonModuleReaderState,
+    PythonVariableScope,
+    own_nodes,
+    source_of,
+)
+from wheelsched.cron.importers.python_values import SIZE_MAX, ParsedLibraryCall, StaticDict, UnknownPythonValue
 
 # Stands for a byte of the source that is not UTF-8.
 STRAY: Final = "\U0010fffd"
@@ -25,7 +31,7 @@ _READ_ONLY: Final = re.compile(
 )
 
 
-class StaticExpressionEvaluator(StaticReaderState, ABC):
+class StaticExpressionEvaluator(PythonModuleReaderState, ABC):
     """The part of `StaticModuleReader` that evaluates expressions. An expression that it cannot follow evaluates to an
     `UnknownPythonValue`.
     """
@@ -160,7 +166,7 @@ class StaticExpressionEvaluator(StaticReaderState, ABC):
         Its subexpressions are still visited, because they may have side effects.
         """
         outer = self._scope
-        self._scope = NameScope(self.table(is_namespace=True), outer)
+        self._scope = PythonVariableScope(self.table(is_namespace=True), outer)
         with self._branch(f"in the expression on line {node.lineno}, which cannot be followed"):
             for loop in getattr(node, "generators", ()):
                 self._assign(loop.target, self._unknown(loop.iter, self._value(loop.iter)))
@@ -178,11 +184,11 @@ class StaticExpressionEvaluator(StaticReaderState, ABC):
             return table
         if (
             isinstance(node.op, ast.BitOr | ast.BitAnd)
-            and isinstance(left, LibraryCall)
-            and isinstance(right, LibraryCall)
+            and isinstance(left, ParsedLibraryCall)
+            and isinstance(right, ParsedLibraryCall)
             and left.name == right.name
         ):
-            return LibraryCall(left.name, (left, right), self.table(), node.lineno)
+            return ParsedLibraryCall(left.name, (left, right), self.table(), node.lineno)
         result = values.combine(left, node.op, right)
         self._spend(len(result) if isinstance(result, list | tuple) else 0)
         return result

@@ -19,7 +19,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.text_files import STRAY_BYTE, normalise
 from wheelsched.cron.importers import python_values as values
 from wheelsched.cron.importers.python_expressions import STRAY, StaticExpressionEvaluator
-from wheelsched.cron.importers.python_reader_state import Definition, NameScope, ParsedPythonFunction, own_nodes, source_of
+from wheelsched.cron.importers.python_reader_state import Definition, ParsedPythonFunction, PythonVariableScope, own_nodes, source_of
 from wheelsched.cron.importers.python_values import StaticDict, UnknownPythonValue
 
 
@@ -191,7 +191,7 @@ class StaticModuleReader(StaticExpressionEvaluator):
                 self.merge(names, value, base)
             elif source_of(base) != "object":
                 foreign.append(base)
-        self._scope = NameScope(names, outer, is_class=True)
+        self._scope = PythonVariableScope(names, outer, is_class=True)
         self._block(node.body)
         self._scope = outer
         for one in foreign:
@@ -201,7 +201,7 @@ class StaticModuleReader(StaticExpressionEvaluator):
     def _run(self, function: ParsedPythonFunction, given: dict[str, Any]) -> Any:
         function.was_read = True
         outer, line = self._scope, function.node.lineno
-        scope = self._scope = NameScope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
+        scope = self._scope = PythonVariableScope(self.table(is_namespace=True), function.scope, branch_depth=len(self._branches))
         for parameter in ast.iter_child_nodes(function.node.args):
             if isinstance(parameter, ast.arg):
                 missing = UnknownPythonValue(line, f"the parameter {parameter.arg} of {function.node.name} is only known at run time")

@@ -25,11 +25,11 @@ def source_of(node: ast.AST) -> str:
 
 
 @dataclass(eq=False)
-class NameScope:
+class PythonVariableScope:
     """The variables of a module, class or function. For a function, `result` is the value that it returns."""
 
     names: StaticDict
-    parent: NameScope | None = None
+    parent: PythonVariableScope | None = None
     outer_names: set[str] = field(default_factory=set)  # declared `global` or `nonlocal`
     is_class: bool = False
     branch_depth: int = 0
@@ -41,7 +41,7 @@ class ParsedPythonFunction:
     """A function that the module defines. `defaults` and `decorators` hold evaluated values, not syntax nodes."""
 
     node: Definition
-    scope: NameScope
+    scope: PythonVariableScope
     defaults: dict[str, Any]
     decorators: list[Any]
     was_read: bool = False
@@ -66,7 +66,7 @@ class _ConditionalBlock:
     writes: list[tuple[StaticDict, str, int, Any]] = field(default_factory=list)
 
 
-class StaticReaderState:
+class PythonModuleReaderState:
     """The variables and scopes of a Python module, as far as it has been read.
 
     `imports` has the names of the modules that it imports, and `star_imports` has an `UnknownPythonValue` for each `from ... import *`.
@@ -79,7 +79,7 @@ class StaticReaderState:
         self.imports: set[str] = set()
         self.star_imports: list[UnknownPythonValue] = []
         self.module = self.table(is_namespace=True)
-        self._scope = NameScope(self.module)
+        self._scope = PythonVariableScope(self.module)
         self._line = 1
 
     @property
@@ -87,7 +87,7 @@ class StaticReaderState:
         """Why the current statement may not run, as in "under the condition on line 3", or None if it certainly runs."""
         return self._branches[0].where if self._branches else None
 
-    def _scope_of(self, name: str, scope: NameScope) -> NameScope:
+    def _scope_of(self, name: str, scope: PythonVariableScope) -> PythonVariableScope:
         while name not in scope.names and scope.parent is not None:
             scope = scope.parent
         return scope

@@ -80,7 +80,7 @@ class StaticDict(dict[str, Any]):
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class LibraryCall:
+class ParsedLibraryCall:
     """A call of a library's function, such as `crontab(...)`, that an importer interprets itself."""
 
     name: str
@@ -99,14 +99,14 @@ class LibraryCall:
 
 
 @dataclass(frozen=True, slots=True)
-class ZoneName:
+class ParsedTimeZone:
     """A time zone object, known only by its name."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
-class StaticDatetime:
+class PythonSourceDatetime:
     """A `datetime` found in the module, as a local time and the name of its zone.
 
     `local` is None if the time depends on when the module runs, as `days_ago(2)` does. Such a time is never in the future.
@@ -128,7 +128,7 @@ def contents(value: Any) -> Iterator[Any]:
             pending += [*one.gaps, *one.values()]
         elif isinstance(one, list | tuple):
             pending += one
-        elif isinstance(one, LibraryCall):
+        elif isinstance(one, ParsedLibraryCall):
             pending += [*one.args, one.keywords]
         if len(pending) > SIZE_MAX:
             raise ImportEntryRejected(f"it holds more than {SIZE_MAX:,} values, or contains itself", "pass a reference instead")
@@ -143,9 +143,9 @@ def combine(left: Any, op: ast.operator, right: Any) -> Any:
     match left, op, right:
         case (str(), ast.Add(), str()) | (list(), ast.Add(), list()) | (tuple(), ast.Add(), tuple()):
             return left + right if len(left) + len(right) <= SIZE_MAX else NotImplemented
-        case StaticDatetime(local=None), ast.Sub(), timedelta() if right >= timedelta(0):
+        case PythonSourceDatetime(local=None), ast.Sub(), timedelta() if right >= timedelta(0):
             return left
-        case StaticDatetime(local=datetime() as local), ast.Add() | ast.Sub(), timedelta():
+        case PythonSourceDatetime(local=datetime() as local), ast.Add() | ast.Sub(), timedelta():
             moved = combine(local, op, right)
             return moved if moved is NotImplemented else replace(left, local=moved)
         case int() | float() | timedelta() | datetime(), _, int() | float() | timedelta() if type(op) in _ARITHMETIC:
@@ -159,7 +159,7 @@ def combine(left: Any, op: ast.operator, right: Any) -> Any:
 
 def attribute_of_library(name: str) -> Any:
     """Return the UTC zone for a library constant such as `datetime.UTC` or `pytz.utc`, and `NotImplemented` for any other name."""
-    return ZoneName("UTC") if name.endswith((".utc", ".UTC")) else NotImplemented
+    return ParsedTimeZone("UTC") if name.endswith((".utc", ".UTC")) else NotImplemented
 
 
 def call_library(name: str, args: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
@@ -176,26 +176,28 @@ def _call_library(name: str, args: list[Any], keywords: dict[str, Any]) -> Any:
         case _ if last == "timedelta" or (is_pendulum and last == "duration"):
             return timedelta(*args, **keywords)
         case [str(zone)] if last in _ZONE_FACTORIES and not keywords:
-            return ZoneName(zone)
+            return ParsedTimeZone(zone)
         case [timedelta() as offset, *_] if last == "timezone" and not offset % timedelta(hours=1):
-            return ZoneName(f"Etc/GMT{-offset // timedelta(hours=1):+}")
+            return ParsedTimeZone(f"Etc/GMT{-offset // timedelta(hours=1):+}")
         case _ if last == "datetime":
             given = keywords.pop("tz" if is_pendulum else "tzinfo", "UTC" if is_pendulum else None)
             local = datetime(*args, **keywords)
-            return StaticDatetime(local, _zone_name(given))
+            return PythonSourceDatetime(local, _zone_name(given))
         case [str(text)] if name.endswith("datetime.fromisoformat") or name == "pendulum.parse":
             local = datetime.fromisoformat(text)
             if local.utcoffset():
                 return NotImplemented
-            return StaticDatetime(
+            return PythonSourceDatetime(
                 local.replace(tzinfo=None), "UTC" if local.tzinfo else _zone_name(keywords.get("tz", "UTC" if is_pendulum else None))
             )
         case [str(text), str(pattern)] if name.endswith("datetime.strptime") and "%z" not in pattern.lower():
-            return StaticDatetime(datetime.fromisoformat(text), None) if pattern in ("%Y-%m-%d", "%Y-%m-%d %H:%M:%S") else NotImplemented
+            return (
+                PythonSourceDatetime(datetime.fromisoformat(text), None) if pattern in ("%Y-%m-%d", "%Y-%m-%d %H:%M:%S") else NotImplemented
+            )
         case [int(days), *_] if last == "days_ago":
-            return StaticDatetime(None, None) if days >= 0 else NotImplemented
+            return PythonSourceDatetime(None, None) if days >= 0 else NotImplemented
         case [] | [_] if last in _DAYS_BACK and (is_pendulum or "datetime." in name) and keywords.keys() <= {"tz"}:
-            return StaticDatetime(None, _zone_name(args[0] if args else keywords.get("tz")))
+            return PythonSourceDatetime(None, _zone_name(args[0] if args else keywords.get("tz")))
         case _ if name == "range" and len(range(*args)) <= SIZE_MAX:
             return tuple(range(*args))
         case [list() | tuple() as items] if name in ("list", "tuple"):
@@ -206,7 +208,7 @@ def _call_library(name: str, args: list[Any], keywords: dict[str, Any]) -> Any:
 
 
 def _zone_name(value: Any) -> str | None:
-    if isinstance(value, ZoneName):
+    if isinstance(value, ParsedTimeZone):
         return value.name
     if value is None or (isinstance(value, str) and value != "local"):
         return value
@@ -222,10 +224,12 @@ def call_method(owner: Any, method: str, args: Sequence[Any], keywords: Mapping[
             return owner.replace(old, new)
         case timedelta(), "total_seconds", []:
             return owner.total_seconds()
-        case StaticDatetime(local=None), "add", [] if all(isinstance(amount, int) and amount <= 0 for amount in keywords.values()):
+        case PythonSourceDatetime(local=None), "add", [] if all(isinstance(amount, int) and amount <= 0 for amount in keywords.values()):
             return owner
-        case StaticDatetime(local=None), "subtract", [] if all(isinstance(amount, int) and amount >= 0 for amount in keywords.values()):
+        case PythonSourceDatetime(local=None), "subtract", [] if all(
+            isinstance(amount, int) and amount >= 0 for amount in keywords.values()
+        ):
             return owner
-        case ZoneName(), "localize" | "convert", [StaticDatetime(zone=None) as moment]:
+        case ParsedTimeZone(), "localize" | "convert", [PythonSourceDatetime(zone=None) as moment]:
             return replace(moment, zone=owner.name)
     return NotImplemented

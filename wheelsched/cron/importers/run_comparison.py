@@ -11,8 +11,8 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import format_instant
 from wheelsched.cron import ZoneData
-from wheelsched.cron.importers.plan import ImportEntryRejected, PlannedSchedule, interval_ms, timing_of
-from wheelsched.cron.importers.run_logs import LoggedRun
+from wheelsched.cron.importers.plan import ImportEntryRejected, ScheduleToImport, interval_ms, timing_of
+from wheelsched.cron.importers.run_logs import OldSchedulerLoggedRun
 
 # A schedule that runs every minute has half a million runs a year. Comparing this many takes 10 seconds and 100 MB.
 RUNS_MAX: Final = 1_000_000
@@ -22,7 +22,7 @@ EARLY_MS_MAX: Final = 5_000
 
 
 @dataclass(frozen=True, slots=True)
-class PlannedRuns:
+class ImportedScheduleFireTimes:
     """The instants, without jitter, at which one imported schedule would have fired, for comparison with the old scheduler's log.
 
     `keys` are the names under which the log may list the schedule.
@@ -38,7 +38,7 @@ class PlannedRuns:
 
 
 @dataclass(frozen=True, slots=True)
-class ScheduleComparison:
+class ScheduleRunLogComparison:
     """How one schedule compares with the log: the number of matched runs, the runs missing from the log, and the log's extra runs.
 
     `offset_ms_max` is the largest time difference among the matches.
@@ -70,7 +70,7 @@ class RunLogComparison:
 
     from_ms: int
     to_ms: int
-    differences: tuple[ScheduleComparison, ...]
+    differences: tuple[ScheduleRunLogComparison, ...]
     unplanned: Mapping[str, int]
 
     @property
@@ -88,8 +88,14 @@ class RunLogComparison:
 
 
 def planned_runs(
-    schedules: Iterable[PlannedSchedule], entries: Sequence[LoggedRun], zones: ZoneData, *, from_ms: int, to_ms: int, tolerance_ms: int
-) -> list[PlannedRuns]:
+    schedules: Iterable[ScheduleToImport],
+    entries: Sequence[OldSchedulerLoggedRun],
+    zones: ZoneData,
+    *,
+    from_ms: int,
+    to_ms: int,
+    tolerance_ms: int,
+) -> list[ImportedScheduleFireTimes]:
     """Compute when each schedule would have fired in `[from_ms, to_ms)`, extended by `tolerance_ms` on both sides.
 
     `entries` is the old scheduler's log. An interval schedule without an anchor is aligned with its first run in that log. It would
@@ -114,12 +120,12 @@ def planned_runs(
         left -= len(runs)
         payload = schedule.job_template.get("payload")
         user = payload.get("user") if isinstance(payload, dict) else None
-        found.append(PlannedRuns(schedule.name, keys, runs, slack_ms, user if isinstance(user, str) else None))
+        found.append(ImportedScheduleFireTimes(schedule.name, keys, runs, slack_ms, user if isinstance(user, str) else None))
     return found
 
 
 def _runs(
-    schedule: PlannedSchedule, keys: frozenset[str], first_ms: Mapping[str, int], zones: ZoneData, from_ms: int, to_ms: int, left: int
+    schedule: ScheduleToImport, keys: frozenset[str], first_ms: Mapping[str, int], zones: ZoneData, from_ms: int, to_ms: int, left: int
 ) -> tuple[int, ...]:
     anchor_ms = None
     if schedule.every_s is not None and schedule.anchor_at_ms is None:
@@ -142,7 +148,7 @@ def _runs(
 
 
 @dataclass(frozen=True, slots=True)
-class RecordedRunRange:
+class RecordedScheduleRunRange:
     """A node's record of `count` consecutive runs of a schedule, with the times of the first and the last."""
 
     from_ms: int
@@ -150,7 +156,9 @@ class RecordedRunRange:
     count: int
 
 
-def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *, from_ms: int, to_ms: int) -> PlannedRuns:
+def recorded_runs(
+    planned: ImportedScheduleFireTimes, stretches: Iterable[RecordedScheduleRunRange], *, from_ms: int, to_ms: int
+) -> ImportedScheduleFireTimes:
     """Narrow a schedule's `planned` runs to those that a node recorded in shadow mode, in which it notes runs but starts no jobs.
 
     `stretches` are the node's records. Each has only the first time, the last time and the count of a series of consecutive runs. The times
@@ -173,7 +181,7 @@ def recorded_runs(planned: PlannedRuns, stretches: Iterable[RecordedRunRange], *
 
 
 def compare(
-    planned: Sequence[PlannedRuns], entries: Iterable[LoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int
+    planned: Sequence[ImportedScheduleFireTimes], entries: Iterable[OldSchedulerLoggedRun], *, from_ms: int, to_ms: int, tolerance_ms: int
 ) -> RunLogComparison:
     """Compare the planned runs with the runs in the old scheduler's log, and report which are matched, missing or extra.
 
@@ -206,7 +214,9 @@ def compare(
         from_ms,
         to_ms,
         tuple(
-            ScheduleComparison(schedule.name, outcome.matched, tuple(outcome.missing_ms), tuple(outcome.extra_ms), outcome.offset_ms_max)
+            ScheduleRunLogComparison(
+                schedule.name, outcome.matched, tuple(outcome.missing_ms), tuple(outcome.extra_ms), outcome.offset_ms_max
+            )
             for schedule, outcome in zip(planned, outcomes, strict=True)
         ),
         dict(sorted(unplanned.items())),
@@ -221,7 +231,7 @@ class _MatchTally:
     offset_ms_max: int = 0
 
 
-def _is_users(schedule: PlannedRuns, entry: LoggedRun) -> bool:
+def _is_users(schedule: ImportedScheduleFireTimes, entry: OldSchedulerLoggedRun) -> bool:
     return schedule.user is None or entry.user is None or schedule.user == entry.user
 
 
@@ -238,7 +248,9 @@ def _groups(pools: Iterable[tuple[int, ...]], count: int) -> list[set[int]]:
     return list({min(group): group for group in group_of.values()}.values())
 
 
-def _match(members: Sequence[tuple[PlannedRuns, _MatchTally]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int) -> None:
+def _match(
+    members: Sequence[tuple[ImportedScheduleFireTimes, _MatchTally]], times: list[int], from_ms: int, to_ms: int, tolerance_ms: int
+) -> None:
     """Pair the planned runs of some schedules with the sorted `times` of log entries.
 
     `members` has each schedule's runs, and the object in which to record its matched, missing and extra runs.

@@ -36,7 +36,7 @@ _EPOCH: Final = datetime(1970, 1, 1)
 
 
 @dataclass(frozen=True, slots=True)
-class LoggedRun:
+class OldSchedulerLoggedRun:
     """One run in the old scheduler's log.
 
     `name` is the old scheduler's name for the schedule. In cron's log, `name` is the command and `user` is the account that ran it.
@@ -47,7 +47,7 @@ class LoggedRun:
     user: str | None = None
 
 
-def read_log(text: str, *, zone: Zone, until_ms: int, form: LogFormat | None = None) -> list[LoggedRun]:
+def read_log(text: str, *, zone: Zone, until_ms: int, form: LogFormat | None = None) -> list[OldSchedulerLoggedRun]:
     """Parse the old scheduler's log and return its runs, oldest first.
 
     `zone` applies to times without an offset.
@@ -101,7 +101,7 @@ def _header(text: str) -> tuple[int, str] | None:
     return None
 
 
-def _csv(text: str, zone: Zone) -> Iterator[LoggedRun]:
+def _csv(text: str, zone: Zone) -> Iterator[OldSchedulerLoggedRun]:
     lines, header = text.split("\n"), _header(text)
     if header is None:
         for number, line in enumerate(lines, 1):
@@ -127,7 +127,7 @@ def _csv(text: str, zone: Zone) -> Iterator[LoggedRun]:
                     f"quote names that contain {delimiter!r}"
                 )
             check_encoding(cells[name], line=number)
-            yield LoggedRun(cells[name], _instant(cells[time], zone, f"line {number}"))
+            yield OldSchedulerLoggedRun(cells[name], _instant(cells[time], zone, f"line {number}"))
     except csv.Error as error:
         raise InvalidRequest(f"line {skipped + rows.line_num}: not CSV ({error}); quote names that have commas or quotes") from error
 
@@ -136,7 +136,7 @@ def _has_time(cells: list[str], column: int) -> bool:
     return len(cells) > column and cells[column][:1].isdigit()
 
 
-def _jsonl(text: str, zone: Zone) -> Iterator[LoggedRun]:
+def _jsonl(text: str, zone: Zone) -> Iterator[OldSchedulerLoggedRun]:
     """Yield the runs in a JSON log. It usually has one object per line, but any sequence or array of objects is accepted."""
     remedy = 'write one {"name": …, "time": …} per line'
     uncommented = re.sub(r"(?m)^[ \t]*#.*", "", text)
@@ -145,10 +145,10 @@ def _jsonl(text: str, zone: Zone) -> Iterator[LoggedRun]:
             name, time = (value.get("name"), value.get("time")) if isinstance(value, dict) else (None, None)
             if not isinstance(name, str) or isinstance(time, bool) or not isinstance(time, str | int | float | Decimal):
                 raise InvalidRequest(f"line {number}: name and time are missing; {remedy}")
-            yield LoggedRun(name, _instant(str(time if isinstance(time, str | int) else float(time)), zone, f"line {number}"))
+            yield OldSchedulerLoggedRun(name, _instant(str(time if isinstance(time, str | int) else float(time)), zone, f"line {number}"))
 
 
-def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[LoggedRun]:
+def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[OldSchedulerLoggedRun]:
     """Yield the runs in syslog. Lines other than cron's CMD lines are ignored, but an unreadable CMD line is an error."""
     last_ms = 0
     for number, line in enumerate(text.split("\n"), 1):
@@ -156,7 +156,7 @@ def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[LoggedRun]:
         if match is not None:
             check_encoding(match["command"], line=number)
             last_ms = _syslog_time(match["time"], zone, until_ms, last_ms, f"line {number}")
-            yield LoggedRun(" ".join(match["command"].split()), last_ms, match["user"])
+            yield OldSchedulerLoggedRun(" ".join(match["command"].split()), last_ms, match["user"])
         elif _CMD.search(line) and not line.startswith("#") and re.search(r"\bcron", line, re.IGNORECASE):
             raise InvalidRequest(
                 f"line {number}: not a cron line from syslog; expected `Nov  5 03:17:01 host CRON[812]: (root) CMD (command)`"

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedObject, load_one_json
-from wheelsched.core.text_files import InputError
+from wheelsched.core.json_documents import ParsedJsonObject, load_one_json
+from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron.importers.aws_unresolved_values import (
     UnresolvedTemplateValue,
     check_members,
@@ -26,7 +26,7 @@ from wheelsched.cron.importers.cloudformation_functions import CloudFormationEva
 from wheelsched.cron.importers.eventbridge_rules import EventBridgeRuleOrigin, add_rule
 from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder
 from wheelsched.cron.importers.serverless_variables import ServerlessVariableResolver
-from wheelsched.cron.importers.typed_fields import TypedFieldReader, quoted
+from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 _EXPORT: Final = (
     "import the output of `serverless print --stage STAGE`, or the deployed schedules from `aws events list-rules` "
@@ -91,12 +91,12 @@ class _ServerlessServiceReader:
     def _place(self, section: str) -> str:
         return f"line {line_of(self._service, section, self._line)} ({section})"
 
-    def _merged(self, section: str, value: Any, *, depth: int = 0) -> ParsedObject:
+    def _merged(self, section: str, value: Any, *, depth: int = 0) -> ParsedJsonObject:
         """Resolve the variables in a section of the service file, and return it as one mapping.
 
         The section may be a list of mappings, which are merged. With a `depth` of 1, mappings under the same key are merged too.
         """
-        merged, resolved = ParsedObject(), self._variables.resolve(value)
+        merged, resolved = ParsedJsonObject(), self._variables.resolve(value)
         for part in resolved if isinstance(resolved, list) else [resolved]:
             with self._collector.at(self._place(section)):
                 _merge(merged, require_object(part, section, _EXPORT).value, depth)
@@ -124,7 +124,7 @@ class _ServerlessServiceReader:
                 remedy = "if it does, import the CloudFormation template that `serverless package` writes"
                 self._collector.note(self._place("plugins"), f"the plugin {quoted(plugin)} may add or change schedules", remedy)
 
-    def _read_events(self, key: str, function: TypedFieldReader, line: int) -> None:
+    def _read_events(self, key: str, function: JsonFieldReader, line: int) -> None:
         if mentions_schedule({name: value for name, value in function.value.items() if name != "events"}):
             self._collector.problem(f"line {line} ({key})", "it has a schedule outside events", "check the spelling and indentation")
         require_value(function.get("events"), "events", _EXPORT)
@@ -138,13 +138,13 @@ class _ServerlessServiceReader:
                 name = target.name if count == 1 else f"{target.name}.{count}"
                 self._read_event(require_object(value, "the event", _EXPORT), replace(target, name=name), place)
 
-    def _target(self, key: str, function: TypedFieldReader) -> _InvocationTarget:
+    def _target(self, key: str, function: JsonFieldReader) -> _InvocationTarget:
         service, own_name = self._variables.resolve(self._service.get("service")), function.get("name")
         service = service.get("name") if isinstance(service, dict) else service
         arn = UnresolvedTemplateValue.deployed(f"the function {key}", resource=own_name if isinstance(own_name, str) and own_name else key)
         return _InvocationTarget(f"{service}.{key}" if isinstance(service, str) else key, arn, self._obstacle(key, function))
 
-    def _obstacle(self, key: str, function: TypedFieldReader) -> ImportEntryRejected | None:
+    def _obstacle(self, key: str, function: JsonFieldReader) -> ImportEntryRejected | None:
         """Return the error that prevents importing a Lambda function's schedules, or None if there is none.
 
         They cannot be imported if deployment may change them: through a condition, a plugin, or a resource that overrides a generated rule.
@@ -165,11 +165,11 @@ class _ServerlessServiceReader:
                     return ImportEntryRejected(f"the resource {logical_id} overrides a rule that is generated for this function", package)
         return None
 
-    def _read_event(self, event: TypedFieldReader, target: _InvocationTarget, place: str) -> None:
+    def _read_event(self, event: JsonFieldReader, target: _InvocationTarget, place: str) -> None:
         kind = "eventBridge" if "eventBridge" in event.value else "schedule"
         check_members(event, kind)
         value = event.get(kind)
-        given = TypedFieldReader({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
+        given = JsonFieldReader({"rate": value}) if kind == "schedule" and isinstance(value, str) else require_object(value, kind, _EXPORT)
         check_members(given, *_MEMBERS[kind])
         method = require_value(given.get("method"), "method", _EXPORT)
         if method not in (None, "eventBus", "scheduler"):
@@ -187,9 +187,9 @@ class _ServerlessServiceReader:
         for number, rate in enumerate(rates, 1):
             with self._collector.entry(place):
                 name = target.name if number == 1 else f"{target.name}.rate{number}"
-                add_rule(self._collector, TypedFieldReader(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
+                add_rule(self._collector, JsonFieldReader(rule | {"ScheduleExpression": rate}), replace(origin, default_name=name))
 
-    def _rule(self, given: TypedFieldReader, target: _InvocationTarget, kind: str, *, is_rule: bool) -> dict[str, Any]:
+    def _rule(self, given: JsonFieldReader, target: _InvocationTarget, kind: str, *, is_rule: bool) -> dict[str, Any]:
         """Return the EventBridge rule or schedule that the Serverless Framework generates for an event, without `ScheduleExpression`."""
         policy = require_object(given.get("retryPolicy"), "retryPolicy", _EXPORT)
         check_members(policy, "maximumEventAge", "maximumRetryAttempts")
@@ -223,10 +223,10 @@ def _may_be_scheduled(event: Any) -> bool:
     )
 
 
-def _merge(into: ParsedObject, part: Mapping[str, Any], depth: int) -> None:
+def _merge(into: ParsedJsonObject, part: Mapping[str, Any], depth: int) -> None:
     for key, value in part.items():
         line, old = line_of(part, key, 0) or None, into.get(key)
-        if depth and isinstance(old, ParsedObject) and isinstance(value, dict):
+        if depth and isinstance(old, ParsedJsonObject) and isinstance(value, dict):
             _merge(old, value, depth - 1)
         elif old is None or old == value:
             into.put(key, value, line)
@@ -246,6 +246,6 @@ def _input(value: Any, *, parses_body: bool) -> str | UnresolvedTemplateValue | 
     if parses_body and isinstance(value, dict) and isinstance(value.get("body"), str):
         try:
             value = value | {"body": load_one_json(value["body"])}
-        except InputError as error:
+        except TextFileReadError as error:
             return UnresolvedTemplateValue(f"has a body that cannot be read: {error.what}", "the framework requires JSON there")
     return exact_json.write(value)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from wheelsched.core.yaml_documents import json_scalar
-from wheelsched.cron.importers.aws_unresolved_values import ExpansionBudget, UnresolvedTemplateValue, joined, map_members
+from wheelsched.cron.importers.aws_unresolved_values import AwsTemplateExpansionBudget, UnresolvedTemplateValue, joined, map_members
 
 # `${AWS::Region}` and `${Queue.Arn}` name no source; they belong to CloudFormation's `Fn::Sub`.
 _START: Final = re.compile(r"(\\?)\$\{(?=\s*(?:[A-Za-z][\w.-]*(?::(?!:)|\()|\$\{))")
@@ -25,7 +25,7 @@ class ServerlessVariableResolver:
 
     def __init__(self, service: Mapping[str, Any]) -> None:
         self._service = service
-        self._budget = ExpansionBudget()
+        self._budget = AwsTemplateExpansionBudget()
         self._open: set[str] = set()
 
     def resolve(self, value: Any) -> Any:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_json
-from wheelsched.core.text_files import InputError, normalise
+from wheelsched.core.text_files import TextFileReadError, normalise
 from wheelsched.cron.importers.plan import ImportEntryRejected
 
 _SHOWN_MAX: Final = 60
@@ -20,14 +20,14 @@ _NUMBER_MAX: Final = 10**18
 
 
 @dataclass(frozen=True, slots=True)
-class TypedFieldReader:
+class JsonFieldReader:
     """A JSON or YAML object with typed access to its fields. `path` is its location in the document, for error messages."""
 
     value: Mapping[str, Any]
     path: str = ""
 
     @classmethod
-    def of(cls, value: Any, path: str) -> TypedFieldReader:
+    def of(cls, value: Any, path: str) -> JsonFieldReader:
         if not isinstance(value, dict):
             raise ImportEntryRejected(f"{path or 'the document'} is {quoted(value)}, not an object", "export it again")
         return cls(value, path)
@@ -78,10 +78,10 @@ class TypedFieldReader:
             )
         return int(value)
 
-    def members(self, name: str) -> TypedFieldReader:
+    def members(self, name: str) -> JsonFieldReader:
         """Return the nested object `name`, or an empty object if it is missing or null."""
         value = self.get(name)
-        return TypedFieldReader.of({} if value is None else value, self.where(name))
+        return JsonFieldReader.of({} if value is None else value, self.where(name))
 
     def items(self, name: str) -> list[Any]:
         return list(self._typed(name, list, "a list") or ())
@@ -118,11 +118,11 @@ def json_documents(text: str) -> Iterator[tuple[int, Any]]:
 
 @contextmanager
 def whole_file(remedy: str = "") -> Iterator[None]:
-    """Convert an `InputError` in the `with` block to `InvalidRequest`, which fails the whole import instead of one entry.
+    """Convert a `TextFileReadError` in the `with` block to `InvalidRequest`, which fails the whole import instead of one entry.
 
     The message includes the line. `remedy` is the advice to add if the error has none.
     """
     try:
         yield
-    except InputError as error:
+    except TextFileReadError as error:
         raise InvalidRequest(f"{error}; {remedy}" if remedy and not error.remedy else str(error)) from error

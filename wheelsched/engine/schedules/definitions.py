@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.flow_concurrency import FlowRunSemaphore
+from wheelsched.engine.flow_concurrency import ScheduleFlowConcurrencyLimiter
 from wheelsched.engine.schedules.early_decisions import undo_ahead
 from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, withdraw_next
 from wheelsched.engine.schedules.overlap import adopt_runs
@@ -24,8 +24,8 @@ from wheelsched.engine.schedules.row_lookups import (
 from wheelsched.engine.schedules.runs import cancel_job
 from wheelsched.engine.schedules.skips import record_skipped
 from wheelsched.model import keys
-from wheelsched.model.audit import Pause
-from wheelsched.model.commands import ApplyZoneUpdate, DropSchedule, PauseSchedule, PutSchedule, Reply
+from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.commands import ApplyTimeZoneUpdate, DropSchedule, PauseSchedule, PutSchedule, Reply
 from wheelsched.model.effects import ScheduleChanged
 from wheelsched.model.rows import decode_definition, encode_row
 from wheelsched.model.schedules import Course, Definition, NextOccurrence, SkipReason, same_definition, same_timing
@@ -82,7 +82,7 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
         created_at_ms=existing.created_at_ms,
         updated_at_ms=context.time_ms,
         paused=paused,
-        pause=(existing.pause or Pause(context.time_ms, command.author.name)) if paused else None,
+        pause=(existing.pause or PauseAuditInfo(context.time_ms, command.author.name)) if paused else None,
         key_digest=existing.key_digest,
         fingerprint=existing.fingerprint,
     )
@@ -94,13 +94,13 @@ def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
 
 def _wake_parked_flows(context: ApplyContext, definition: Definition) -> None:
     """Wake flows that wait for the schedule's `max_concurrency`, in case the limit was raised or removed."""
-    FlowRunSemaphore(context, definition.tenant, definition.name, definition.schedule_id).wake()
+    ScheduleFlowConcurrencyLimiter(context, definition.tenant, definition.name, definition.schedule_id).wake()
 
 
 def _create(context: ApplyContext, command: PutSchedule, wanted: Definition) -> Reply:
     if command.if_version:
         return schedule_not_found(wanted.name)
-    pause = Pause(context.time_ms, command.author.name) if command.paused == 1 else None
+    pause = PauseAuditInfo(context.time_ms, command.author.name) if command.paused == 1 else None
     definition = replace(wanted, version=1, created_at_ms=context.time_ms, updated_at_ms=context.time_ms, paused=bool(pause), pause=pause)
     course = Course(definition.schedule_id, 1, context.stamp_ms)
     _store(context, definition, course, command.next)
@@ -185,7 +185,7 @@ def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
         if command.left_out is not None:
             record_skipped(context, definition, course, *command.left_out, int(SkipReason.PAUSED))
         _pass_until_now(context, course, command.next.at_ms)
-    pause = Pause(context.time_ms, command.author.name, command.note) if command.paused else None
+    pause = PauseAuditInfo(context.time_ms, command.author.name, command.note) if command.paused else None
     definition = replace(definition, paused=command.paused, pause=pause, version=definition.version + 1, updated_at_ms=context.time_ms)
     _store(context, definition, course, command.next)
     context.record_audit(command.author, command.tenant, command.name)
@@ -204,7 +204,7 @@ def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> N
     course.decided_ms = max(course.decided_ms, until_ms)
 
 
-def rezone(context: ApplyContext, command: ApplyZoneUpdate) -> Reply:
+def rezone(context: ApplyContext, command: ApplyTimeZoneUpdate) -> Reply:
     """Move a schedule's next occurrence to its time under new time zone data.
 
     Leaders propose this only for data that is newer than the schedule's, so nodes with different data cannot undo each other's change.

@@ -26,7 +26,7 @@ from wheelsched.model.commands import DecideOccurrenceEarly, Reply
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState
-from wheelsched.model.schedules import Course, Definition, EarlyDecidedRun, MissedRunPolicy
+from wheelsched.model.schedules import Course, Definition, EarlyOccurrenceJobRecord, MissedRunPolicy
 from wheelsched.model.states import Lane
 
 
@@ -64,7 +64,7 @@ def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply
         return Reply(OUTDATED)
     before = take_next(context, course)
     assert before.run is not None
-    course.ahead = EarlyDecidedRun(before.job_id, command.at_ms, before.fire_at_ms, course.decided_ms, course.covered_ms)
+    course.ahead = EarlyOccurrenceJobRecord(before.job_id, command.at_ms, before.fire_at_ms, course.decided_ms, course.covered_ms)
     course.decided_ms = max(course.decided_ms, command.at_ms)
     # As for a run that fires on time, the job row still says `held`, which makes the loader read the state.
     after = replace(before, held=False, run=replace(assign_interval(course, before.run), phase=FREE))
@@ -122,8 +122,8 @@ def is_ahead(context: ApplyContext, state: JobState) -> bool:
 def detach_ahead(context: ApplyContext, before: JobState, phase: int) -> JobState:
     """Put a run that was decided early back under its schedule's control, because a user is about to change it. Return its new state.
 
-    A run that was decided early became an ordinary waiting job before it was due. Pass `RunPhase.SET` as `phase` if the run will be
-    rescheduled or run now, and `RunPhase.NEXT` if it will be cancelled.
+    A run that was decided early became an ordinary waiting job before it was due. Pass `ScheduleRunPhase.SET` as `phase` if the run will be
+    rescheduled or run now, and `ScheduleRunPhase.NEXT` if it will be cancelled.
 
     After the user's change, the schedule is in the same state as if the run had never been decided early. The job for the following
     occurrence stays. If the run is cancelled, that job takes over its data interval (the period that it was meant to process).

@@ -23,13 +23,13 @@ from wheelsched.engine.schedules.row_lookups import (
     schedule_of_run,
 )
 from wheelsched.engine.schedules.runs import assign_interval, create_run, note_started, rewrite_rows
-from wheelsched.model.commands import Reply, RunNow, StartRun
+from wheelsched.model.commands import Reply, RunNow, StartManualRun
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState, decode_spec, encode_spec
 from wheelsched.model.schedules import Run, SuccessorOccurrence
 
 
-def start_run(context: ApplyContext, command: StartRun) -> Reply:
+def start_run(context: ApplyContext, command: StartManualRun) -> Reply:
     """Start a manual run of a schedule, either now or at the requested time."""
     if (existing := context.txn.state(command.job_id)) is not None:
         return created_again(existing, command.fingerprint)

@@ -21,7 +21,7 @@ from wheelsched.engine.schedules.row_lookups import (
     schedule_not_found,
 )
 from wheelsched.engine.schedules.skips import record_skipped, skip_occurrence
-from wheelsched.model.commands import Backfill, ProcessOccurrence, Reply
+from wheelsched.model.commands import BackfillSchedule, ProcessOccurrence, Reply
 from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, SkipReason
 
 
@@ -54,7 +54,7 @@ def occur(context: ApplyContext, command: ProcessOccurrence) -> Reply:
     return Reply()
 
 
-def backfill(context: ApplyContext, command: Backfill) -> Reply:
+def backfill(context: ApplyContext, command: BackfillSchedule) -> Reply:
     """Create a run for each given time that has no job yet, subject to the overlap policy.
 
     The reply's `counts` is (runs created, occurrences skipped, occurrences that already had a job).

@@ -46,7 +46,7 @@ _BATCHED_FLOW_WIDTH_MAX: Final = 8
 
 
 def offer_set(context: ApplyContext, before: JobState) -> None:
-    """Apply the overlap policy to a run that a user set to a specific time (`RunPhase.SET`), now that it is due.
+    """Apply the overlap policy to a run that a user set to a specific time (`ScheduleRunPhase.SET`), now that it is due.
 
     A redriven run starts regardless of the policy.
     """
@@ -79,7 +79,7 @@ def offer_run(
     `before`: the run's job, or None if it has none yet.
     `at_ms`: the time of the occurrence.
     `nominal`: the occurrence's intended local time, if a daylight saving or other clock change skipped that time. Otherwise empty.
-    `cause`: why the run is created, a `RunCause`.
+    `cause`: why the run is created, a `ScheduleRunCause`.
     `from_ms`: for a backfill, the start of the period that the run is meant to process.
     """
     if definition.shadow and cause != MANUAL:
@@ -139,7 +139,7 @@ def reject_manual_run(context: ApplyContext, definition: Definition, course: Cou
 
 
 def admit_manual_run(context: ApplyContext, definition: Definition, course: Course) -> int:
-    """Apply the overlap policy to a manual run that is due now, and return the run's `RunPhase`.
+    """Apply the overlap policy to a manual run that is due now, and return the run's `ScheduleRunPhase`.
 
     The phase is BUFFERED if the run must wait for an earlier run. Otherwise it is FREE if the schedule allows overlap, and COUNTED if the
     schedule must track the run. Under the policy `replace`, the earlier runs are cancelled or skipped.
@@ -197,8 +197,8 @@ def count_again(context: ApplyContext, state: JobState) -> int:
 
     This is for runs that start regardless of the policy, such as redriven runs. Later runs must still see them as overlapping.
 
-    Return `RunPhase.COUNTED` if the run was added, and `RunPhase.FREE` if not. A run is not added if the schedule was deleted, allows
-    overlap or already tracks too many runs.
+    Return `ScheduleRunPhase.COUNTED` if the run was added, and `ScheduleRunPhase.FREE` if not. A run is not added if the schedule was
+    deleted, allows overlap or already tracks too many runs.
     """
     definition, course = schedule_of_run(context, state)
     if definition is None or course is None or definition.overlap == ALLOW or _counts_too_many(context, course):

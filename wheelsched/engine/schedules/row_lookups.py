@@ -10,13 +10,13 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
 from wheelsched.model.commands import Reply
 from wheelsched.model.rows import JobState, decode_definition
-from wheelsched.model.schedules import Course, Definition, NextOccurrence, Overlap, RunCause, RunPhase
+from wheelsched.model.schedules import Course, Definition, NextOccurrence, Overlap, ScheduleRunCause, ScheduleRunPhase
 
 OUTDATED: Final = "outdated"
 OCCURRENCE_DUE: Final = "occurrence-due"
-NEXT, SET, BUFFERED, FREE, COUNTED = (int(phase) for phase in RunPhase)
+NEXT, SET, BUFFERED, FREE, COUNTED = (int(phase) for phase in ScheduleRunPhase)
 ALLOW, FORBID, REPLACE, BUFFER_ONE = (int(overlap) for overlap in Overlap)
-ON_TIME, CATCH_UP, MANUAL, BACKFILL = (int(cause) for cause in RunCause)
+ON_TIME, CATCH_UP, MANUAL, BACKFILL = (int(cause) for cause in ScheduleRunCause)
 
 
 def load_definition(context: ApplyContext, tenant: str, name: str) -> Definition | None:

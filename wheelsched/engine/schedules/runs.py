@@ -114,7 +114,7 @@ def hold_again(context: ApplyContext, before: JobState, phase: int) -> JobState:
     """Mark a schedule's run as `held`, so that the watermark no longer fires it. Return the run's new state.
 
     This is for a run that was turned into an ordinary waiting job before it was due, and that its schedule must now control again. `phase`
-    is the run's new `RunPhase`.
+    is the run's new `ScheduleRunPhase`.
     """
     assert before.run is not None
     after = replace(before, held=True, run=replace(before.run, phase=phase))

@@ -46,10 +46,10 @@ from wheelsched.scheduler.remote.offers import (
     RPC_ERRORS,
     WITHDRAW,
     JobOffer,
+    JobOfferResponse,
     JobOfferSender,
+    LeasedJobsMessage,
     OfferAcceptance,
-    OfferedJobsDelivery,
-    OfferResponse,
     ReadyJobsSummary,
 )
 
@@ -641,7 +641,7 @@ class RemoteClaims:
 
     # Promises to local waiters.
 
-    def on_offer(self, sender: int, offer: JobOffer) -> OfferResponse:
+    def on_offer(self, sender: int, offer: JobOffer) -> JobOfferResponse:
         """Accept jobs that another node offers, on behalf of the long polls that have waited longest on this node.
 
         The response has one `OfferAcceptance` for each poll that takes jobs. This method must not await, or two nodes' offers could be
@@ -649,7 +649,7 @@ class RemoteClaims:
         """
         queue = self._queues.get(offer.tenant, offer.queue)
         if queue is None or self._draining:
-            return OfferResponse(self._epoch, 0, [])
+            return JobOfferResponse(self._epoch, 0, [])
         until_ms = self._clock.mono_ms() + PROMISE_MS
         grants: list[OfferAcceptance] = []
         left = offer.count
@@ -665,7 +665,7 @@ class RemoteClaims:
             left -= jobs_max
             grants.append(OfferAcceptance(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
         self._sent_demand.setdefault(sender, {})[queue] = queue.wanted_jobs
-        return OfferResponse(self._epoch, queue.wanted_jobs, grants)
+        return JobOfferResponse(self._epoch, queue.wanted_jobs, grants)
 
     def on_withdraw(self, sender: int, offer: int) -> None:
         """Handle the withdrawal of another node's offer of jobs: the long polls that accepted it go back to waiting.
@@ -676,7 +676,7 @@ class RemoteClaims:
             if (promise.node, promise.offer) == (sender, offer):
                 self._end_promise(number, [])
 
-    def on_deliver(self, epoch: int, deliveries: list[OfferedJobsDelivery]) -> list[int] | None:
+    def on_deliver(self, epoch: int, deliveries: list[LeasedJobsMessage]) -> list[int] | None:
         """Hand the jobs that another node has leased to the long polls that accepted its offer.
 
         Return the `promise` number of each delivery whose poll has gone, so that the sender can release those jobs. A repeated delivery

@@ -98,7 +98,7 @@ class LimitUsageReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     entries: list[QueueLimitUsage]
 
 
-class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class QueueLimitShareGrant(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The share of one queue's cluster-wide limits that a node is granted in response to its usage report.
 
     `allowance`: how many jobs the node may have running from now on.
@@ -116,7 +116,7 @@ class QueueAllowance(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_limited: bool = True
 
 
-class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class QueueLimitSharesResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The response to a node's `LimitUsageReport`, with the node's new shares of the cluster-wide queue limits.
 
     If `result` is `DONE`, `given` has one item for each reported queue, in order.
@@ -124,7 +124,7 @@ class AllowanceResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     token: int
     result: int
-    given: list[QueueAllowance]
+    given: list[QueueLimitShareGrant]
 
 
 class _NodeLimitShare:
@@ -592,23 +592,23 @@ class LimitCoordinator:
         ledger = self._ledgers.get((tenant, queue))
         return 0 if ledger is None else ledger.total()
 
-    def on_report(self, node: int, report: LimitUsageReport, now_ms: int) -> AllowanceResponse:
+    def on_report(self, node: int, report: LimitUsageReport, now_ms: int) -> QueueLimitSharesResponse:
         """Record a node's usage, and return its new share of each reported queue's limits.
 
         Call this only while no other node can be the coordinator.
         """
         if report.token != self.token:
-            return AllowanceResponse(self.token, REPORT_ALL, [])
+            return QueueLimitSharesResponse(self.token, REPORT_ALL, [])
         known = self._nodes.get(node)
         if known is not None and known.run_id == report.run_id and report.number <= known.number:
-            return AllowanceResponse(self.token, LATE, [])
+            return QueueLimitSharesResponse(self.token, LATE, [])
         if report.led is not None:
             self._leave_unreported(node, report.entries, now_ms)
             known = self._nodes[node] = _LastNodeReport(report.run_id, report.number, report.epoch, dict(report.led))
         elif known is None or (known.run_id, known.epoch) != (report.run_id, report.epoch):
-            return AllowanceResponse(self.token, REPORT_ALL, [])
+            return QueueLimitSharesResponse(self.token, REPORT_ALL, [])
         known.number = report.number
-        return AllowanceResponse(self.token, DONE, [self._allocate(node, known, entry, now_ms) for entry in report.entries])
+        return QueueLimitSharesResponse(self.token, DONE, [self._allocate(node, known, entry, now_ms) for entry in report.entries])
 
     def _leave_unreported(self, node: int, entries: Iterable[QueueLimitUsage], now_ms: int) -> None:
         reported = {(entry.tenant, entry.queue) for entry in entries}
@@ -616,12 +616,12 @@ class LimitCoordinator:
             if name not in reported:
                 ledger.leave(node, now_ms)
 
-    def _allocate(self, node: int, known: _LastNodeReport, entry: QueueLimitUsage, now_ms: int) -> QueueAllowance:
+    def _allocate(self, node: int, known: _LastNodeReport, entry: QueueLimitUsage, now_ms: int) -> QueueLimitShareGrant:
         name = (entry.tenant, entry.queue)
         cap, rate = self._limits(*name)
         if cap < 0 and rate < 0:
             self._ledgers.pop(name, None)
-            return QueueAllowance(0, is_limited=False)
+            return QueueLimitShareGrant(0, is_limited=False)
         ledger = self._ledgers.get(name)
         burst = self._strict_burst(*name)
         is_unaware = (cap >= 0 and entry.allowance < 0) or (burst > 0 and entry.idle_ms is None)
@@ -636,17 +636,17 @@ class LimitCoordinator:
             else:
                 ledger = self._ledgers[name] = _QueueLimitLedger(self._group_count, rate, self._began_at_ms, is_capped=cap >= 0)
         if is_unaware:
-            return QueueAllowance(0, is_limited=False)
+            return QueueLimitShareGrant(0, is_limited=False)
         if isinstance(ledger, _StrictRateLedger):
             ledger.set_strict_rate(rate, burst, now_ms)  # also refills the bucket before the report changes the outstanding tokens
         else:
             ledger.set_rate(rate, now_ms)
         allotment = ledger.record(node, known.run_id, known.epoch, known.led, entry, now_ms)
-        given = QueueAllowance(0)
+        given = QueueLimitShareGrant(0)
         if allotment is not None:
             allowance, is_wanted = ledger.give(allotment, cap, now_ms) if cap >= 0 else (0, False)
             allotment.is_recalled = is_wanted
-            given = QueueAllowance(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
+            given = QueueLimitShareGrant(allowance, is_wanted, *ledger.deal(allotment, entry.tokens, allowance, now_ms))
         self._ask(name, ledger, cap, now_ms)
         return given
 

@@ -36,11 +36,11 @@ from wheelsched.scheduler.remote.limit_coordinator import (
     DONE,
     TOKENS_AGAIN_MS,
     TOKENS_MS,
-    AllowanceResponse,
     LimitCoordinator,
     LimitUsageReport,
     Name,
-    QueueAllowance,
+    QueueLimitShareGrant,
+    QueueLimitSharesResponse,
     QueueLimitUsage,
 )
 from wheelsched.scheduler.remote.offers import RPC_ERRORS
@@ -61,7 +61,7 @@ ENTRIES_MAX: Final = 5_000
 
 log = structlog.get_logger()
 
-REPORT_USE: Final[Rpc[AllowanceResponse]] = Rpc("report_use", tuple[LimitUsageReport], AllowanceResponse, is_safe=True)
+REPORT_USE: Final[Rpc[QueueLimitSharesResponse]] = Rpc("report_use", tuple[LimitUsageReport], QueueLimitSharesResponse, is_safe=True)
 META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
 ASK_REPORT: Final[Rpc[None]] = Rpc("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
 
@@ -235,7 +235,7 @@ class LimitShareClient:
         self.on_ask(*ASK_REPORT.decode(body))
         return _encode(None)
 
-    def on_report(self, sender: int, report: LimitUsageReport) -> AllowanceResponse:
+    def on_report(self, sender: int, report: LimitUsageReport) -> QueueLimitSharesResponse:
         """Process a node's report of its usage of queue limits, and return its new shares of them.
 
         Only the meta group's leader divides the limits. Raise `NotLeader` if this node is not that leader right now.
@@ -390,7 +390,7 @@ class LimitShareClient:
             if queue in self._uses:
                 self._uses[queue].was_blocked = True
 
-    async def _send_report(self, coordinator: int, report: LimitUsageReport) -> AllowanceResponse:
+    async def _send_report(self, coordinator: int, report: LimitUsageReport) -> QueueLimitSharesResponse:
         if coordinator == self._own_id:
             return self.on_report(coordinator, report)
         return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), REQUEST_TIMEOUT_MS))
@@ -406,7 +406,7 @@ class LimitShareClient:
         idle_ms = queue.idle_ms() if settings.strict_burst else None
         return QueueLimitUsage(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
 
-    def _apply_allowance(self, queue: QueueState, entry: QueueLimitUsage, given: QueueAllowance, sent_at_ms: int) -> None:
+    def _apply_allowance(self, queue: QueueState, entry: QueueLimitUsage, given: QueueLimitShareGrant, sent_at_ms: int) -> None:
         """Apply this node's newly granted share of a queue's limits, and hand out the jobs that may now start."""
         use = self._uses[queue]
         if not given.is_limited:

@@ -73,7 +73,7 @@ class JobOffer(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Accepts up to `jobs_max` jobs of a `JobOffer` for one waiting worker, with the arguments needed to claim them.
 
-    `promise` identifies the worker's long poll, and comes back in the `OfferedJobsDelivery`.
+    `promise` identifies the worker's long poll, and comes back in the `LeasedJobsMessage`.
     """
 
     promise: int
@@ -82,7 +82,7 @@ class OfferAcceptance(msgspec.Struct, array_like=True, frozen=True, gc=False):
     worker: str
 
 
-class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class JobOfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The response to a `JobOffer`, with one `OfferAcceptance` for each waiting worker that accepts some of the jobs.
 
     `epoch`: identifies this run of the responding node's process, so that it can reject a delivery that arrives after a restart.
@@ -94,7 +94,7 @@ class OfferResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     grants: list[OfferAcceptance]
 
 
-class OfferedJobsDelivery(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class LeasedJobsMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The jobs that were leased for one `OfferAcceptance`, sent to the worker's node. `jobs` is empty if none could still be claimed."""
 
     promise: int
@@ -103,10 +103,10 @@ class OfferedJobsDelivery(msgspec.Struct, array_like=True, frozen=True, gc=False
 
 CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
 DEMAND: Final[Rpc[list[ReadyJobsSummary]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyJobsSummary], is_safe=True)
-OFFER: Final[Rpc[OfferResponse]] = Rpc("offer", tuple[JobOffer], OfferResponse)
+OFFER: Final[Rpc[JobOfferResponse]] = Rpc("offer", tuple[JobOffer], JobOfferResponse)
 WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
 # Returns the promises whose waiter has gone, or None if the receiver has restarted since it made them.
-DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[OfferedJobsDelivery]], list[int] | None, is_safe=True)
+DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[LeasedJobsMessage]], list[int] | None, is_safe=True)
 
 
 class _RemoteJobDemand:
@@ -285,11 +285,11 @@ class JobOfferSender:
         if parts:
             await self._claim_and_deliver(node, granted.epoch, queue, parts)
 
-    async def _send_offer(self, node: int, demand: _RemoteJobDemand, queue: QueueState, count: int) -> OfferResponse:
+    async def _send_offer(self, node: int, demand: _RemoteJobDemand, queue: QueueState, count: int) -> JobOfferResponse:
         """Offer `count` jobs to a node, and note from its response how many more it wants. A failed request counts as a refusal."""
         self._number += 1
         number, update_count = self._number, demand.update_count
-        granted: OfferResponse | None = None
+        granted: JobOfferResponse | None = None
         try:
             body = OFFER.encode((JobOffer(number, queue.tenant, queue.name, count),))
             granted = OFFER.decode_result(await self._request(node, OFFER.name, body, OFFER_MS))
@@ -307,7 +307,7 @@ class JobOfferSender:
             if granted is not None and granted.grants:
                 demand.since_ms = self._clock.mono_ms()
             self._note_wanted(queue)
-        return granted or OfferResponse(0, 0, [])
+        return granted or JobOfferResponse(0, 0, [])
 
     async def _withdraw(self, node: int, number: int) -> None:
         with suppress(*RPC_ERRORS):  # the promises expire anyway
@@ -334,7 +334,7 @@ class JobOfferSender:
                 else:
                     await self._deliver(node, epoch, chunk)
 
-    async def _claim_for(self, queue: QueueState, grant: OfferAcceptance, part: ReadyJobReservation) -> OfferedJobsDelivery:
+    async def _claim_for(self, queue: QueueState, grant: OfferAcceptance, part: ReadyJobReservation) -> LeasedJobsMessage:
         try:
             jobs = await self._claims.claim_reserved(queue, part, lease_ms=grant.lease_ms, worker=grant.worker)
         except (Unavailable, OutcomeUnknown):
@@ -342,9 +342,9 @@ class JobOfferSender:
         fitting, rest = split_to_fit(jobs)
         if rest:
             self._give_back(rest)
-        return OfferedJobsDelivery(grant.promise, fitting)
+        return LeasedJobsMessage(grant.promise, fitting)
 
-    async def _deliver(self, node: int, epoch: int, deliveries: list[OfferedJobsDelivery]) -> None:
+    async def _deliver(self, node: int, epoch: int, deliveries: list[LeasedJobsMessage]) -> None:
         """Send leased jobs to the node whose workers accepted them, retrying for a while if the outcome is unknown.
 
         Release the jobs that the node certainly did not take.
@@ -396,9 +396,9 @@ def _split(reservation: ReadyJobReservation, count: int) -> tuple[ReadyJobReserv
     return first, rest
 
 
-def _split_into_requests(deliveries: Sequence[OfferedJobsDelivery]) -> list[list[OfferedJobsDelivery]]:
+def _split_into_requests(deliveries: Sequence[LeasedJobsMessage]) -> list[list[LeasedJobsMessage]]:
     """Divide deliveries of jobs into batches that each fit in one request. No single delivery may be too large for a request."""
-    messages: list[list[OfferedJobsDelivery]] = []
+    messages: list[list[LeasedJobsMessage]] = []
     held: list[ClaimedJob] = []
     for delivery in deliveries:
         held += delivery.jobs

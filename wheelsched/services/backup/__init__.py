@@ -14,17 +14,17 @@ Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `b
 directories of restored nodes.
 """
 
-from wheelsched.services.backup.capture import BackupSnapshotReader, SnapshotPage, take_backup
+from wheelsched.services.backup.capture import BackupSnapshotReader, BackupSnapshotReadResponse, take_backup
 from wheelsched.services.backup.format import BackupManifest, BackupUnusable, ManifestGroupEntry
 from wheelsched.services.backup.restore import check_target_groups, fill_group, restored_state
 from wheelsched.services.backup.verify import verify
 
 __all__ = [
     "BackupManifest",
+    "BackupSnapshotReadResponse",
     "BackupSnapshotReader",
     "BackupUnusable",
     "ManifestGroupEntry",
-    "SnapshotPage",
     "check_target_groups",
     "fill_group",
     "restored_state",

@@ -26,7 +26,7 @@ from wheelsched.core.urls import check_store_url
 from wheelsched.model import keys
 from wheelsched.runtime.config import data_dir
 from wheelsched.services.backup import BackupManifest, take_backup
-from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, Read, SnapshotPage
+from wheelsched.services.backup.capture import BackupProgress, BackupSnapshotReader, BackupSnapshotReadResponse, Read
 from wheelsched.services.backup.object_store import CLAIM, is_url
 from wheelsched.store import Store
 from wheelsched.store.object_store import ObjectStore
@@ -35,7 +35,7 @@ RECENT_MAX: Final = 20
 MIB: Final = 1024 * 1024
 DONE_KEY: Final = b"B"  # the key in raft_meta for the time of this node's last successful backup
 
-READ_BACKUP: Final[Rpc[SnapshotPage]] = Rpc("read_backup", tuple[int, bytes, int], SnapshotPage)
+READ_BACKUP: Final[Rpc[BackupSnapshotReadResponse]] = Rpc("read_backup", tuple[int, bytes, int], BackupSnapshotReadResponse)
 
 log = structlog.get_logger()
 
@@ -61,7 +61,7 @@ def read_at_leaders(store: Store, leaders: LeaderRouter) -> Read:
     """
     views = BackupSnapshotReader(store)
 
-    async def read_here(group: int, reader: bytes, sequence: int) -> SnapshotPage:
+    async def read_here(group: int, reader: bytes, sequence: int) -> BackupSnapshotReadResponse:
         leaders.require(group)
         return await views.read(group, reader, sequence)
 

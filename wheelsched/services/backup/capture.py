@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.replication.snapshots import SnapshotRefused, SnapshotView
+from wheelsched.cluster.replication.snapshots import SnapshotNotInstallableError, SnapshotView
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
@@ -36,7 +36,7 @@ _RETRY_S: Final = 0.5
 log = structlog.get_logger()
 
 
-class SnapshotPage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BackupSnapshotReadResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The next chunks of a group's snapshot.
 
     `is_last` means that no more chunks follow. `is_gone` means that the snapshot was closed, and the reader must start again.
@@ -47,7 +47,7 @@ class SnapshotPage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_gone: bool = False
 
 
-Read = Callable[[int, bytes, int], Awaitable[SnapshotPage]]
+Read = Callable[[int, bytes, int], Awaitable[BackupSnapshotReadResponse]]
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ class BackupSnapshotReader:
     def __len__(self) -> int:
         return len(self._views)
 
-    async def read(self, group: int, reader: bytes, sequence: int) -> SnapshotPage:
+    async def read(self, group: int, reader: bytes, sequence: int) -> BackupSnapshotReadResponse:
         """Return the next batch of chunks of a group. The caller must have checked that this node leads the group.
 
         `reader` identifies the backup.
@@ -84,7 +84,7 @@ class BackupSnapshotReader:
         key = (reader, group)
         view = self._open(key) if sequence == 0 else self._views.get(key)
         if view is None or view.is_busy or view.next_sequence != sequence:
-            return SnapshotPage([], is_gone=True)
+            return BackupSnapshotReadResponse([], is_gone=True)
         view.is_busy = True
         chunks: list[bytes] = []
         size = 0
@@ -104,7 +104,7 @@ class BackupSnapshotReader:
                 view.timer = asyncio.get_running_loop().call_later(self._view_s, self._forget, key)
             else:
                 del self._views[key]
-        return SnapshotPage(chunks, is_last=not chunk)
+        return BackupSnapshotReadResponse(chunks, is_last=not chunk)
 
     def _open(self, key: tuple[bytes, int]) -> _OpenSnapshot:
         self._forget(key)
@@ -190,7 +190,7 @@ async def _take_group(
         except (Unavailable, OutcomeUnknown) as error:
             check()
             reason = error.detail
-        except SnapshotRefused as error:
+        except SnapshotNotInstallableError as error:
             reason = str(error)
         finally:
             writer.close()

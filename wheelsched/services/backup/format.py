@@ -20,7 +20,7 @@ from zlib import crc32
 
 import msgspec
 
-from wheelsched.cluster.replication.snapshots import SnapshotChunkValidator, SnapshotRefused, SnapshotRowsChunk
+from wheelsched.cluster.replication.snapshots import SnapshotChunkValidator, SnapshotNotInstallableError, SnapshotRowsChunk
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import GroupState
@@ -191,7 +191,9 @@ class BackupGroupWriter:
         return self._reader.state.format
 
     def add(self, chunks: Sequence[bytes]) -> None:
-        """Append chunks to the file. Raise `SnapshotRefused` if a chunk is invalid or out of order, and `OSError` if writing fails."""
+        """Append chunks to the file. Raise `SnapshotNotInstallableError` if a chunk is invalid or out of order, and `OSError` if writing
+        fails.
+        """
         for chunk in chunks:
             self._reader.take(chunk)
             self._write(_FRAME.pack(len(chunk), crc32(chunk)))
@@ -205,9 +207,9 @@ class BackupGroupWriter:
         self.byte_count += len(data)
 
     def finish(self) -> ManifestGroupEntry:
-        """Sync and close the file, and return its manifest entry. Raise `SnapshotRefused` if the last chunk is missing."""
+        """Sync and close the file, and return its manifest entry. Raise `SnapshotNotInstallableError` if the last chunk is missing."""
         if not self._reader.is_complete:
-            raise SnapshotRefused("its end is missing")
+            raise SnapshotNotInstallableError("its end is missing")
         self._file.flush()
         os.fsync(self._file.fileno())
         self.close()
@@ -254,7 +256,7 @@ class BackupGroupReader:
             raise self._fault("is missing") from None
         except OSError as error:
             raise self._fault(f"cannot be read: {error.strerror}") from error
-        except SnapshotRefused as refused:
+        except SnapshotNotInstallableError as refused:
             raise self._fault(f"is damaged: {refused}") from refused
 
     def _read(self, file: BinaryIO) -> Iterator[SnapshotRowsChunk]:

@@ -23,12 +23,12 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import format_job_id, new_job_id
 from wheelsched.core.instants import format_instant
 from wheelsched.core.settings import Settings
-from wheelsched.model.commands import Purge
+from wheelsched.model.commands import PurgeFinishedJobs
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import Status
 from wheelsched.model.tenants import SYSTEM
-from wheelsched.runtime.error_boundary import ErrorBoundary
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.store import Store
@@ -72,7 +72,7 @@ class ArchivingPurger(JobPurger):
         self._rng = rng
         self._files: dict[str, bytearray] = defaultdict(bytearray)  # by day
         # (job id, version) of the buffered jobs, by group and purge.
-        self._purges: dict[tuple[int, Purge], list[tuple[bytes, int]]] = defaultdict(list)
+        self._purges: dict[tuple[int, PurgeFinishedJobs], list[tuple[bytes, int]]] = defaultdict(list)
         self._collected: set[bytes] = set()
         self._over_since_ms = 0  # when the longest-waiting job's retention expired
         self._is_failing = False
@@ -97,7 +97,7 @@ class ArchivingPurger(JobPurger):
         self._is_dropping, self._is_unfinished, dropped_before = False, False, self.dropped_count
         count, is_done = 0, False
         try:
-            with ErrorBoundary("archive sweep"), suppress(Unavailable):
+            with LogAndSuppressErrors("archive sweep"), suppress(Unavailable):
                 found = await super()._sweep(now_ms)
                 await self._write_and_purge()
                 count, is_done = found, True
@@ -113,7 +113,7 @@ class ArchivingPurger(JobPurger):
             )
         return count
 
-    async def _remove(self, group: int, command: Purge, over: Sequence[JobState]) -> int:
+    async def _remove(self, group: int, command: PurgeFinishedJobs, over: Sequence[JobState]) -> int:
         if command.status == Status.DISCARDED or command.tenant == SYSTEM:
             return await self._propose(group, command)
         for number, state in enumerate(over, 1):
@@ -126,10 +126,12 @@ class ArchivingPurger(JobPurger):
             await self._write_and_purge()  # a small write tests whether the object store is back as well as a full file does
         return len(over)
 
-    async def _collect(self, group: int, command: Purge, state: JobState) -> None:
+    async def _collect(self, group: int, command: PurgeFinishedJobs, state: JobState) -> None:
         assert self.line_of is not None
         line = b""
-        with ErrorBoundary("archive line", job_id=format_job_id(state.job_id)):  # a job that fails to render is neither archived nor purged
+        with LogAndSuppressErrors(
+            "archive line", job_id=format_job_id(state.job_id)
+        ):  # a job that fails to render is neither archived nor purged
             line = self.line_of(state) if group in self._led else b""
         if not line:
             return

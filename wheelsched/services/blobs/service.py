@@ -22,7 +22,7 @@ from wheelsched.core.settings import Settings
 from wheelsched.model import keys
 from wheelsched.model.blobs import KEPT_MS, make_ref, naming_key, uploaded_at_ms
 from wheelsched.runtime.config import data_dir
-from wheelsched.runtime.error_boundary import ErrorBoundary
+from wheelsched.runtime.error_boundary import LogAndSuppressErrors
 from wheelsched.store import Store
 from wheelsched.store.object_store import MEMORY_URL, PIECE_BYTES, ObjectStore
 
@@ -151,7 +151,7 @@ class BlobService:
 
         Return False if the sweep did not finish, for example because the object store or a group did not respond.
         """
-        with ErrorBoundary("blob sweep"):
+        with LogAndSuppressErrors("blob sweep"):
             return self.objects is None or await self._sweep(self.objects, tenant, before_ms)
         return False
 

@@ -10,12 +10,12 @@ import msgspec
 
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import NotFound, StaleLease
-from wheelsched.model.commands import AnyCommand, Complete, Expire, Release, Reply
+from wheelsched.model.commands import AnyCommand, Complete, ExpireAttempt, ReleaseLease, Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.metrics import Metrics
-from wheelsched.scheduler.callback_queue import CallbackQueue
-from wheelsched.scheduler.circuit_breaker import CallHealthSignal
+from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
 
 # A callback without a heartbeat for this long is forgotten. An executor sends one at least every 15 s.
@@ -35,7 +35,7 @@ class CallbackResult(msgspec.Struct, frozen=True, gc=False):
     error: bytes  # JSON, as in `Complete`
     result: bytes
     retry_after_ms: int
-    endpoint: CallHealthSignal
+    endpoint: CircuitBreakerCallOutcome
     kind: str = ""  # `type` of the error
     message: str = ""  # the error's message, which operators see as the target's last error
 
@@ -52,14 +52,14 @@ class CommandProposer(Protocol):
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None: ...
 
 
-class CallbackService:
+class CallbackExecutorSession:
     """Handles the claims, heartbeats and results of one executor, the child process that sends HTTP callbacks.
 
     The service also tracks which callbacks the executor has in flight.
     """
 
     def __init__(
-        self, proposer: CommandProposer, callbacks: CallbackQueue, metrics: Metrics, propose_later: Callable[[Expire], None]
+        self, proposer: CommandProposer, callbacks: CallbackJobDispatcher, metrics: Metrics, propose_later: Callable[[ExpireAttempt], None]
     ) -> None:
         """Create the service. `propose_later` proposes a command in the background and retries until it is applied."""
         self._give_back = proposer.give_back
@@ -74,7 +74,7 @@ class CallbackService:
         self.request_count = 0  # grows while the executor is responsive
 
     async def claim(self, *, jobs_max: int, wait_ms: int, worker: str) -> list[ClaimedJob]:
-        """Lease callback jobs for the executor (see `CallbackQueue.claim`) and track them as in flight."""
+        """Lease callback jobs for the executor (see `CallbackJobDispatcher.claim`) and track them as in flight."""
         self._end_forgotten()
         jobs = await self._callbacks.claim(jobs_max=jobs_max, wait_ms=wait_ms, worker=worker)
         now_s = time.monotonic()
@@ -114,7 +114,7 @@ class CallbackService:
         A probe is a callback sent to test whether a target with an open circuit breaker has recovered. A failed probe does not count as an
         attempt, so its job is released instead of completed.
         """
-        if all(end.endpoint is CallHealthSignal.FAILURE for end in ends):
+        if all(end.endpoint is CircuitBreakerCallOutcome.FAILURE for end in ends):
             await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
         commands: list[AnyCommand] = []
         for end in ends:
@@ -133,7 +133,7 @@ class CallbackService:
                     )
                 )
             else:
-                commands.append(Release(end.job_id, end.attempt, end.fencing, error=_probe_error(end)))
+                commands.append(ReleaseLease(end.job_id, end.attempt, end.fencing, error=_probe_error(end)))
         replies = await self._proposer.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
             if reply.refusal in ("", StaleLease.code, NotFound.code):  # otherwise the executor reports the result again
@@ -157,7 +157,7 @@ class CallbackService:
         self,
         job_id: bytes,
         fencing: int,
-        endpoint: CallHealthSignal = CallHealthSignal.UNKNOWN,
+        endpoint: CircuitBreakerCallOutcome = CircuitBreakerCallOutcome.UNKNOWN,
         *,
         retry_after_ms: int = -1,
         error: str = "",
@@ -171,7 +171,7 @@ class CallbackService:
         """Release a job whose request was aborted or never sent, without using up an attempt."""
         self._finish_request(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
-        (reply,) = await self._proposer.propose_many((Release(job_id, attempt, fencing),))
+        (reply,) = await self._proposer.propose_many((ReleaseLease(job_id, attempt, fencing),))
         return reply
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
@@ -193,7 +193,7 @@ class CallbackService:
         self._held.pop((job_id, fencing), None)
         self._callbacks.end(job_id, fencing)
         self._metrics.callbacks[Outcome.LEASE_EXPIRED] += 1
-        self._propose_later(Expire(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposer.rng.getrandbits(32)))
+        self._propose_later(ExpireAttempt(job_id, attempt, fencing, int(Outcome.LEASE_EXPIRED), self._proposer.rng.getrandbits(32)))
 
 
 def _probe_error(end: CallbackResult) -> bytes:

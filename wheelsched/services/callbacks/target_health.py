@@ -13,8 +13,8 @@ import msgspec
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
-from wheelsched.scheduler.callback_queue import CallbackQueue
-from wheelsched.scheduler.callback_targets import CallbackHost
+from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.callback_targets import CallbackHostState
 from wheelsched.scheduler.circuit_breaker import BreakerState
 
 
@@ -41,7 +41,7 @@ RESET_TARGET: Final[Rpc[CallbackTargetHealth | None]] = Rpc("reset_target", tupl
 class TargetHealthService:
     """Lists callback targets and resets their circuit breakers on all nodes."""
 
-    def __init__(self, callbacks: CallbackQueue, leaders: LeaderRouter, clock: Clock) -> None:
+    def __init__(self, callbacks: CallbackJobDispatcher, leaders: LeaderRouter, clock: Clock) -> None:
         self._callbacks = callbacks
         self._leaders = leaders
         self._clock = clock
@@ -64,7 +64,7 @@ class TargetHealthService:
     async def _views_here(self, tenant: str) -> list[CallbackTargetHealth]:
         return [self._view(host) for host in self._callbacks.targets.hosts(tenant)]
 
-    def _view(self, host: CallbackHost) -> CallbackTargetHealth:
+    def _view(self, host: CallbackHostState) -> CallbackTargetHealth:
         breaker = host.worst_breaker
         next_at_ms = -1
         if breaker.state is BreakerState.OPEN:

@@ -26,7 +26,7 @@ JOBS_MAX: Final = 20_000
 GROUPS_MAX: Final = 5_000
 
 
-class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
+class DeadLetterErrorGroup(msgspec.Struct, array_like=True, gc=False):
     """The dead jobs of one queue whose errors are the same apart from numbers and ids.
 
     `first_at_ms` and `last_at_ms` are when the first and the last of them died, and `job_id` is the job that died last.
@@ -41,8 +41,8 @@ class ErrorGroup(msgspec.Struct, array_like=True, gc=False):
     job_id: bytes
 
 
-_Groups = dict[tuple[str, str], ErrorGroup]
-_Part = tuple[list[ErrorGroup], int]  # (groups, number of jobs scanned)
+_Groups = dict[tuple[str, str], DeadLetterErrorGroup]
+_Part = tuple[list[DeadLetterErrorGroup], int]  # (groups, number of jobs scanned)
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
 DEAD_SORT_KEYS: Final[Rpc[list[bytes]]] = Rpc("dead_places", tuple[JobFilter, list[int], None, int], list[bytes], is_safe=True)
@@ -61,7 +61,7 @@ class DeadLetterGrouper:
         leaders.serve(DEAD_SORT_KEYS, jobs.listing.first)
         leaders.serve(DEAD_GROUPS, self._groups_here)
 
-    async def read(self, tenant: str, queue: str) -> tuple[list[ErrorGroup], bool]:
+    async def read(self, tenant: str, queue: str) -> tuple[list[DeadLetterErrorGroup], bool]:
         """Group a tenant's dead jobs by queue and error. Return (the groups, largest first; whether they cover all dead jobs).
 
         Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues.
@@ -95,11 +95,11 @@ class DeadLetterGrouper:
             if record is not None:
                 state, at_ms = record.state, record.state.finished_at_ms
                 is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
-                _add(found, ErrorGroup(state.queue, error_pattern(record.error), is_private, 1, at_ms, at_ms, state.job_id))
+                _add(found, DeadLetterErrorGroup(state.queue, error_pattern(record.error), is_private, 1, at_ms, at_ms, state.job_id))
         return _largest(found), sum(group.jobs for group in found.values())
 
 
-def _add(groups: _Groups, part: ErrorGroup) -> None:
+def _add(groups: _Groups, part: DeadLetterErrorGroup) -> None:
     group = groups.setdefault((part.queue, part.pattern), part)
     if group is not part:
         group.jobs += part.jobs
@@ -108,5 +108,5 @@ def _add(groups: _Groups, part: ErrorGroup) -> None:
         group.last_at_ms, group.job_id = max((group.last_at_ms, group.job_id), (part.last_at_ms, part.job_id))
 
 
-def _largest(groups: _Groups) -> list[ErrorGroup]:
+def _largest(groups: _Groups) -> list[DeadLetterErrorGroup]:
     return sorted(groups.values(), key=attrgetter("jobs"), reverse=True)[:GROUPS_MAX]

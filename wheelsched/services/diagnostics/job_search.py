@@ -41,7 +41,7 @@ _QUEUES_AT_ONCE: Final = 200
 _ID_END: Final = re.compile(r"(?:job_|…|\.\.\.)?([0-9a-f]{8,32})")
 
 
-class JobQuery(msgspec.Struct, frozen=True):
+class JobSearchQuery(msgspec.Struct, frozen=True):
     """What to search for. `queue` is empty for any queue, and `allowed` has the queue patterns that the caller's token is restricted to."""
 
     tenant: str
@@ -65,11 +65,11 @@ class JobSearchPage(msgspec.Struct, array_like=True):
     is_exact: bool = True
 
 
-FIND_BY_ID: Final[Rpc[JobSearchPage]] = Rpc("find_by_id", tuple[JobQuery, int, str, bytes | None], JobSearchPage, is_safe=True)
-FIND_BY_KEY: Final[Rpc[JobSearchPage]] = Rpc("find_by_key", tuple[JobQuery, list[int]], JobSearchPage, is_safe=True)
+FIND_BY_ID: Final[Rpc[JobSearchPage]] = Rpc("find_by_id", tuple[JobSearchQuery, int, str, bytes | None], JobSearchPage, is_safe=True)
+FIND_BY_KEY: Final[Rpc[JobSearchPage]] = Rpc("find_by_key", tuple[JobSearchQuery, list[int]], JobSearchPage, is_safe=True)
 
 
-class JobSearch:
+class JobSearchService:
     """Searches for jobs by the last digits of their id, and by the job key that a client gave them. Each request does limited work."""
 
     def __init__(self, store: Store, queues: QueueRegistry, jobs: JobService, leaders: LeaderRouter) -> None:
@@ -80,7 +80,7 @@ class JobSearch:
         leaders.serve(FIND_BY_ID, self._by_id_here)
         leaders.serve(FIND_BY_KEY, self._by_key_here)
 
-    async def find(self, query: JobQuery, cursor: bytes | None) -> JobSearchPage:
+    async def find(self, query: JobSearchQuery, cursor: bytes | None) -> JobSearchPage:
         """Return the matching jobs, the latest due first. Only the first page, which has no `cursor`, includes the matches by job key."""
         found = JobSearchPage()
         if cursor is None:
@@ -94,7 +94,7 @@ class JobSearch:
         found.jobs = sorted(distinct.values(), key=lambda job: place_of(job.state), reverse=True)
         return found
 
-    async def _by_id_here(self, query: JobQuery, group: int, digits: str, cursor: bytes | None) -> JobSearchPage:
+    async def _by_id_here(self, query: JobSearchQuery, group: int, digits: str, cursor: bytes | None) -> JobSearchPage:
         """Find the jobs in one group whose ids end with the hexadecimal `digits`.
 
         The ids are scanned in descending order, starting below `cursor`. If they are time-ordered, the newest jobs therefore come first.
@@ -119,7 +119,7 @@ class JobSearch:
             await asyncio.sleep(0)
         return found
 
-    async def _by_key_here(self, query: JobQuery, groups: Sequence[int]) -> JobSearchPage:
+    async def _by_key_here(self, query: JobSearchQuery, groups: Sequence[int]) -> JobSearchPage:
         self._leaders.require(*groups)
         jobs: list[JobRecord] = []
         is_exact = True
@@ -140,7 +140,7 @@ class JobSearch:
         self._leaders.require(*groups)
         return _newest(jobs, is_exact=is_exact)
 
-    async def _finished(self, query: JobQuery, queue: str, digest: bytes, status: Status, budget: int) -> JobSearchPage:
+    async def _finished(self, query: JobSearchQuery, queue: str, digest: bytes, status: Status, budget: int) -> JobSearchPage:
         """Find the finished jobs in `queue` that have this `status` and whose job key is `query.text`.
 
         `digest` is the key's hash, which determines the group to scan. The scan goes newest first and stops after about `budget` rows, a

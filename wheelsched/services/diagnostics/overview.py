@@ -25,7 +25,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.services.queue_problems import NEVER, QueueLoad, Trouble
+from wheelsched.services.queue_problems import NEVER, QueueBacklogReport, Trouble
 from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.store import Store
 
@@ -45,7 +45,7 @@ class _NodeOverview(msgspec.Struct, array_like=True, frozen=True):
     jobs: list[int]
     lateness: list[Quantiles | None]
     history: list[list[int]]
-    loads: list[QueueLoad]
+    loads: list[QueueBacklogReport]
     finished: tuple[int, int, int] = (0, 0, 0)  # succeeded, cancelled and skipped jobs; an older release does not report them
 
 

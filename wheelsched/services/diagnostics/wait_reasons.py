@@ -18,7 +18,7 @@ from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState, due_at_ms
-from wheelsched.model.schedules import RunPhase
+from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status
 from wheelsched.scheduler.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
@@ -176,7 +176,7 @@ def _backlog_reasons(state: JobState, view: QueueView, ahead: int) -> Iterator[_
 
 
 def _is_buffered(state: JobState) -> bool:
-    return state.held and state.run is not None and state.run.phase == RunPhase.BUFFERED
+    return state.held and state.run is not None and state.run.phase == ScheduleRunPhase.BUFFERED
 
 
 def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 0) -> JobWaitExplanation:

@@ -18,10 +18,10 @@ import structlog
 
 from wheelsched.core.clock import Rng
 from wheelsched.core.errors import WheelschedError
-from wheelsched.core.schemas.callbacks import OutgoingCall, decode_target, origin_of
-from wheelsched.model.events import EventFilter, Position, SinkProgress, SinkRow
+from wheelsched.core.schemas.callbacks import OutgoingWebhookRequest, decode_target, origin_of
+from wheelsched.model.events import EventFilter, Position, SinkCursorRow, SinkRow
 from wheelsched.model.signing import host_secret
-from wheelsched.scheduler.callback_targets import CallbackTargetLimiter, Target
+from wheelsched.scheduler.callback_targets import CallbackRouteState, CallbackTargetLimiter
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.batch_queue import SinkBatchQueue
 from wheelsched.services.events.cloudevents import render
@@ -66,7 +66,7 @@ class SinkRetryThrottle:
 
 
 @dataclass(slots=True, eq=False)
-class SinkState:
+class EventSinkSenderState:
     """This node's in-memory state of one sink, which is a webhook that receives job events.
 
     `slots` counts the sink's requests in flight.
@@ -77,15 +77,15 @@ class SinkState:
     tenant: str
     name: str
     row: SinkRow
-    slots: Target
-    unproven_slots: Target
+    slots: CallbackRouteState
+    unproven_slots: CallbackRouteState
     probes: SinkRetryThrottle
     is_healthy: bool | None = None
     down_from_s: float = 0.0
     paused_until_s: float = 0.0  # by Retry-After, for all groups
     smaller_bytes: int = _BATCH_BYTES  # half of the last batch that was rejected as too large
     smaller_until_s: float = 0.0
-    streams: dict[int, SinkStream] = field(default_factory=dict)
+    streams: dict[int, SinkGroupDeliveryState] = field(default_factory=dict)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     slot_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -100,16 +100,16 @@ class SinkState:
 
 
 @dataclass(slots=True, eq=False)
-class SinkStream:
+class SinkGroupDeliveryState:
     """The state of a stream: the delivery of one group's events to one sink (an event webhook).
 
     After a batch fails, `error` says why and `failed_count` is the number of events in it. Both are cleared when a retry succeeds.
     `task` is the task that sends the batches, and is None while there is nothing to send.
     """
 
-    sink: SinkState
+    sink: EventSinkSenderState
     group: int
-    progress: SinkProgress
+    progress: SinkCursorRow
     error: str = ""
     failed_count: int = 0
     task: asyncio.Task[None] | None = None
@@ -136,7 +136,7 @@ class SinkSender:
         signing: SigningKeyService,
         rng: Rng,
         cluster: str,
-        on_moved: Callable[[SinkStream, bool], None],
+        on_moved: Callable[[SinkGroupDeliveryState, bool], None],
     ) -> None:
         self._feed = feed
         self._targets = targets
@@ -148,7 +148,7 @@ class SinkSender:
         self._reading = asyncio.Lock()
         self.outbox = SinkBatchQueue()
 
-    async def catch_up(self, stream: SinkStream) -> None:
+    async def catch_up(self, stream: SinkGroupDeliveryState) -> None:
         """Deliver a group's pending events to a sink in batches, until none are left. Failed batches are retried with backoff."""
         sink, bound_s = stream.sink, BACKOFF_S_FIRST
         while stream.error or self.oldest_waiting_ms(stream) is not None:
@@ -164,18 +164,18 @@ class SinkSender:
                     await changed.wait()  # a settings change, such as a corrected URL, ends the backoff
                 bound_s, stream.failed_count = BACKOFF_S_FIRST, 0
 
-    def oldest_waiting_ms(self, stream: SinkStream) -> int | None:
+    def oldest_waiting_ms(self, stream: SinkGroupDeliveryState) -> int | None:
         """Return the time of the oldest event that the stream has not processed, or None if it has caught up."""
         self._skip_trimmed(stream)
         return next((row[0] for row in self._feed.rows(stream.group, stream.sink.tenant, stream.progress.position)), None)
 
-    def _skip_trimmed(self, stream: SinkStream) -> None:
+    def _skip_trimmed(self, stream: SinkGroupDeliveryState) -> None:
         trimmed = self._feed.trimmed(stream.group, stream.sink.tenant)
         if stream.progress.position < trimmed:
-            stream.progress, stream.failed_count = SinkProgress(trimmed, missed_until_ms=trimmed[0]), 0
+            stream.progress, stream.failed_count = SinkCursorRow(trimmed, missed_until_ms=trimmed[0]), 0
             self._on_moved(stream, True)
 
-    async def _send_next(self, stream: SinkStream) -> bool:
+    async def _send_next(self, stream: SinkGroupDeliveryState) -> bool:
         """Send the next batch of a group's events to a sink. Return True if another batch can be sent at once.
 
         That is the case if this batch was full, or if the sink rejected it as too large. Any other failure is recorded in `stream.error`.
@@ -200,7 +200,7 @@ class SinkSender:
         return batch.is_full
 
     @asynccontextmanager
-    async def _slot(self, sink: SinkState) -> AsyncIterator[None]:
+    async def _slot(self, sink: EventSinkSenderState) -> AsyncIterator[None]:
         """Hold a slot for one HTTP request to `sink`, waiting until one is free. Sinks and callbacks share a limited number of slots.
 
         A sink that is not known to be healthy might hang, and many hanging requests would use up the slots. So such a sink gets only one
@@ -224,7 +224,7 @@ class SinkSender:
         finally:
             self._targets.release_slot(target)
 
-    async def _read(self, stream: SinkStream, count: int) -> _EventBatch:
+    async def _read(self, stream: SinkGroupDeliveryState, count: int) -> _EventBatch:
         sink, group = stream.sink, stream.group
         batch, size = _EventBatch(stream.progress.position), 1
         bytes_max = sink.smaller_bytes if asyncio.get_running_loop().time() < sink.smaller_until_s else _BATCH_BYTES
@@ -247,7 +247,7 @@ class SinkSender:
             if not found.has_more or batch.is_full:
                 return batch
 
-    async def _post(self, sink: SinkState, batch: _EventBatch) -> str | None:
+    async def _post(self, sink: EventSinkSenderState, batch: _EventBatch) -> str | None:
         """Send a batch of events to a sink. Return an empty string if it was delivered, and otherwise the error.
 
         Return None if the sink rejected the batch as too large (413). The caller then sends the events again in smaller batches.
@@ -257,7 +257,7 @@ class SinkSender:
         except WheelschedError as refusal:
             return f"{refusal.code}: {refusal.detail}"
         target, body = decode_target(sink.row.target), b"[%b]" % b",".join(batch.events)
-        call = OutgoingCall(
+        call = OutgoingWebhookRequest(
             tenant=sink.tenant,
             target=msgspec.structs.replace(target, headers={"Content-Type": _MEDIA_TYPE} | target.headers),
             timeout_s=TIMEOUT_S,
@@ -281,16 +281,16 @@ class SinkSender:
             sink.down_from_s = now_s + _DOWN_AFTER_S
         return error
 
-    def _move(self, stream: SinkStream, position: Position, *, has_sent: bool) -> None:
+    def _move(self, stream: SinkGroupDeliveryState, position: Position, *, has_sent: bool) -> None:
         if position > stream.progress.position:
-            stream.progress = SinkProgress(position, stream.progress.missed_until_ms)
+            stream.progress = SinkCursorRow(position, stream.progress.missed_until_ms)
             self._on_moved(stream, has_sent)
 
     def _jitter(self) -> float:
         return self._rng.getrandbits(32) / 2**32
 
 
-async def _wait_while_paused(sink: SinkState) -> None:
+async def _wait_while_paused(sink: EventSinkSenderState) -> None:
     while (left_s := sink.paused_until_s - asyncio.get_running_loop().time()) > 0:
         with suppress(TimeoutError):
             async with asyncio.timeout(left_s + 0.001):  # a timer may fire a fraction early

@@ -14,14 +14,14 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Rng
 from wheelsched.model import events, keys
 from wheelsched.model.commands import NoteSinkProgress
-from wheelsched.model.effects import Effect, JobsChanged, SinkChanged, TroubleReported
-from wheelsched.model.events import PROGRESS, SINKS, SinkProgress, SinkRow, key_of
+from wheelsched.model.effects import Effect, JobsChanged, QueueTroubleReported, SinkChanged
+from wheelsched.model.events import PROGRESS, SINKS, SinkCursorRow, SinkRow, key_of
 from wheelsched.runtime.metrics import Samples
-from wheelsched.scheduler.callback_targets import Target
+from wheelsched.scheduler.callback_targets import CallbackRouteState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.events.reader import EventFeedReader
-from wheelsched.services.events.sender import GATHER_S, SinkRetryThrottle, SinkSender, SinkState, SinkStream
+from wheelsched.services.events.sender import GATHER_S, EventSinkSenderState, SinkGroupDeliveryState, SinkRetryThrottle, SinkSender
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -78,9 +78,9 @@ class SinkService:
         self._leaders = leaders
         self._sender = SinkSender(feed, dispatcher.callbacks.targets, signing, rng, cluster, self._on_moved)
         self.outbox = self._sender.outbox
-        self._sinks: dict[str, dict[str, SinkState]] = {}  # by tenant and name
+        self._sinks: dict[str, dict[str, EventSinkSenderState]] = {}  # by tenant and name
         self._pending: dict[tuple[str, int], None] = {}  # (tenant, group) that may have events to send
-        self._unsaved: dict[SinkStream, float] = {}  # when each stream's progress is due to be saved
+        self._unsaved: dict[SinkGroupDeliveryState, float] = {}  # when each stream's progress is due to be saved
         self._are_there = asyncio.Event()
         leaders.serve(HEALTH, self._health_here)
 
@@ -141,15 +141,15 @@ class SinkService:
         sinks = self._sinks.setdefault(tenant, {})
         other = next(iter(sinks.values()), None)
         unproven_slots, probes = (
-            (other.unproven_slots, other.probes) if other else (Target(tenant, "", 0, answers=True), SinkRetryThrottle())
+            (other.unproven_slots, other.probes) if other else (CallbackRouteState(tenant, "", 0, answers=True), SinkRetryThrottle())
         )
-        sinks[name] = SinkState(tenant, name, row, Target(tenant, name, 0, answers=True), unproven_slots, probes)
+        sinks[name] = EventSinkSenderState(tenant, name, row, CallbackRouteState(tenant, name, 0, answers=True), unproven_slots, probes)
         for group in self._dispatcher.led:
             self._on_events(tenant, group)
         self._are_there.set()
         self._dispatcher.callbacks.any_seen.set()  # starts the executor
 
-    def _remove(self, sink: SinkState) -> None:
+    def _remove(self, sink: EventSinkSenderState) -> None:
         del self._sinks[sink.tenant][sink.name]
         if not self._sinks[sink.tenant]:
             del self._sinks[sink.tenant]
@@ -166,7 +166,7 @@ class SinkService:
             if type(effect) is JobsChanged:
                 for tenant in {state.tenant for state in effect.afters or effect.befores}:
                     self._on_events(tenant, group)
-            elif type(effect) is TroubleReported:
+            elif type(effect) is QueueTroubleReported:
                 self._on_events(effect.tenant, group)
             elif type(effect) is SinkChanged:
                 self._read_one(effect.tenant, effect.name)
@@ -209,7 +209,7 @@ class SinkService:
                 if not checked % _STARTED_AT_ONCE:
                     await asyncio.sleep(0)
 
-    async def _catch_up(self, stream: SinkStream) -> None:
+    async def _catch_up(self, stream: SinkGroupDeliveryState) -> None:
         try:
             await self._sender.catch_up(stream)
         except Exception:
@@ -219,22 +219,22 @@ class SinkService:
         else:
             stream.task = None
 
-    def _stream(self, sink: SinkState, group: int) -> SinkStream:
+    def _stream(self, sink: EventSinkSenderState, group: int) -> SinkGroupDeliveryState:
         if group not in sink.streams:
-            start = SinkProgress(sink.row.starts[group])
+            start = SinkCursorRow(sink.row.starts[group])
             row = self._store.get(keys.META, key_of(group, PROGRESS, sink.tenant, sink.name))
             saved = start if row is None else events.decode_progress(row)
             # Progress before the sink's start position belongs to an earlier sink with the same name.
-            sink.streams[group] = SinkStream(sink, group, saved if saved.position > start.position else start)
+            sink.streams[group] = SinkGroupDeliveryState(sink, group, saved if saved.position > start.position else start)
         return sink.streams[group]
 
     @staticmethod
-    def _close(stream: SinkStream) -> None:
+    def _close(stream: SinkGroupDeliveryState) -> None:
         del stream.sink.streams[stream.group]
         if stream.task is not None:
             stream.task.cancel()
 
-    def _on_moved(self, stream: SinkStream, has_sent: bool) -> None:
+    def _on_moved(self, stream: SinkGroupDeliveryState, has_sent: bool) -> None:
         at_s = asyncio.get_running_loop().time() + (_SAVE_S if has_sent else _SAVE_FILTERED_S)
         self._unsaved[stream] = min(at_s, self._unsaved.get(stream, at_s))
 

@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 
 import structlog
 
-from wheelsched.cluster.membership.identity import LocalIdentity
+from wheelsched.cluster.membership.identity import NodeIdentityCache
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.rows import GroupState
@@ -24,7 +24,7 @@ from wheelsched.raft import Configuration, HardState, decode_configuration
 from wheelsched.services.format0.log_replay import apply_tail
 from wheelsched.services.format0.replica_selection import Position, add_positions
 from wheelsched.services.format0.rows import convert_group
-from wheelsched.store import Store, StoreCorrupt, StoreError, StoreRefused
+from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, StoreError
 from wheelsched.store.data_directory import DB_NAME, DataDirectory, sync_directory
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts, RaftLog, add_first_rows, stored_groups
@@ -91,17 +91,17 @@ def finish_conversion(path: Path) -> None:
 
 def _check_possible(old: Store, path: Path, format_max: int) -> None:
     if format_max < _DIRECTORY_FORMAT:
-        raise StoreRefused(
+        raise DataDirectoryUnusable(
             f"{path} has format 0, which converts to format {_DIRECTORY_FORMAT}, but cluster.format_max is {format_max}; "
             "remove that setting"
         )
     if (path / KEPT_NAME).exists():
-        raise StoreRefused(f"{path} has format 0, but {path / KEPT_NAME} is left from an earlier conversion; move or delete it")
+        raise DataDirectoryUnusable(f"{path} has format 0, but {path / KEPT_NAME} is left from an earlier conversion; move or delete it")
     shutil.rmtree(path / ASIDE_NAME, ignore_errors=True)
     old.check_disk()
     disk = old.statistics()
     if disk.disk_free_bytes < disk.disk_bytes:
-        raise StoreRefused(
+        raise DataDirectoryUnusable(
             f"{path} has format 0, and converting it needs {disk.disk_bytes:,} bytes of free disk space, but only "
             f"{disk.disk_free_bytes:,} are free; free some space and start the node again"
         )
@@ -126,7 +126,7 @@ def convert_store(old: Store, new: Store) -> None:
     Each group's remaining log entries are applied during the conversion, and its new Raft log starts after the last of them.
     """
     new.write({RAFT_META: {key: row for key, row in old.scan(RAFT_META, b"", b"", _META_ROWS_MAX) if key[:1] not in _REWRITTEN}})
-    identity = LocalIdentity.load(old)
+    identity = NodeIdentityCache.load(old)
     assert identity is not None, "a store is only opened with its identity row"
     states = stored_groups(old)
     old_log = RaftLog(old, list(states))

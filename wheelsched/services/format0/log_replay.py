@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine import GroupStateMachine, Transaction
 from wheelsched.model import keys
-from wheelsched.model.commands import AnyCommand, Create, EntryPayload, Purge, PutQueue, PutSchedule
+from wheelsched.model.commands import AnyCommand, Create, EntryPayload, PurgeFinishedJobs, PutQueue, PutSchedule
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.rows import GroupState
 from wheelsched.raft import Configuration, EntryKind, decode_change
@@ -60,7 +60,7 @@ def _translate(fields: list[Any], stamp_ms: int) -> AnyCommand:
             return replace(command, definition=convert_definition(command.definition, stamp_ms))
         case PutQueue() if command.settings:
             return replace(command, settings=convert_queue(command.settings, stamp_ms))
-        case Purge() if command.after:
+        case PurgeFinishedJobs() if command.after:
             job_id = command.after[16:] + command.after[8:16]
             return replace(command, after=keys.place(int.from_bytes(command.after[:8], "big"), converted_serial(job_id), job_id))
     return command

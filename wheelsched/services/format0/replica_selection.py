@@ -26,7 +26,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import WheelschedError
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.raft import Configuration, HardState
-from wheelsched.store import Store, StoreRefused
+from wheelsched.store import DataDirectoryUnusable, Store
 from wheelsched.store.raftlog import Puts, RaftLog, Ranges, stored_groups
 
 log = structlog.get_logger()
@@ -40,7 +40,7 @@ Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
 OnRequest = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
-class ReplicaSelectionState(msgspec.Struct, array_like=True, frozen=True):
+class Format0ReplicaAgreementRow(msgspec.Struct, array_like=True, frozen=True):
     """One node's progress in agreeing on which replica of each group to keep after the conversion from format 0.
 
     `positions` has the (term, index) of the node's last log entry in each group in which it votes.
@@ -52,18 +52,18 @@ class ReplicaSelectionState(msgspec.Struct, array_like=True, frozen=True):
 
 
 def add_positions(puts: Puts, positions: dict[int, Position]) -> None:
-    puts.setdefault(RAFT_META, {})[_KEY] = msgspec.msgpack.encode(ReplicaSelectionState(positions))
+    puts.setdefault(RAFT_META, {})[_KEY] = msgspec.msgpack.encode(Format0ReplicaAgreementRow(positions))
 
 
 def answering_sources(store: Store, others: OnRequest) -> OnRequest:
-    """Return a request handler that answers peers' queries for this node's `ReplicaSelectionState`, and passes all other requests to
+    """Return a request handler that answers peers' queries for this node's `Format0ReplicaAgreementRow`, and passes all other requests to
     `others`.
     """
 
     async def on_request(sender: int, method: str, body: bytes) -> bytes:
         if method != _METHOD:
             return await others(sender, method, body)
-        return store.get(RAFT_META, _KEY) or msgspec.msgpack.encode(ReplicaSelectionState())
+        return store.get(RAFT_META, _KEY) or msgspec.msgpack.encode(Format0ReplicaAgreementRow())
 
     return on_request
 
@@ -91,7 +91,7 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
     Do nothing if this node has no data converted from format 0, or already has the decision. `peers` maps raft ids to node names.
     """
     row = store.get(RAFT_META, _KEY)
-    if row is None or (own := msgspec.msgpack.decode(row, type=ReplicaSelectionState)).sources is not None:
+    if row is None or (own := msgspec.msgpack.decode(row, type=Format0ReplicaAgreementRow)).sources is not None:
         return
     # A member that was added but never started has no data.
     never_started = {member.raft_id for member in MemberTable(store).live() if not member.incarnation}
@@ -100,9 +100,9 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
     )
     groups = list(stored_groups(store))
     if missing := [group for group in groups if group not in sources]:
-        raise StoreRefused(f"no member has a complete copy of group {missing[0]}; restore the backup taken before the upgrade")
+        raise DataDirectoryUnusable(f"no member has a complete copy of group {missing[0]}; restore the backup taken before the upgrade")
     raft_log = RaftLog(store, groups)
-    puts: Puts = {RAFT_META: {_KEY: msgspec.msgpack.encode(ReplicaSelectionState(own.positions, sources))}}
+    puts: Puts = {RAFT_META: {_KEY: msgspec.msgpack.encode(Format0ReplicaAgreementRow(own.positions, sources))}}
     ranges: Ranges = []
     for group in groups:
         if sources[group] != own_id and raft_log.left(group) is None:
@@ -116,14 +116,14 @@ async def settle_sources(store: Store, own_id: int, peers: Mapping[int, str], re
 
 
 async def _wait_for_sources(
-    own_id: int, own: ReplicaSelectionState, peers: Mapping[int, str], request: Request, clock: Clock
+    own_id: int, own: Format0ReplicaAgreementRow, peers: Mapping[int, str], request: Request, clock: Clock
 ) -> dict[int, int]:
     heard = {own_id: own}
     report_ms = clock.mono_ms() + _REPORT_MS
 
     async def ask(node: int) -> None:
         with suppress(WheelschedError):
-            heard[node] = msgspec.msgpack.decode(await request(node, _METHOD, b"", _ASK_MS), type=ReplicaSelectionState)
+            heard[node] = msgspec.msgpack.decode(await request(node, _METHOD, b"", _ASK_MS), type=Format0ReplicaAgreementRow)
 
     while True:
         await asyncio.gather(*map(ask, peers))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id, serial_of
 from wheelsched.model import keys
-from wheelsched.model.audit import Pause
+from wheelsched.model.audit import PauseAuditInfo
 from wheelsched.model.formats import OLDEST_SERVED
 from wheelsched.model.rows import (
     FinishedJobRow,
@@ -190,12 +190,14 @@ def convert_queue(row: bytes, paused_at_ms: int) -> bytes:
     if len(shared) != _QUEUE_FIELDS:
         raise ValueError(f"a queue's settings have {len(shared) + 1} fields instead of {_QUEUE_FIELDS + 1}")
     settings = msgspec.convert(shared, QueueSettings)
-    return encode_row(replace(settings, pause=Pause(paused_at_ms) if paused else None))
+    return encode_row(replace(settings, pause=PauseAuditInfo(paused_at_ms) if paused else None))
 
 
 def convert_definition(row: bytes, paused_at_ms: int) -> bytes:
     definition = decode_definition(row)
-    return encode_row(replace(definition, spec=convert_spec(definition.spec), pause=Pause(paused_at_ms) if definition.paused else None))
+    return encode_row(
+        replace(definition, spec=convert_spec(definition.spec), pause=PauseAuditInfo(paused_at_ms) if definition.paused else None)
+    )
 
 
 _CHECKS: Final[Mapping[tuple[str, bytes], Callable[[bytes], object]]] = {

@@ -29,7 +29,7 @@ from wheelsched.model.tenants import TenantRow
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.ttl_cache import TtlCache
-from wheelsched.services.tenants.usage import TenantJobUsage, UsageTracker
+from wheelsched.services.tenants.usage import TenantJobUsage, TenantUsageTracker
 
 RPC_TIMEOUT_MS: Final = 100
 # The wait for the bucket grows with the round trip to its node, up to twice the longest round trip that a cluster supports.
@@ -92,7 +92,7 @@ class QuotaEnforcer:
     """Checks new jobs, schedules and stored data against their tenant's limits."""
 
     def __init__(self, leaders: LeaderRouter, access: AccessControl, dispatcher: Dispatcher) -> None:
-        self.usage = UsageTracker(dispatcher.queues, leaders)
+        self.usage = TenantUsageTracker(dispatcher.queues, leaders)
         self._leaders = leaders
         self._access = access
         self._limits_of = access.settings_of

@@ -30,7 +30,7 @@ STOCKS: Final[Rpc[list[TenantJobUsage]]] = Rpc("tenant_stocks", tuple[list[str]]
 CREATE_RATES: Final[Rpc[list[float]]] = Rpc("create_rates", tuple[list[str]], list[float], is_safe=True)
 
 
-class UsageTracker:
+class TenantUsageTracker:
     """Counts this node's share of each tenant's usage, and sums the shares of all nodes on request."""
 
     def __init__(self, queues: QueueRegistry, leaders: LeaderRouter) -> None:
