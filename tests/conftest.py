@@ -128,7 +128,7 @@ def logs_as_they_were() -> Iterator[None]:
 def jobs_in_all_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """A test's few jobs would share one group, and what brings several together would go untried. Real processes keep their ways."""
     monkeypatch.setattr("wheelsched.core.ids.StickyJobIdGenerator.MOST", 1)
-    monkeypatch.setattr("wheelsched.cluster.routing.places.PlacePicker.JOBS_PER_PLACE", 1)
+    monkeypatch.setattr("wheelsched.cluster.routing.places.NewJobPartitionPicker.JOBS_PER_PLACE", 1)
 
 
 @pytest.fixture(autouse=True)

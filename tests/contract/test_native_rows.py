@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from tests.harness.checks import check_audit
 from tests.harness.node import open_test_node
 from wheelsched._native import compiled
-from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
+from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.fast_path import by_group
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.core.ids import group_of, order_at
@@ -138,7 +138,7 @@ class Group:
         self.applier = LogEntryApplier(
             self.store, self.log, on_effects=lambda _group, effects: self._effects.extend(effects), digest_window=4
         )
-        self.member = GroupApplyState(GROUP, self.log.group_state(GROUP))
+        self.member = AppliedGroupState(GROUP, self.log.group_state(GROUP))
         self._one_by_one = one_by_one
         self._keeps_cache = keeps_cache
 

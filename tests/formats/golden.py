@@ -126,7 +126,7 @@ class Writer:
         for kind in range(9):
             at_ms = self._now_ms = self._now_ms + 5 * MINUTE_MS
             first, second, third = (NextOccurrence(at_ms + number * MINUTE_MS, before_ms=at_ms) for number in (1, 2, 3))
-            self.enter(DATA, c.PutSchedule(encode_row(definition), first), c.DecideOccurrenceEarly("a", "ahead", 1, first.at_ms, second))
+            self.enter(DATA, c.PutSchedule(encode_row(definition), first), c.CreateOccurrenceJobEarly("a", "ahead", 1, first.at_ms, second))
             course = self._course("ahead")
             assert course is not None and course.ahead is not None
             commands = (

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.transport import PeerAddress, Transport, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.handshake import HandshakeIdentity
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, raft_ids
@@ -56,7 +56,7 @@ class MeetingNode:
         self.name = name
         self.settings = settings_of(name, names, **cluster)
         self.store = store or MemoryStore()
-        self.identity = NodeIdentityCache.open(self.store, self.settings, random.Random(f"{name} {life}"))
+        self.identity = LocalIdentityStore.open(self.store, self.settings, random.Random(f"{name} {life}"))
         self.answers = BootstrapHandler(self.identity, self.settings)
         self.transport = Transport(
             HandshakeIdentity(

@@ -26,7 +26,7 @@ from wheelsched.raft import (
     PreVoteResponse,
     Raft,
     RaftConfig,
-    ReadResult,
+    ReadIndexResult,
     Ready,
     VoteRequest,
     VoteResponse,
@@ -141,7 +141,7 @@ class Node:
         self.core: Raft | None = Raft(self.node_id, self.config, self.image.restored(), self.timeouts)
         self.written: deque[Ready] = deque()
         self.to_apply: deque[Entry] = deque()
-        self.reads: list[ReadResult] = []
+        self.reads: list[ReadIndexResult] = []
 
     @property
     def running(self) -> Raft:
@@ -163,7 +163,7 @@ class World:
         self.blank: set[tuple[int, int, int]] = set()
         self.keep_history = keep_history
         self.record_sent = True
-        self.on_reads: Callable[[Node, Iterable[ReadResult]], None] = lambda node, results: None
+        self.on_reads: Callable[[Node, Iterable[ReadIndexResult]], None] = lambda node, results: None
         # State by (sender, term, snapshot id), as a driver moves it outside the log.
         self._snapshots: dict[tuple[int, int, int], Image] = {}
 

@@ -22,7 +22,7 @@ from tests.harness.virtual_loop import START_MS, VirtualLoop
 from tests.harness.world import ClusterBroken, Machine, Network, Weather, World, ensure
 from tests.harness.zones import ZoneFiles
 from wheelsched.api.codec.job_history import archive_line
-from wheelsched.cluster.replication.apply import GroupApplyState, UnappliedEntry
+from wheelsched.cluster.replication.apply import AppliedGroupState, UnappliedEntry
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import ClockOffsets
@@ -272,7 +272,7 @@ class VirtualNode(Machine):
         applier, life = replicas._applier, self.life
         apply, run = applier.apply, applier._run
 
-        def ran(member: GroupApplyState, txn: Any, entry: EntryPayload) -> Any:
+        def ran(member: AppliedGroupState, txn: Any, entry: EntryPayload) -> Any:
             done = run(member, txn, entry)
             if self.life == life:
                 self.cluster.watcher.on_run(member.group, member.state.applied_index + 1, done[1])

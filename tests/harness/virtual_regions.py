@@ -22,7 +22,7 @@ from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_links import VirtualLinks
 from tests.harness.virtual_loop import OWNER, LoopClock, running_loop
 from tests.harness.world import SlowStore, ensure
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, SchedulerSettings, Settings, StoreSettings
@@ -148,9 +148,9 @@ class VirtualRegions:
     def is_launched(self, name: str) -> bool:
         return name in self._lives and not self._lives[name].done()
 
-    def identity(self, name: str) -> NodeIdentityCache:
+    def identity(self, name: str) -> LocalIdentityStore:
         """Return the identity that is on a node's disk."""
-        identity = NodeIdentityCache.load(self.disks[name])
+        identity = LocalIdentityStore.load(self.disks[name])
         assert identity is not None
         return identity
 

@@ -39,9 +39,9 @@ from wheelsched.raft import (
     Ready,
     VoteRequest,
 )
-from wheelsched.raft.configuration import Change, ConfChangeMode
-from wheelsched.raft.leadership import Leadership
-from wheelsched.raft.log import Log
+from wheelsched.raft.configuration import ConfChangeMode, MemberChange
+from wheelsched.raft.leadership import RaftLeaderState
+from wheelsched.raft.log import InMemoryRaftLog
 from wheelsched.raft.progress import Progress
 from wheelsched.raft.quorum import committed_index as _committed_index
 
@@ -116,8 +116,8 @@ def caught_by_plan(mutant: Mutant, plan: str, seeds: int) -> int:
 
 _take_ready, _on_append, _on_snapshot = Raft.take_ready, Raft._on_append, Raft._on_snapshot
 _init, _settle_term, _on_vote_request, _apply_conf = Raft.__init__, Raft._settle_term, Raft._on_vote_request, Raft.apply_conf
-_append, _propose, _propose_conf = Leadership._append, Leadership.propose, Leadership.propose_conf
-_on_heartbeat_response, _order_campaign = Leadership.on_heartbeat_response, Leadership._order_campaign
+_append, _propose, _propose_conf = RaftLeaderState._append, RaftLeaderState.propose, RaftLeaderState.propose_conf
+_on_heartbeat_response, _order_campaign = RaftLeaderState.on_heartbeat_response, RaftLeaderState._order_campaign
 _restored, _write = Image.restored, Image.write
 
 
@@ -145,7 +145,7 @@ def no_fsync(self: World, node: Node) -> bool:
     return busy
 
 
-def old_terms_by_count(self: Leadership) -> bool:
+def old_terms_by_count(self: RaftLeaderState) -> bool:
     raft, conf = self._raft, self._raft.configuration
     matches = {node_id: peer.match for node_id, peer in self.peers.items()}
     index = _committed_index(conf.voters, conf.outgoing, matches)
@@ -160,7 +160,7 @@ def old_terms_by_count(self: Leadership) -> bool:
     return True
 
 
-def counts_itself_early(self: Leadership, kind: EntryKind, payloads: Any) -> None:
+def counts_itself_early(self: RaftLeaderState, kind: EntryKind, payloads: Any) -> None:
     _append(self, kind, payloads)
     self.on_durable(self._raft.log.last_index)
 
@@ -177,7 +177,7 @@ def no_hard_state(self: Image, ready: Ready, state: Image | None) -> None:
     _write(self, msgspec.structs.replace(ready, hard_state=None), state)
 
 
-def change_upon_change(self: Leadership, changes: list[Change], mode: ConfChangeMode) -> RaftRequestVerdict:
+def change_upon_change(self: RaftLeaderState, changes: list[MemberChange], mode: ConfChangeMode) -> RaftRequestVerdict:
     self.pending_conf_index = 0
     return _propose_conf(self, changes, mode)
 
@@ -189,12 +189,12 @@ def removed_leader_stays(self: Raft, change: ConfChange) -> Configuration:
     return self.configuration
 
 
-def reads_at_once(self: Leadership) -> None:
+def reads_at_once(self: RaftLeaderState) -> None:
     if len(self.reads) and self.has_committed_own:
         self._raft.answer_reads(self.reads.take_confirmed(self.reads.newest))
 
 
-def any_answer_confirms(self: Leadership, message: HeartbeatResponse) -> None:
+def any_answer_confirms(self: RaftLeaderState, message: HeartbeatResponse) -> None:
     _on_heartbeat_response(self, message)
     if message.read_seq and self.has_committed_own:
         self._raft.answer_reads(self.reads.take_confirmed(message.read_seq))
@@ -226,7 +226,7 @@ def no_consistency_check(self: Raft, message: Append) -> None:
     _on_append(self, message if term is None else msgspec.structs.replace(message, prev_term=term))
 
 
-def cuts_always(self: Log, entries: Any) -> int:
+def cuts_always(self: InMemoryRaftLog, entries: Any) -> int:
     return int(entries[0].index)
 
 
@@ -240,7 +240,7 @@ def acknowledges_all(self: Raft, to: int, index: int) -> None:
     self._after.append(AppendResponse(0, self.node_id, to, self.term, self.log.last_index))
 
 
-def proposes_during_transfer(self: Leadership, payloads: list[bytes]) -> RaftRequestVerdict:
+def proposes_during_transfer(self: RaftLeaderState, payloads: list[bytes]) -> RaftRequestVerdict:
     target, self.transferee = self.transferee, 0
     try:
         return _propose(self, payloads)
@@ -271,7 +271,7 @@ def stale_refusals_count(self: Progress, index: int, hint: int) -> bool:
     return True
 
 
-def full_window_waits_for_ever(self: Leadership, message: HeartbeatResponse) -> None:
+def full_window_waits_for_ever(self: RaftLeaderState, message: HeartbeatResponse) -> None:
     peer = self.peers.get(message.sender)
     was_waiting = peer is not None and peer.is_waiting
     if peer is not None and was_waiting:
@@ -280,7 +280,7 @@ def full_window_waits_for_ever(self: Leadership, message: HeartbeatResponse) -> 
     _on_heartbeat_response(self, message)
 
 
-def keeps_lease(self: Leadership, to: int) -> None:
+def keeps_lease(self: RaftLeaderState, to: int) -> None:
     _order_campaign(self, to)
     self.lease_void = False
 
@@ -289,7 +289,7 @@ def speaks_after_restart(self: Raft, node_id: int, config: RaftConfig, restored:
     _init(self, node_id, replace(config, restart_grace=False), restored, rng, **reader)
 
 
-def stays(self: Log, index: int) -> None:
+def stays(self: InMemoryRaftLog, index: int) -> None:
     pass
 
 
@@ -305,41 +305,48 @@ MUTANTS = (
     Mutant("no fsync", (World, "sync", no_fsync), ("durability",), 2),
     Mutant("acknowledged before persisted", (Raft, "take_ready", everything_at_once), ("durability",), 2),
     Mutant("vote request before persisted", (Raft, "take_ready", vote_requests_at_once), ("durability",), 0, "early_vote", 2),
-    Mutant("old terms committed by count", (Leadership, "advance_commit", old_terms_by_count), ("replication",), 0, "figure_8", 20),
+    Mutant("old terms committed by count", (RaftLeaderState, "advance_commit", old_terms_by_count), ("replication",), 0, "figure_8", 20),
     Mutant("timeouts not randomized", (Raft, "_draw_timeout", lambda self: self.config.election_tick), (), 0, "churn", 5),
     Mutant("vote forgotten on restart", (Image, "restored", forgets_vote), ("durability",), 10, "power_loss", 5),
     Mutant("hard state not written", (Image, "write", no_hard_state), ("durability",), 2),
     Mutant("log start lost", (Image, "restored", loses_log_start), ("durability",), 2),
-    Mutant("no empty entry of a new leader", (Leadership, "begin", lambda self: None), ("election",), 2),
-    Mutant("leader counts its unsynced entry", (Leadership, "_append", counts_itself_early), ("durability",), 0, "lazy_disk", 20),
-    Mutant("durability of replaced entries counts", (Log, "_cut_inflight", stays), ("durability",), 0, "overwritten", 10),
+    Mutant("no empty entry of a new leader", (RaftLeaderState, "begin", lambda self: None), ("election",), 2),
+    Mutant("leader counts its unsynced entry", (RaftLeaderState, "_append", counts_itself_early), ("durability",), 0, "lazy_disk", 20),
+    Mutant("durability of replaced entries counts", (InMemoryRaftLog, "_cut_inflight", stays), ("durability",), 0, "overwritten", 10),
     Mutant("campaign with unapplied change", (Raft, "_has_unapplied_change", lambda self: False), ("own",), 0, "churn", 60),
-    Mutant("several changes pending", (Leadership, "propose_conf", change_upon_change), ("membership",), 0, "churn", 10),
+    Mutant("several changes pending", (RaftLeaderState, "propose_conf", change_upon_change), ("membership",), 0, "churn", 10),
     Mutant("joint commit looks at the new half only", (leadership_module, "committed_index", new_half_only), ("membership",)),
     Mutant("learner counts for commit", (leadership_module, "committed_index", everybody_counts), ("reads",)),
     Mutant("removed leader stays", (Raft, "apply_conf", removed_leader_stays), ("membership",), 0, "churn", 10),
-    Mutant("read without quorum", (Leadership, "_answer_reads", reads_at_once), ("reads",), 0, "stale_reader", 10),
+    Mutant("read without quorum", (RaftLeaderState, "_answer_reads", reads_at_once), ("reads",), 0, "stale_reader", 10),
     Mutant(
-        "any heartbeat answer confirms reads", (Leadership, "on_heartbeat_response", any_answer_confirms), ("reads",), 0, "stale_reader", 20
+        "any heartbeat answer confirms reads",
+        (RaftLeaderState, "on_heartbeat_response", any_answer_confirms),
+        ("reads",),
+        0,
+        "stale_reader",
+        20,
     ),
-    Mutant("read before own-term commit", (Leadership, "has_committed_own", property(lambda self: True)), ("reads",), 0, "new_reader", 10),
+    Mutant(
+        "read before own-term commit", (RaftLeaderState, "has_committed_own", property(lambda self: True)), ("reads",), 0, "new_reader", 10
+    ),
     Mutant("heartbeat carries full commit index", (Raft, "send_now", full_commit_in_heartbeats), ("replication",), 10),
-    Mutant("vote regardless of log", (Log, "is_up_to_date", lambda self, index, term: True), ("election",), 0, "figure_8", 10),
+    Mutant("vote regardless of log", (InMemoryRaftLog, "is_up_to_date", lambda self, index, term: True), ("election",), 0, "figure_8", 10),
     Mutant("vote twice in a term", (Raft, "_on_vote_request", votes_twice), ("election",), 10),
     Mutant("older terms accepted", (Raft, "_settle_term", takes_old_terms), ("election",), 40),
     Mutant("no consistency check", (Raft, "_on_append", no_consistency_check), ("replication",), 0, "figure_8", 10),
-    Mutant("short append cuts a longer log", (Log, "find_conflict", cuts_always), ("replication",)),
+    Mutant("short append cuts a longer log", (InMemoryRaftLog, "find_conflict", cuts_always), ("replication",)),
     Mutant("commit beyond the message", (Raft, "_on_append", commits_beyond_message), ("own",)),
     Mutant("acknowledges the own last index", (Raft, "_acknowledge", acknowledges_all), ("replication",)),
     Mutant("pre-vote raises the term", (Raft, "_settle_term", prevote_raises_term), ("election",)),
     Mutant("promise to the leader not kept", (Raft, "_keeps_promise", lambda self: False), ("checkquorum",)),
     Mutant("no silence after restart", (Raft, "__init__", speaks_after_restart), ("checkquorum",)),
-    Mutant("proposals taken during transfer", (Leadership, "propose", proposes_during_transfer), ("own",)),
+    Mutant("proposals taken during transfer", (RaftLeaderState, "propose", proposes_during_transfer), ("own",)),
     Mutant("old snapshot installed", (Raft, "_on_snapshot", installs_old_snapshots), ("own",)),
     Mutant("snapshot cuts a matching log", (Raft, "_on_snapshot", snapshot_cuts_matching_log), ("own",)),
     Mutant("stale refusal lowers the peer", (Progress, "refused", stale_refusals_count), ("replication",), 20),
-    Mutant("full window waits for ever", (Leadership, "on_heartbeat_response", full_window_waits_for_ever), ("flow",), 20),
-    Mutant("lease kept after timeout_now", (Leadership, "_order_campaign", keeps_lease), ("own",)),
+    Mutant("full window waits for ever", (RaftLeaderState, "on_heartbeat_response", full_window_waits_for_ever), ("flow",), 20),
+    Mutant("lease kept after timeout_now", (RaftLeaderState, "_order_campaign", keeps_lease), ("own",)),
 )
 
 

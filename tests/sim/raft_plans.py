@@ -19,11 +19,11 @@ from tests.sim.raft_sim import Profile, Simulation
 from wheelsched.raft import (
     AnyMessage,
     Append,
-    Change,
-    ChangeKind,
     ConfChangeMode,
     Configuration,
     InstallSnapshot,
+    MemberChange,
+    MemberChangeKind,
     PreVoteRequest,
     PreVoteResponse,
     RaftConfig,
@@ -356,7 +356,7 @@ def churn(stage: Stage, a: Node) -> None:
         changes = some_changes(stage, a.core.configuration)
         for change in changes:
             stage.add_blank(change.node_id)
-            if change.kind is ChangeKind.ADD_VOTER and stage.world.nodes[change.node_id] not in [a, *old, *new]:
+            if change.kind is MemberChangeKind.ADD_VOTER and stage.world.nodes[change.node_id] not in [a, *old, *new]:
                 new.append(stage.world.nodes[change.node_id])
         stage._note(f"change {changes} {a.core.propose_conf(changes, stage.chance.choice(list(ConfChangeMode)))}")
         a.core.tick()
@@ -376,16 +376,18 @@ def churn(stage: Stage, a: Node) -> None:
             stage.converse(side, stage.chance.randint(1, 5), slow=slow)
 
 
-def some_changes(stage: Stage, conf: Configuration) -> list[Change]:
+def some_changes(stage: Stage, conf: Configuration) -> list[MemberChange]:
     """At most one voter enters and one leaves, mostly one enters."""
     outsiders = [node_id for node_id in range(1, 8) if node_id not in conf.voters]
     if conf.is_joint:
         return []
     changes = []
     if outsiders and stage.maybe(0.8):
-        changes.append(Change(ChangeKind.ADD_VOTER, stage.chance.choice(outsiders)))
+        changes.append(MemberChange(MemberChangeKind.ADD_VOTER, stage.chance.choice(outsiders)))
     if len(conf.voters) > 2 and (not changes or stage.maybe(0.3)):
-        changes.append(Change(stage.chance.choice((ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)), stage.chance.choice(conf.voters)))
+        changes.append(
+            MemberChange(stage.chance.choice((MemberChangeKind.REMOVE, MemberChangeKind.ADD_LEARNER)), stage.chance.choice(conf.voters))
+        )
     return changes
 
 

@@ -20,8 +20,6 @@ from wheelsched.raft import (
     AnyMessage,
     Append,
     AppendResponse,
-    Change,
-    ChangeKind,
     ConfChangeMode,
     Configuration,
     Entry,
@@ -29,6 +27,8 @@ from wheelsched.raft import (
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
+    MemberChange,
+    MemberChangeKind,
     PreVoteRequest,
     PreVoteResponse,
     Raft,
@@ -281,7 +281,7 @@ class Runner:
         return self._core(step).propose([data.encode() for data in step["data"]])
 
     def op_conf(self, step: Json) -> str:
-        changes = [Change(ChangeKind(kind), node_id) for kind, node_id in step["changes"]]
+        changes = [MemberChange(MemberChangeKind(kind), node_id) for kind, node_id in step["changes"]]
         return self._core(step).propose_conf(changes, ConfChangeMode(step.get("mode", "auto")))
 
     def op_transfer(self, step: Json) -> str:

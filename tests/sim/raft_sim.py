@@ -23,15 +23,15 @@ from rich.progress import track
 from tests.harness.raft_world import Image, Invariants, Node, Timeouts, World, WorldBroken, ensure
 from wheelsched.raft import (
     AnyMessage,
-    Change,
-    ChangeKind,
     ConfChangeMode,
     Entry,
     FollowerReplicationMode,
     InstallSnapshot,
+    MemberChange,
+    MemberChangeKind,
     RaftConfig,
     RaftRequestVerdict,
-    ReadResult,
+    ReadIndexResult,
     make_configuration,
 )
 
@@ -386,7 +386,7 @@ class Simulation:
         self._check(node)
         return f"read {node.node_id} at {self._highest_ack} {answer}"
 
-    def _on_reads(self, node: Node, results: Iterable[ReadResult]) -> None:
+    def _on_reads(self, node: Node, results: Iterable[ReadIndexResult]) -> None:
         for result in results:
             self.read_count += 1
             assert isinstance(result.ctx, int)
@@ -459,7 +459,7 @@ class Simulation:
         if node is None:
             return None
         rng, conf = self.rng, node.running.configuration
-        changes: list[Change] = []
+        changes: list[MemberChange] = []
         if conf.is_joint and rng.random() < 0.7:
             answer = node.running.propose_conf([])
             self._check(node)
@@ -467,12 +467,12 @@ class Simulation:
         outsiders = [node_id for node_id in range(1, NODE_ID_MAX + 1) if node_id not in conf.voters]
         kind = rng.choice(("learner", "enter", "leave", "swap"))
         if kind == "learner" and outsiders:
-            changes = [Change(rng.choice((ChangeKind.ADD_LEARNER, ChangeKind.REMOVE)), rng.choice(outsiders))]
+            changes = [MemberChange(rng.choice((MemberChangeKind.ADD_LEARNER, MemberChangeKind.REMOVE)), rng.choice(outsiders))]
         if kind in ("enter", "swap") and outsiders:
             learners = [node_id for node_id in outsiders if node_id in conf.learners]
-            changes.append(Change(ChangeKind.ADD_VOTER, rng.choice(learners or outsiders)))
+            changes.append(MemberChange(MemberChangeKind.ADD_VOTER, rng.choice(learners or outsiders)))
         if kind in ("leave", "swap") and len(conf.voters) > (1 if kind == "swap" else 2):
-            changes.append(Change(rng.choice((ChangeKind.ADD_LEARNER, ChangeKind.REMOVE)), rng.choice(conf.voters)))
+            changes.append(MemberChange(rng.choice((MemberChangeKind.ADD_LEARNER, MemberChangeKind.REMOVE)), rng.choice(conf.voters)))
         if not changes:
             return None
         for change in changes:

@@ -9,10 +9,10 @@ from tests.harness.raft_world import Timeouts
 from wheelsched.raft import (
     Append,
     AppendResponse,
-    Change,
-    ChangeKind,
     Entry,
     EntryKind,
+    MemberChange,
+    MemberChangeKind,
     PersistedRaftState,
     Raft,
     RaftConfig,
@@ -23,8 +23,8 @@ from wheelsched.raft import (
     make_entry,
 )
 from wheelsched.raft.configuration import ConfChangeRefused, Configuration, enter_joint, leave_joint, simple
-from wheelsched.raft.leadership import Leadership
-from wheelsched.raft.log import Log
+from wheelsched.raft.leadership import RaftLeaderState
+from wheelsched.raft.log import InMemoryRaftLog
 from wheelsched.raft.progress import FollowerReplicationMode, InflightWindow, Progress
 from wheelsched.raft.quorum import committed_index, vote_result
 
@@ -46,9 +46,9 @@ def entries_of(terms: Sequence[int], first: int = 1) -> list[Entry]:
     return [make_entry(0, first + offset, term, EntryKind.EMPTY) for offset, term in enumerate(terms)]
 
 
-def log_of(row: Row) -> Log:
+def log_of(row: Row) -> InMemoryRaftLog:
     start_index, start_term = row.get("snapshot", (0, 0))
-    return Log(start_index, start_term, entries_of(row["log"], start_index + 1))
+    return InMemoryRaftLog(start_index, start_term, entries_of(row["log"], start_index + 1))
 
 
 def by_id(values: dict[str, Any]) -> dict[int, Any]:
@@ -69,7 +69,7 @@ def vote_result_row(row: Row) -> None:
 def conf_change(row: Row) -> None:
     conf = Configuration()
     for step in row["steps"]:
-        changes = [Change(ChangeKind(kind), node_id) for kind, node_id in step["changes"]]
+        changes = [MemberChange(MemberChangeKind(kind), node_id) for kind, node_id in step["changes"]]
         try:
             match step["how"]:
                 case "simple":
@@ -102,7 +102,7 @@ def commit_rule(row: Row) -> None:
     core = a_core(log=row["log"], term=term, commit=row["commit_before"], voters=range(1, count + 1))
     # Leading without the empty entry that an election would append, and in a term that may be below that of its last entry.
     core.term = term
-    leadership = core.leadership = Leadership(core)
+    leadership = core.leadership = RaftLeaderState(core)
     for peer_id, index in zip(range(1, count + 1), row["acked"], strict=True):
         leadership.peers[peer_id].match = index
     leadership.advance_commit()

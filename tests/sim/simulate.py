@@ -82,7 +82,7 @@ from wheelsched.model.rows import (
     status_of,
 )
 from wheelsched.model.schedules import Definition, MissedRunPolicy, Overlap, ScheduleRunCause, ScheduleRunPhase
-from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Priority, Status
+from wheelsched.model.states import FINAL, LEASED, Outcome, Priority, Status, TimingLane
 from wheelsched.node import Node
 from wheelsched.raft import Configuration, RaftConfig
 from wheelsched.scheduler.timers import LANE_OF_RANK
@@ -1391,7 +1391,7 @@ class Simulation(Watcher):
         assert node.face is not None
         dispatcher = node.face.dispatcher
         timers = dispatcher.timers
-        for lane in Lane:
+        for lane in TimingLane:
             for group in range(self.profile.group_count):
                 loaded_ms = timers.loaded_ms[lane][group]
                 wanted: Counter[tuple[int, int, int]] = Counter()

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tests.harness.world import ClusterBroken
 from tests.sim.promotion_sim import STEPS, History, run_history
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.promotion import coordinator
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, plan_group
 from wheelsched.engine import promotion
@@ -51,10 +51,10 @@ def _chooses_the_shortest_copy(patch: pytest.MonkeyPatch) -> None:
 
 
 def _forgets_the_seal_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    def record_seal(identity: NodeIdentityCache, seal: ForcedPromotionSeal) -> None:
+    def record_seal(identity: LocalIdentityStore, seal: ForcedPromotionSeal) -> None:
         identity._row = replace(identity._row, era=seal.era, seal=seal)
 
-    patch.setattr(NodeIdentityCache, "record_seal", record_seal)
+    patch.setattr(LocalIdentityStore, "record_seal", record_seal)
 
 
 def _keeps_the_fencing_counter(patch: pytest.MonkeyPatch) -> None:

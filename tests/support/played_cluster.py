@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from tests.support.builders import EngineGroup
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor
 from wheelsched.cluster.membership.planner import CHANGES_MAX
 from wheelsched.cluster.membership.reconciler import MembershipReconciler, NodeRemovedError
@@ -133,7 +133,7 @@ class PlayedLocal:
 
 
 class PlayedNode:
-    def __init__(self, world: PlayedCluster, name: str, identity: NodeIdentityCache) -> None:
+    def __init__(self, world: PlayedCluster, name: str, identity: LocalIdentityStore) -> None:
         self.world, self.name, self.identity = world, name, identity
         self.store = MemoryStore()
         self.local = PlayedLocal(world, identity.raft_id)
@@ -207,10 +207,10 @@ class PlayedCluster:
 
         return InitialCluster.of(settings_of(self.names, self.names[0], factor=self.factor))
 
-    def _identity(self, name: str) -> NodeIdentityCache:
-        return NodeIdentityCache.open(MemoryStore(), settings_of(sorted({*self.names, name}), name), self.rng)
+    def _identity(self, name: str) -> LocalIdentityStore:
+        return LocalIdentityStore.open(MemoryStore(), settings_of(sorted({*self.names, name}), name), self.rng)
 
-    def start(self, identity: NodeIdentityCache) -> PlayedNode:
+    def start(self, identity: LocalIdentityStore) -> PlayedNode:
         node = self.up[identity.raft_id] = PlayedNode(self, identity.name, identity)
         return node
 

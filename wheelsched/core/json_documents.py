@@ -31,7 +31,7 @@ class DuplicateDocumentKey:
         return TextFileReadError(f"the key {self.key[:60]!r} appears twice{first}", remedy, line=self.line or line)
 
 
-class ParsedJsonObject(dict[str, Any]):
+class LineTrackingDict(dict[str, Any]):
     """A parsed JSON or YAML object that also remembers its repeated keys. For a repeated key, the last value wins.
 
     In YAML, `line` is where the object starts, `lines` has the line of each key, and `written` has each scalar value as it was typed.
@@ -56,7 +56,7 @@ def repeated_keys(value: Any) -> Iterator[DuplicateDocumentKey]:
     """Yield the repeated keys of a parsed value at any depth, outer ones first."""
     pending = [value]
     for one in pending:
-        if isinstance(one, ParsedJsonObject):
+        if isinstance(one, LineTrackingDict):
             yield from one.repeated
         if isinstance(one, dict | list):
             pending.extend(one.values() if isinstance(one, dict) else one)
@@ -71,7 +71,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     plain = dict(pairs)
     if len(plain) == len(pairs):
         return plain
-    found = ParsedJsonObject()
+    found = LineTrackingDict()
     for key, value in pairs:
         found.put(key, value)
     return found

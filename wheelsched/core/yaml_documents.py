@@ -14,7 +14,7 @@ from typing import Any, Final
 import yaml
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedJsonObject, reject_repeated_keys
+from wheelsched.core.json_documents import LineTrackingDict, reject_repeated_keys
 from wheelsched.core.text_files import MIB, STRAY_BYTE, TextFileReadError, check_encoding, normalise
 
 DEPTH_MAX: Final = 200
@@ -64,7 +64,7 @@ def kubernetes_scalar(text: str) -> Any:
 def load_yaml(
     text: str, *, scalars: ScalarRules = json_scalar, tags: TagReader | None = None, allow_repeats: bool = False
 ) -> list[tuple[int, Any]]:
-    """Return (line number, value) for each YAML document. An empty document is None, and objects are `ParsedJsonObject`s with line numbers.
+    """Return (line number, value) for each YAML document. An empty document is None, and objects are `LineTrackingDict`s with line numbers.
 
     `scalars` converts unquoted scalars, and `tags` converts values with a custom tag. Raise `TextFileReadError` for invalid YAML, for a
     custom tag that `tags` does not read, and for a repeated key unless `allow_repeats` is set (`repeated_keys` then finds them).
@@ -249,9 +249,9 @@ class _YamlToJsonConverter:
         except ValueError as error:
             raise TextFileReadError(str(error), "quote it if it is a string", line=line_of(node)) from None
 
-    def _object(self, node: yaml.MappingNode) -> ParsedJsonObject:
-        found = ParsedJsonObject(line_of(node))
-        merged: list[ParsedJsonObject] = []
+    def _object(self, node: yaml.MappingNode) -> LineTrackingDict:
+        found = LineTrackingDict(line_of(node))
+        merged: list[LineTrackingDict] = []
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
                 raise TextFileReadError("not YAML that can be read (a key is a list or a mapping)", "quote the value", line=line_of(key))
@@ -269,7 +269,7 @@ class _YamlToJsonConverter:
                     found.written[name] = other.written[name]
         return found
 
-    def _merged(self, node: yaml.Node) -> Iterator[ParsedJsonObject]:
+    def _merged(self, node: yaml.Node) -> Iterator[LineTrackingDict]:
         for one in node.value if isinstance(node, yaml.SequenceNode) else [node]:
             if not isinstance(one, yaml.MappingNode):
                 raise TextFileReadError("<< takes a mapping or a list of mappings", "quote it if it is an ordinary key", line=line_of(one))

@@ -31,7 +31,7 @@ from wheelsched.cron.intervals import count_every, last_every, next_every
 from wheelsched.cron.run_counts import count_between
 from wheelsched.cron.schedule_warnings import warnings
 from wheelsched.cron.timing import ScheduleTiming, jitter_of
-from wheelsched.cron.zones import UtcOffsetTransition, Zone, ZoneData, changed_zones
+from wheelsched.cron.zones import TimeZoneOffsets, UtcOffsetTransition, ZoneData, changed_zones
 
 __all__ = [
     "LIST_MAX",
@@ -39,8 +39,8 @@ __all__ = [
     "CronTranslation",
     "DstPolicy",
     "ScheduleTiming",
+    "TimeZoneOffsets",
     "UtcOffsetTransition",
-    "Zone",
     "ZoneData",
     "between",
     "changed_zones",

@@ -22,7 +22,7 @@ from typing import Final
 from wheelsched.cron.calendar import YEARS_MAX, text_of
 from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.local_time_matching import next_reading, previous_reading
-from wheelsched.cron.zones import CYCLE_S, Zone
+from wheelsched.cron.zones import CYCLE_S, TimeZoneOffsets
 
 # The most runs that one call lists, which is also the most that an API response shows.
 LIST_MAX: Final = 100
@@ -30,7 +30,7 @@ LIST_MAX: Final = 100
 _LOOK_BACK_S: Final = (YEARS_MAX + 1) * 366 * 86_400
 
 
-def next_after(expression: CronExpression, zone: Zone, after_ms: int) -> int | None:
+def next_after(expression: CronExpression, zone: TimeZoneOffsets, after_ms: int) -> int | None:
     """Return the first run strictly after `after_ms`, which must not be before 1970. This takes well under a millisecond.
 
     Return None if there will never be another run. Proving that means checking every future date, which takes a few milliseconds.
@@ -48,7 +48,7 @@ def next_after(expression: CronExpression, zone: Zone, after_ms: int) -> int | N
     return at_ms
 
 
-def last_before(expression: CronExpression, zone: Zone, before_ms: int) -> int | None:
+def last_before(expression: CronExpression, zone: TimeZoneOffsets, before_ms: int) -> int | None:
     """Return the last run strictly before `before_ms`, or None if there was none since 1970.
 
     This takes well under a millisecond, or a few milliseconds to prove that there was no run.
@@ -68,7 +68,7 @@ def last_before(expression: CronExpression, zone: Zone, before_ms: int) -> int |
     return at_ms
 
 
-def upcoming(expression: CronExpression, zone: Zone, after_ms: int, count: int) -> list[int]:
+def upcoming(expression: CronExpression, zone: TimeZoneOffsets, after_ms: int, count: int) -> list[int]:
     """Return up to `count` runs after `after_ms`, in ascending order."""
     runs: list[int] = []
     for _ in range(count):
@@ -80,7 +80,7 @@ def upcoming(expression: CronExpression, zone: Zone, after_ms: int, count: int) 
     return runs
 
 
-def last_few(expression: CronExpression, zone: Zone, before_ms: int, count: int) -> list[int]:
+def last_few(expression: CronExpression, zone: TimeZoneOffsets, before_ms: int, count: int) -> list[int]:
     """Return up to `count` of the latest runs before `before_ms`, in ascending order. `count` may not exceed `LIST_MAX`."""
     assert 0 <= count <= LIST_MAX
     runs: list[int] = []
@@ -94,7 +94,7 @@ def last_few(expression: CronExpression, zone: Zone, before_ms: int, count: int)
     return runs
 
 
-def between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) -> Iterator[int]:
+def between(expression: CronExpression, zone: TimeZoneOffsets, from_ms: int, to_ms: int) -> Iterator[int]:
     """Yield the runs with `from_ms <= run < to_ms`. The caller must limit how many it takes."""
     at_ms = next_after(expression, zone, from_ms - 1)
     while at_ms is not None and at_ms < to_ms:
@@ -102,7 +102,7 @@ def between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) ->
         at_ms = next_after(expression, zone, at_ms)
 
 
-def nominal_reading(expression: CronExpression, zone: Zone, at_ms: int) -> str:
+def nominal_reading(expression: CronExpression, zone: TimeZoneOffsets, at_ms: int) -> str:
     """Return the local time that the run at `at_ms` was scheduled for, such as `2026-03-08 02:30`, even if DST skipped that time.
 
     Matching times that DST skips are merged into one run right after the jump. For such a run, return the first skipped time. But if the
@@ -112,7 +112,7 @@ def nominal_reading(expression: CronExpression, zone: Zone, at_ms: int) -> str:
     return text_of((at_ms // 1000 + zone.offset_s(at_ms // 1000)) // 60 if jumped is None else jumped)
 
 
-def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | None:
+def jumped_reading(expression: CronExpression, zone: TimeZoneOffsets, at_ms: int) -> int | None:
     """If the run at `at_ms` makes up for a local time that DST skipped, return that time, in local minutes since 1970.
 
     Return None if the run's actual local time matches the expression.
@@ -126,7 +126,7 @@ def jumped_reading(expression: CronExpression, zone: Zone, at_ms: int) -> int | 
     return nominal + folded_s // 60 if instant_of(zone, nominal) == at_s - folded_s else None
 
 
-def reading_beyond(zone: Zone, at_s: int) -> int:
+def reading_beyond(zone: TimeZoneOffsets, at_s: int) -> int:
     """Return the first local minute that the zone's clock has not yet reached at the Unix second `at_s`, in minutes since 1970.
 
     A minute counts as reached if DST skipped it, or if the clock showed it before being set back. A schedule that runs once for each
@@ -140,7 +140,7 @@ def reading_beyond(zone: Zone, at_s: int) -> int:
     return -(-reading_s // 60)
 
 
-def instant_of(zone: Zone, reading: int) -> int:
+def instant_of(zone: TimeZoneOffsets, reading: int) -> int:
     """Convert a local time, in minutes since 1970, to Unix seconds.
 
     If DST repeats that time, return its first occurrence. If DST skips it, return the instant of the jump.
@@ -150,7 +150,7 @@ def instant_of(zone: Zone, reading: int) -> int:
     return max(reading_s - zone.offsets_s[index], zone.starts_s[index])
 
 
-def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int | None:
+def _next_interval(expression: CronExpression, zone: TimeZoneOffsets, after_s: int) -> int | None:
     """Return the first run after `after_s` of an expression that follows elapsed time (`DstPolicy.INTERVAL`), or None.
 
     The calendar and the zone repeat every 400 years, so a whole cycle without a run means that there is none.
@@ -163,7 +163,7 @@ def _next_interval(expression: CronExpression, zone: Zone, after_s: int) -> int 
     return found_s
 
 
-def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int) -> int | None:
+def _first_shown(expression: CronExpression, zone: TimeZoneOffsets, from_s: int, to_s: int) -> int | None:
     """Return the first Unix second in [from_s, to_s) whose local time matches the expression, or None."""
     index = bisect_right(zone.starts_s, from_s) - 1
     empty_from_s, found_s = 1, 0  # readings in [empty_from_s, found_s) are known not to match; initially empty
@@ -180,7 +180,7 @@ def _first_shown(expression: CronExpression, zone: Zone, from_s: int, to_s: int)
     return None
 
 
-def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int | None:
+def _last_interval(expression: CronExpression, zone: TimeZoneOffsets, until_s: int) -> int | None:
     """Return the last run at or before `until_s` of an expression that follows elapsed time (`DstPolicy.INTERVAL`), or None.
 
     The search goes back one 400-year calendar cycle at a time, and almost always ends in the first.
@@ -197,7 +197,7 @@ def _last_interval(expression: CronExpression, zone: Zone, until_s: int) -> int 
         folded_s -= CYCLE_S
 
 
-def _last_shown(expression: CronExpression, zone: Zone, from_s: int, until_s: int) -> int | None:
+def _last_shown(expression: CronExpression, zone: TimeZoneOffsets, from_s: int, until_s: int) -> int | None:
     """Return the last Unix second in [from_s, until_s] whose local time matches the expression, or None."""
     index = bisect_right(zone.starts_s, until_s) - 1
     found_s, empty_until_s = 1, 0  # readings in (found_s, empty_until_s] are known not to match; initially empty

@@ -9,7 +9,7 @@ from datetime import date
 from itertools import pairwise
 from typing import Final
 
-from wheelsched.cron.zones import Zone
+from wheelsched.cron.zones import TimeZoneOffsets
 
 DAY_MS: Final = 86_400_000
 _EPOCH: Final = date(1970, 1, 1).toordinal()
@@ -32,12 +32,12 @@ def format_day(day: int) -> str:
     return date.fromordinal(day + _EPOCH).isoformat()
 
 
-def day_of(at_ms: int, zone: Zone | None) -> int:
+def day_of(at_ms: int, zone: TimeZoneOffsets | None) -> int:
     """Return the local date in `zone` at `at_ms`, as days since 1970-01-01. A `zone` of None means UTC."""
     return (at_ms + _offset_ms(at_ms, zone)) // DAY_MS
 
 
-def spans_of(day: int, zone: Zone | None) -> Iterator[tuple[int, int]]:
+def spans_of(day: int, zone: TimeZoneOffsets | None) -> Iterator[tuple[int, int]]:
     """Yield the ranges [from_ms, to_ms) during which the local date in `zone` is `day`, given in days since 1970-01-01.
 
     There is one range for each UTC offset in use on that day. The ranges may have gaps between them, because a clock can be set back across
@@ -52,5 +52,5 @@ def spans_of(day: int, zone: Zone | None) -> Iterator[tuple[int, int]]:
             yield from_ms, to_ms
 
 
-def _offset_ms(at_ms: int, zone: Zone | None) -> int:
+def _offset_ms(at_ms: int, zone: TimeZoneOffsets | None) -> int:
     return 0 if zone is None else zone.offset_s(at_ms // 1000) * 1000

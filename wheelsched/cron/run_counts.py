@@ -16,10 +16,10 @@ from bisect import bisect_left, bisect_right
 from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fire_times import reading_beyond
 from wheelsched.cron.local_time_matching import count_readings
-from wheelsched.cron.zones import CYCLE_S, Zone
+from wheelsched.cron.zones import CYCLE_S, TimeZoneOffsets
 
 
-def count_between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: int) -> int:
+def count_between(expression: CronExpression, zone: TimeZoneOffsets, from_ms: int, to_ms: int) -> int:
     """Count the runs since 1970 with `from_ms <= run < to_ms`. A range of one year takes about ten microseconds."""
     from_s, to_s = max(-(-from_ms // 1000), 0), -(-to_ms // 1000)
     if to_s <= from_s:
@@ -35,7 +35,7 @@ def count_between(expression: CronExpression, zone: Zone, from_ms: int, to_ms: i
     return total + turns * count(expression, zone, turn_from_s, turn_to_s) if turns else total
 
 
-def _fixed_count(expression: CronExpression, zone: Zone, from_s: int, to_s: int) -> int:
+def _fixed_count(expression: CronExpression, zone: TimeZoneOffsets, from_s: int, to_s: int) -> int:
     total = count_readings(expression, reading_beyond(zone, from_s - 1), reading_beyond(zone, to_s - 1))
     for index in range(max(bisect_left(zone.starts_s, from_s), 1), bisect_left(zone.starts_s, to_s)):
         low_s, high_s = zone.shown_s[index - 1], zone.starts_s[index] + zone.offsets_s[index]
@@ -44,7 +44,7 @@ def _fixed_count(expression: CronExpression, zone: Zone, from_s: int, to_s: int)
     return total
 
 
-def _interval_count(expression: CronExpression, zone: Zone, from_s: int, to_s: int) -> int:
+def _interval_count(expression: CronExpression, zone: TimeZoneOffsets, from_s: int, to_s: int) -> int:
     if from_s == to_s:
         return 0
     first, last = bisect_right(zone.starts_s, from_s) - 1, bisect_left(zone.starts_s, to_s) - 1

@@ -11,7 +11,7 @@ from wheelsched.cron.expression import CronExpression, DstPolicy
 from wheelsched.cron.fields import FIELDS
 from wheelsched.cron.fire_times import next_after
 from wheelsched.cron.local_time_matching import next_reading
-from wheelsched.cron.zones import UtcOffsetTransition, Zone
+from wheelsched.cron.zones import TimeZoneOffsets, UtcOffsetTransition
 
 AHEAD_MS: Final = 366 * 86_400_000
 _HOURS_ALL: Final = (1 << 24) - 1
@@ -20,7 +20,7 @@ _FIXED_ZONES: Final = {"EST": "America/New_York", "MST": "America/Denver"}
 _CYCLES: Final = ("hour", "day", "month", "year", "week")
 
 
-def warnings(expression: CronExpression, zone: Zone, now_ms: int) -> tuple[str, ...]:
+def warnings(expression: CronExpression, zone: TimeZoneOffsets, now_ms: int) -> tuple[str, ...]:
     """Return sentences that warn a schedule's author about surprising behaviour.
 
     They cover an expression that never runs, one that runs at the crowded minute 0, a step larger than its field, a misleading zone name,
@@ -55,7 +55,7 @@ def _on_zone(name: str) -> Iterator[str]:
         yield f"{name} is UTC{'-' if found[1] == '+' else '+'}{int(found[2]):02}:00, because the sign in these names is reversed"
 
 
-def _on_change(expression: CronExpression, zone: Zone, change: UtcOffsetTransition) -> Iterator[str]:
+def _on_change(expression: CronExpression, zone: TimeZoneOffsets, change: UtcOffsetTransition) -> Iterator[str]:
     low, high = sorted((change.reading_before, change.reading_after))
     first = next_reading(expression, low)
     if first >= high or _goes_on_evenly(expression, high - low):

@@ -13,7 +13,7 @@ from wheelsched.cron.fire_times import LIST_MAX, jumped_reading, last_before, ne
 from wheelsched.cron.holidays import DAY_MS, day_of, spans_of
 from wheelsched.cron.intervals import count_every, last_every, next_every
 from wheelsched.cron.run_counts import count_between
-from wheelsched.cron.zones import Zone
+from wheelsched.cron.zones import TimeZoneOffsets
 
 _JITTER_PERSON = b"ws-cron-jitter"  # changing this would move the runs of existing schedules
 
@@ -40,7 +40,7 @@ class ScheduleTiming:
     """
 
     expression: CronExpression | None
-    zone: Zone | None
+    zone: TimeZoneOffsets | None
     every_ms: int
     anchor_at_ms: int
     start_at_ms: int = -1
@@ -48,7 +48,7 @@ class ScheduleTiming:
     skip_days: tuple[int, ...] = ()
 
     @classmethod
-    def of_cron(cls, expression: CronExpression, zone: Zone, start_at_ms: int = -1, end_at_ms: int = -1) -> ScheduleTiming:
+    def of_cron(cls, expression: CronExpression, zone: TimeZoneOffsets, start_at_ms: int = -1, end_at_ms: int = -1) -> ScheduleTiming:
         return cls(expression, zone, 0, 0, start_at_ms, end_at_ms)
 
     @classmethod

@@ -48,7 +48,7 @@ class UtcOffsetTransition:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Zone:
+class TimeZoneOffsets:
     """The UTC offsets of one time zone over time.
 
     Time is divided into segments of constant offset, and each tuple has one item per segment. Segment i lasts from the Unix second
@@ -104,7 +104,7 @@ class ZoneData:
     def __init__(self, root: Traversable) -> None:
         """Open the database in `root`, which holds `tzdata.zi` and a TZif file per zone, as in the tzdata package and on most systems."""
         self._root = root
-        self._zones: dict[str, Zone] = {}
+        self._zones: dict[str, TimeZoneOffsets] = {}
         index = self._read_index_bytes()
         self.version, self.names, self._links = _read_index(index.decode("utf-8"))
         self._fingerprint = _fingerprint(self.version, index)
@@ -134,7 +134,7 @@ class ZoneData:
     def _read_index_bytes(self) -> bytes:
         return self._root.joinpath("tzdata.zi").read_bytes()
 
-    def zone(self, name: str) -> Zone:
+    def zone(self, name: str) -> TimeZoneOffsets:
         """Return the zone or alias with exactly this name.
 
         Raise `InvalidSchedule` for anything else, such as an offset, path or `localtime`.
@@ -157,7 +157,7 @@ class ZoneData:
         raise InvalidSchedule(detail, errors=[{"pointer": "/time_zone", "detail": detail}])
 
 
-def build_zone(name: str, data: bytes) -> Zone:
+def build_zone(name: str, data: bytes) -> TimeZoneOffsets:
     """Build a zone from the bytes of its TZif file. This is linear in the years covered, and takes about a millisecond."""
     file = read_tzif(data)
     last_s = max(file.changes[-1][0] if file.changes else 0, 0)
@@ -169,7 +169,7 @@ def build_zone(name: str, data: bytes) -> Zone:
     offsets_s = (file.first_offset_s, *(offset_s for _, offset_s in changes))
     shown_s = tuple(accumulate((end_s + offset_s for end_s, offset_s in zip(ends_s, offsets_s, strict=True)), max))
     digest = hashlib.blake2b(data, digest_size=16, person=b"ws-zone").hexdigest()
-    return Zone(name, digest, starts_s, ends_s, offsets_s, shown_s, days_before_year(cycle_from_year) * 86_400)
+    return TimeZoneOffsets(name, digest, starts_s, ends_s, offsets_s, shown_s, days_before_year(cycle_from_year) * 86_400)
 
 
 def changed_zones(old: ZoneData, new: ZoneData, names: Iterable[str]) -> list[str]:

@@ -39,7 +39,7 @@ from wheelsched.model.rows import (
     status_of,
 )
 from wheelsched.model.schedules import Run
-from wheelsched.model.states import Lane, Outcome, Status
+from wheelsched.model.states import Outcome, Status, TimingLane
 
 # Statuses as plain integers: rows store integers, and each lookup of an enum member costs 0.1 us.
 SCHEDULED: Final = int(Status.SCHEDULED)
@@ -52,8 +52,8 @@ CANCELLED: Final = int(Status.CANCELLED)
 SKIPPED: Final = int(Status.SKIPPED)
 DISCARDED: Final = int(Status.DISCARDED)
 
-_PRECISE: Final = int(Lane.PRECISE)
-_FLEXIBLE: Final = int(Lane.FLEXIBLE)
+_PRECISE: Final = int(TimingLane.PRECISE)
+_FLEXIBLE: Final = int(TimingLane.FLEXIBLE)
 _PRIORITIES: Final = 3
 _NOT_FOUND: Final = "not-found"
 _EXPIRED_ROWS_PER_WRITE: Final = 4

@@ -62,7 +62,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = 
     c.DropSchedule: schedules.drop_schedule,
     c.PauseSchedule: schedules.pause_schedule,
     c.ProcessOccurrence: schedules.occur,
-    c.DecideOccurrenceEarly: schedules.decide_ahead,
+    c.CreateOccurrenceJobEarly: schedules.decide_ahead,
     c.ApplyTimeZoneUpdate: schedules.rezone,
     c.StartManualRun: schedules.start_run,
     c.BackfillSchedule: schedules.backfill,

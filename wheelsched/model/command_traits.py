@@ -83,7 +83,7 @@ TRAITS: Final[dict[type[c.Command], CommandTraits]] = {
     c.DropSchedule: CommandTraits(RepeatSafety.SAFE, constant_work=True),
     c.PauseSchedule: CommandTraits(RepeatSafety.SAFE, constant_work=True),
     c.ProcessOccurrence: CommandTraits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, needs_lease=True),
-    c.DecideOccurrenceEarly: CommandTraits(RepeatSafety.SAFE, constant_work=True),
+    c.CreateOccurrenceJobEarly: CommandTraits(RepeatSafety.SAFE, constant_work=True),
     c.ApplyTimeZoneUpdate: CommandTraits(RepeatSafety.SAFE, constant_work=True),
     c.StartManualRun: CommandTraits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER),
     c.BackfillSchedule: CommandTraits(RepeatSafety.SAFE, MakesJobDue.ALWAYS),

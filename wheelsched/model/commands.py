@@ -356,7 +356,7 @@ class ProcessOccurrence(Command, frozen=True, tag="O"):
     decided_ms: int = 0  # all occurrences up to this time are decided by this command
 
 
-class DecideOccurrenceEarly(Command, frozen=True, tag="ahead"):
+class CreateOccurrenceJobEarly(Command, frozen=True, tag="ahead"):
     """Turn a schedule's occurrence at `at_ms` into an ordinary waiting job shortly before it is due. This command needs format 2.
 
     It also creates the job for the following occurrence, `next`. Doing this early saves work at the due time.
@@ -637,7 +637,7 @@ AnyCommand = (
     | DropSchedule
     | PauseSchedule
     | ProcessOccurrence
-    | DecideOccurrenceEarly
+    | CreateOccurrenceJobEarly
     | ApplyTimeZoneUpdate
     | StartManualRun
     | BackfillSchedule

@@ -27,7 +27,7 @@ class Status(IntEnum):
     DISCARDED = 9
 
 
-class Lane(IntEnum):
+class TimingLane(IntEnum):
     """Whether a job has an exact start time (precise) or a start window (flexible). Due precise jobs are queued and claimed first."""
 
     PRECISE = 0
@@ -56,7 +56,7 @@ class Outcome(IntEnum):
     RELEASED = 8
 
 
-LANES = (int(Lane.PRECISE), int(Lane.FLEXIBLE))  # in the order in which they are served
+LANES = (int(TimingLane.PRECISE), int(TimingLane.FLEXIBLE))  # in the order in which they are served
 LEASED: Final = frozenset({Status.RUNNING, Status.CANCEL_REQUESTED})
 FINAL: Final = frozenset({Status.SUCCEEDED, Status.DEAD, Status.CANCELLED, Status.SKIPPED})
 

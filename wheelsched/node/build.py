@@ -15,7 +15,7 @@ import structlog
 
 from wheelsched import __version__
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
-from wheelsched.cluster.membership.identity import NodeIdentityCache, check_single_node
+from wheelsched.cluster.membership.identity import LocalIdentityStore, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.member_table import MemberTable
 from wheelsched.cluster.membership.service import MembershipService, use_members
@@ -136,7 +136,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
     running: asyncio.Task[None] | None = None
     try:
         _check_format(store, settings)
-        identity = NodeIdentityCache.open(store, settings, rng)
+        identity = LocalIdentityStore.open(store, settings, rng)
         if identity.was_single_node:
             await identity.found(InitialCluster.of(settings, single_node=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
@@ -218,7 +218,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         raise
 
 
-async def _on_superseded(identity: NodeIdentityCache, peer_handler: PeerMessageHandler, reason: str) -> None:
+async def _on_superseded(identity: LocalIdentityStore, peer_handler: PeerMessageHandler, reason: str) -> None:
     """Stop this node, because the standby nodes have been promoted and have taken over the cluster without it.
 
     `reason` is first recorded in the node's stored identity. If the node is still starting, raise `DataDirectoryUnusable` instead of
@@ -236,7 +236,7 @@ def _build_member(
     clock: Clock,
     rng: Rng,
     metrics: Metrics,
-    identity: NodeIdentityCache,
+    identity: LocalIdentityStore,
     transport: Transport,
     running: asyncio.Task[None],
     guard: ClockSkewMonitor,

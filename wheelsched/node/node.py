@@ -19,7 +19,7 @@ from wheelsched.cluster.membership.service import MembershipService
 from wheelsched.cluster.membership.standby import STANDBY
 from wheelsched.cluster.promotion.coordinator import ForcedPromotionCoordinator
 from wheelsched.cluster.replication.fast_path import with_groups
-from wheelsched.cluster.routing.places import PlacePicker
+from wheelsched.cluster.routing.places import NewJobPartitionPicker
 from wheelsched.cluster.routing.router import LOOK_AGAIN_S
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import StickyJobIdGenerator, new_job_id
@@ -61,7 +61,7 @@ class Node(NodeComponents):
         )
         self._draining = False
         self._partition_picker = StickyJobIdGenerator(self.rng)
-        self._places = PlacePicker(
+        self._places = NewJobPartitionPicker(
             self.replicas, self.dispatcher.led, self.group_count, self.clock, self.rng, processes=self.settings.cluster.processes
         )
         self._stop = asyncio.Event()

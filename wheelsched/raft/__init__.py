@@ -25,11 +25,11 @@ Read `raft.py` first, then `leadership.py`. `log.py`, `quorum.py`, `configuratio
 
 from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig, ReadMode
 from wheelsched.raft.configuration import (
-    Change,
-    ChangeKind,
     ConfChange,
     ConfChangeMode,
     Configuration,
+    MemberChange,
+    MemberChangeKind,
     decode_change,
     decode_configuration,
     encode_change,
@@ -59,15 +59,13 @@ from wheelsched.raft.messages import (
 )
 from wheelsched.raft.progress import FollowerReplicationMode
 from wheelsched.raft.raft import Raft
-from wheelsched.raft.reads import ReadResult
-from wheelsched.raft.ready import HardState, PeerProgressView, PersistedRaftState, RaftRequestVerdict, RaftStatus, Ready, Role
+from wheelsched.raft.reads import ReadIndexResult
+from wheelsched.raft.ready import HardState, PeerProgressView, PersistedRaftState, RaftRequestVerdict, RaftRole, RaftStatus, Ready
 
 __all__ = [
     "AnyMessage",
     "Append",
     "AppendResponse",
-    "Change",
-    "ChangeKind",
     "ConfChange",
     "ConfChangeMode",
     "Configuration",
@@ -80,6 +78,8 @@ __all__ = [
     "HeartbeatResponse",
     "InstallSnapshot",
     "LogReader",
+    "MemberChange",
+    "MemberChangeKind",
     "PeerProgressView",
     "PersistedRaftState",
     "PreVoteRequest",
@@ -88,11 +88,11 @@ __all__ = [
     "RaftConfig",
     "RaftInvariantBroken",
     "RaftRequestVerdict",
+    "RaftRole",
     "RaftStatus",
+    "ReadIndexResult",
     "ReadMode",
-    "ReadResult",
     "Ready",
-    "Role",
     "TimeoutNow",
     "VoteRequest",
     "VoteResponse",

@@ -24,7 +24,7 @@ class ConfChangeRefused(Exception):
         self.code = code
 
 
-class ChangeKind(StrEnum):
+class MemberChangeKind(StrEnum):
     """What a membership change does to one node."""
 
     ADD_VOTER = "add_voter"
@@ -45,7 +45,7 @@ class ConfChangeMode(StrEnum):
     JOINT_MANUAL = "joint_manual"
 
 
-class ConfChangeType(IntEnum):
+class ConfChangePhase(IntEnum):
     """Whether a membership change takes effect directly, enters a joint configuration or leaves one."""
 
     SIMPLE = 0
@@ -54,18 +54,18 @@ class ConfChangeType(IntEnum):
     LEAVE_JOINT = 3
 
 
-class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class MemberChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The addition, promotion, demotion or removal of one node."""
 
-    kind: ChangeKind
+    kind: MemberChangeKind
     node_id: int
 
 
 class ConfChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of a configuration entry. Its changes are applied in order."""
 
-    step: ConfChangeType
-    changes: tuple[Change, ...] = ()
+    step: ConfChangePhase
+    changes: tuple[MemberChange, ...] = ()
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -96,18 +96,18 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def apply(self, change: ConfChange) -> Configuration:
         """Return the configuration after the change, or raise `ConfChangeRefused` if the change is not valid."""
         match change.step:
-            case ConfChangeType.SIMPLE:
+            case ConfChangePhase.SIMPLE:
                 return simple(self, change.changes)
-            case ConfChangeType.ENTER_JOINT_AUTO | ConfChangeType.ENTER_JOINT_MANUAL:
-                return enter_joint(self, change.changes, auto_leave=change.step is ConfChangeType.ENTER_JOINT_AUTO)
-            case ConfChangeType.LEAVE_JOINT:
+            case ConfChangePhase.ENTER_JOINT_AUTO | ConfChangePhase.ENTER_JOINT_MANUAL:
+                return enter_joint(self, change.changes, auto_leave=change.step is ConfChangePhase.ENTER_JOINT_AUTO)
+            case ConfChangePhase.LEAVE_JOINT:
                 return leave_joint(self)
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 
 
-LEAVE_JOINT = ConfChange(ConfChangeType.LEAVE_JOINT)
+LEAVE_JOINT = ConfChange(ConfChangePhase.LEAVE_JOINT)
 
 _CONFIGURATION = msgspec.msgpack.Decoder(Configuration)
 _CHANGE = msgspec.msgpack.Decoder(ConfChange)
@@ -138,7 +138,7 @@ def make_configuration(
     return Configuration(_ids(voters), _ids(outgoing), _ids(learners), _ids(learners_next), auto_leave)
 
 
-def plan(configuration: Configuration, changes: Sequence[Change], mode: ConfChangeMode) -> ConfChange:
+def plan(configuration: Configuration, changes: Sequence[MemberChange], mode: ConfChangeMode) -> ConfChange:
     """Build the `ConfChange` to propose for `changes`, or raise `ConfChangeRefused` if they are not valid for `configuration`.
 
     An empty `changes` is a request to leave the joint configuration.
@@ -146,15 +146,15 @@ def plan(configuration: Configuration, changes: Sequence[Change], mode: ConfChan
     if not changes:
         change = LEAVE_JOINT
     elif mode is ConfChangeMode.AUTO and len(changes) == 1:
-        change = ConfChange(ConfChangeType.SIMPLE, tuple(changes))
+        change = ConfChange(ConfChangePhase.SIMPLE, tuple(changes))
     else:
-        step = ConfChangeType.ENTER_JOINT_MANUAL if mode is ConfChangeMode.JOINT_MANUAL else ConfChangeType.ENTER_JOINT_AUTO
+        step = ConfChangePhase.ENTER_JOINT_MANUAL if mode is ConfChangeMode.JOINT_MANUAL else ConfChangePhase.ENTER_JOINT_AUTO
         change = ConfChange(step, tuple(changes))
     configuration.apply(change)
     return change
 
 
-def simple(configuration: Configuration, changes: Sequence[Change]) -> Configuration:
+def simple(configuration: Configuration, changes: Sequence[MemberChange]) -> Configuration:
     """Return the configuration after a single-step membership change, one that does not use joint consensus (thesis 4.1).
 
     Any number of learners may change, but at most one voter, so that old and new majorities overlap. Otherwise raise `ConfChangeRefused`.
@@ -167,7 +167,7 @@ def simple(configuration: Configuration, changes: Sequence[Change]) -> Configura
     return after
 
 
-def enter_joint(configuration: Configuration, changes: Sequence[Change], *, auto_leave: bool) -> Configuration:
+def enter_joint(configuration: Configuration, changes: Sequence[MemberChange], *, auto_leave: bool) -> Configuration:
     """Return the joint configuration that needs majorities of both the current voters and those after the changes (thesis 4.3)."""
     if configuration.is_joint:
         raise ConfChangeRefused("already_joint")
@@ -184,19 +184,19 @@ def leave_joint(configuration: Configuration) -> Configuration:
     return Configuration(configuration.voters, (), _ids(configuration.learners, configuration.learners_next))
 
 
-def _change(configuration: Configuration, changes: Sequence[Change]) -> Configuration:
+def _change(configuration: Configuration, changes: Sequence[MemberChange]) -> Configuration:
     voters, learners = set(configuration.voters), set(configuration.learners)
     learners_next, outgoing = set(configuration.learners_next), configuration.outgoing
     for change in changes:
         node_id = change.node_id
         is_learner = node_id in learners or node_id in learners_next
-        if change.kind is ChangeKind.ADD_LEARNER and is_learner:
+        if change.kind is MemberChangeKind.ADD_LEARNER and is_learner:
             continue
         for group in (voters, learners, learners_next):
             group.discard(node_id)
-        if change.kind is ChangeKind.ADD_VOTER:
+        if change.kind is MemberChangeKind.ADD_VOTER:
             voters.add(node_id)
-        elif change.kind is ChangeKind.ADD_LEARNER:
+        elif change.kind is MemberChangeKind.ADD_LEARNER:
             (learners_next if node_id in outgoing else learners).add(node_id)
     if not voters:
         raise ConfChangeRefused("no_voters")

@@ -1,6 +1,7 @@
 """The leader's side of Raft: replicating to peers, advancing the commit index, confirming reads and transferring leadership.
 
-A `Leadership` is created on election and discarded on step-down, so pending reads, a transfer and flow control cannot outlive the term.
+A `RaftLeaderState` is created on election and discarded on step-down, so pending reads, a transfer and flow control cannot outlive the
+term.
 """
 
 from __future__ import annotations
@@ -11,16 +12,16 @@ from typing import Protocol
 from wheelsched.raft.config import RaftConfig, ReadMode
 from wheelsched.raft.configuration import (
     LEAVE_JOINT,
-    Change,
     ConfChange,
     ConfChangeMode,
     ConfChangeRefused,
     Configuration,
+    MemberChange,
     encode_change,
     plan,
 )
 from wheelsched.raft.errors import fault
-from wheelsched.raft.log import Log
+from wheelsched.raft.log import InMemoryRaftLog
 from wheelsched.raft.messages import (
     COMMANDS,
     AnyMessage,
@@ -36,24 +37,24 @@ from wheelsched.raft.messages import (
 )
 from wheelsched.raft.progress import PROBE, REPLICATE, SNAPSHOT, InflightWindow, Progress
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
-from wheelsched.raft.reads import ReadResult, WaitingReads
+from wheelsched.raft.reads import ReadIndexResult, WaitingReads
 from wheelsched.raft.ready import ACCEPTED, RaftRequestVerdict
 
 
 class RaftCoreProtocol(Protocol):
-    """The part of `Raft` that a `Leadership` uses. It is declared here so that this module need not import `raft.py`."""
+    """The part of `Raft` that a `RaftLeaderState` uses. It is declared here so that this module need not import `raft.py`."""
 
     node_id: int
     config: RaftConfig
     configuration: Configuration
-    log: Log
+    log: InMemoryRaftLog
     term: int
     commit: int
     applied_index: int
 
     def send_now(self, message: AnyMessage) -> None: ...
 
-    def answer_reads(self, results: Sequence[ReadResult]) -> None: ...
+    def answer_reads(self, results: Sequence[ReadIndexResult]) -> None: ...
 
     def next_read_number(self) -> int: ...
 
@@ -62,7 +63,7 @@ class RaftCoreProtocol(Protocol):
     def step_down(self) -> None: ...
 
 
-class Leadership:
+class RaftLeaderState:
     """The state of one node's term as leader. `peers` holds every member in id order, including the leader while it is a member."""
 
     __slots__ = (
@@ -141,7 +142,7 @@ class Leadership:
         self._append(EntryKind.EMPTY, (payload,))
         return RaftRequestVerdict.ACCEPTED
 
-    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode) -> RaftRequestVerdict:
+    def propose_conf(self, changes: Sequence[MemberChange], mode: ConfChangeMode) -> RaftRequestVerdict:
         if self.transferee:
             return RaftRequestVerdict.DROPPED
         if self._raft.applied_index < self.pending_conf_index:
@@ -160,11 +161,11 @@ class Leadership:
     def read(self, ctx: object) -> None:
         """Confirm a linearizable read: at once if the leader lease may be used, otherwise after a round of heartbeats (thesis 6.4).
 
-        `ctx` is the caller's identifier for the read, and is returned in its `ReadResult`.
+        `ctx` is the caller's identifier for the read, and is returned in its `ReadIndexResult`.
         """
         raft, known = self._raft, self.has_committed_own
         if known and self._config.read_mode is ReadMode.LEASE and not self.lease_void:
-            raft.answer_reads([ReadResult(ctx, raft.commit)])
+            raft.answer_reads([ReadIndexResult(ctx, raft.commit)])
             return
         self.reads.add(raft.next_read_number(), ctx, raft.commit if known else None)
         self.beat_due = True

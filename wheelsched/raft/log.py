@@ -20,7 +20,7 @@ from wheelsched.raft.messages import Entry
 LogReader = Callable[[int, int], Sequence[Entry]]
 
 
-class Log:
+class InMemoryRaftLog:
     """One replica's Raft log in memory, which also tracks how much of the log is being written and how much is durable.
 
     The log begins after (`start_index`, `start_term`), the last entry that was compacted or covered by a snapshot.

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from wheelsched.raft.config import ElectionTimeoutRng, RaftConfig
-from wheelsched.raft.configuration import Change, ConfChange, ConfChangeMode, ConfChangeRefused, Configuration
+from wheelsched.raft.configuration import ConfChange, ConfChangeMode, ConfChangeRefused, Configuration, MemberChange
 from wheelsched.raft.errors import fault
-from wheelsched.raft.leadership import Leadership
-from wheelsched.raft.log import Log, LogReader
+from wheelsched.raft.leadership import RaftLeaderState
+from wheelsched.raft.log import InMemoryRaftLog, LogReader
 from wheelsched.raft.messages import (
     AnyMessage,
     Append,
@@ -29,8 +29,8 @@ from wheelsched.raft.messages import (
     VoteResponse,
 )
 from wheelsched.raft.quorum import VoteResult, vote_result
-from wheelsched.raft.reads import ReadResult
-from wheelsched.raft.ready import HardState, PeerProgressView, PersistedRaftState, RaftRequestVerdict, RaftStatus, Ready, Role
+from wheelsched.raft.reads import ReadIndexResult
+from wheelsched.raft.ready import HardState, PeerProgressView, PersistedRaftState, RaftRequestVerdict, RaftRole, RaftStatus, Ready
 
 
 class Raft:
@@ -76,25 +76,27 @@ class Raft:
         self.commit = max(restored.commit, restored.snapshot_index)
         self.applied_index = max(restored.applied, restored.snapshot_index)
         self.configuration = restored.configuration
-        self.log = Log(restored.snapshot_index, restored.snapshot_term, restored.entries, older_terms=restored.older_terms, reader=reader)
+        self.log = InMemoryRaftLog(
+            restored.snapshot_index, restored.snapshot_term, restored.entries, older_terms=restored.older_terms, reader=reader
+        )
         if not self.applied_index <= self.commit <= self.log.last_index:
             fault("restored_state_fits", applied=self.applied_index, commit=self.commit, last=self.log.last_index)
         if self.applied_index < self.log.last_index and not self.log.is_cached(self.applied_index + 1):
             # Unapplied entries are searched for membership changes, so they must be in memory.
             fault("unapplied_entries_are_given", applied=self.applied_index, last=self.log.last_index)
-        self.role = Role.FOLLOWER
+        self.role = RaftRole.FOLLOWER
         self.leader = 0
-        self.leadership: Leadership | None = None
+        self.leadership: RaftLeaderState | None = None
         self.election_elapsed = 0
         self.election_timeout = self._draw_timeout()
         # A voter promises its leader not to vote for another within an election timeout, but remembers that only in memory. After a restart
         # it keeps the promise by not voting or campaigning for one timeout (cockroach #7996).
         self._grace = config.election_tick if config.restart_grace and restored.term > 0 else 0
         self._votes: dict[int, bool] = {}
-        self._ballot: tuple[int, Role] | None = None
+        self._ballot: tuple[int, RaftRole] | None = None
         self._now: list[AnyMessage] = []
         self._after: list[AnyMessage] = []
-        self._reads: list[ReadResult] = []
+        self._reads: list[ReadIndexResult] = []
         self._read_number = 0
         self._snapshot: InstallSnapshot | None = None  # received, not yet taken by a Ready
         self._installing = 0  # index of the newest snapshot that is not durable yet, 0 for none
@@ -139,7 +141,7 @@ class Raft:
         """
         return RaftRequestVerdict.NOT_LEADER if self.leadership is None else self.leadership.propose_note(payload)
 
-    def propose_conf(self, changes: Sequence[Change], mode: ConfChangeMode = ConfChangeMode.AUTO) -> RaftRequestVerdict:
+    def propose_conf(self, changes: Sequence[MemberChange], mode: ConfChangeMode = ConfChangeMode.AUTO) -> RaftRequestVerdict:
         """Propose a membership change. An empty `changes` proposes to leave the joint configuration.
 
         An entry is appended to the log only if the result is `ACCEPTED`.
@@ -162,7 +164,7 @@ class Raft:
 
     def forget_leader(self) -> None:
         """Treat the leader as gone, so that this follower may vote at once. The term and the election timer do not change."""
-        if self.role is Role.FOLLOWER:
+        if self.role is RaftRole.FOLLOWER:
             self.leader = 0
 
     def report_unreachable(self, peer: int) -> None:
@@ -319,7 +321,7 @@ class Raft:
     def send_now(self, message: AnyMessage) -> None:
         self._now.append(message)
 
-    def answer_reads(self, results: Sequence[ReadResult]) -> None:
+    def answer_reads(self, results: Sequence[ReadIndexResult]) -> None:
         self._reads.extend(results)
 
     def next_read_number(self) -> int:
@@ -396,9 +398,9 @@ class Raft:
                 self._respond(message, granted=False)
 
     def _become_follower(self, term: int, *, leader: int) -> None:
-        self._enter(Role.FOLLOWER, term, leader)
+        self._enter(RaftRole.FOLLOWER, term, leader)
 
-    def _enter(self, role: Role, term: int, leader: int) -> None:
+    def _enter(self, role: RaftRole, term: int, leader: int) -> None:
         """Change the role or term, and discard the state that belonged to the old one."""
         if term != self.term:
             if term < self.term:
@@ -435,13 +437,13 @@ class Raft:
     def _campaign(self, *, force: bool = False) -> None:
         """Start an election, or first a pre-vote if that is enabled (thesis 3.4, 9.6). `force` means that the leader ordered it."""
         if self.config.pre_vote and not force:
-            self._enter(Role.PRECANDIDATE, self.term, leader=0)
+            self._enter(RaftRole.PRECANDIDATE, self.term, leader=0)
             self._request_votes(PreVoteRequest, self.term + 1, force=False)
         else:
             self._stand(force=force)
 
     def _stand(self, *, force: bool) -> None:
-        self._enter(Role.CANDIDATE, self.term + 1, leader=0)
+        self._enter(RaftRole.CANDIDATE, self.term + 1, leader=0)
         self.vote = self.node_id
         self._request_votes(VoteRequest, self.term, force=force)
 
@@ -487,17 +489,17 @@ class Raft:
         if commit <= self.commit or self.leadership is not None or not self.log.has(commit, commit_term):
             return
         self.commit_to(commit)
-        if self.role is not Role.FOLLOWER and self._has_unapplied_change():
+        if self.role is not RaftRole.FOLLOWER and self._has_unapplied_change():
             self.step_down()
 
     def _on_vote_response(self, message: VoteResponse) -> None:
-        if self.role is Role.CANDIDATE:
+        if self.role is RaftRole.CANDIDATE:
             self._count_vote(message.sender, not message.reject)
             if message.reject:
                 self._learn_commit(message.commit, message.commit_term)
 
     def _on_prevote_response(self, message: PreVoteResponse) -> None:
-        if self.role is Role.PRECANDIDATE and (message.reject or message.term == self.term + 1):
+        if self.role is RaftRole.PRECANDIDATE and (message.reject or message.term == self.term + 1):
             self._count_vote(message.sender, not message.reject)
             if message.reject:
                 self._learn_commit(message.commit, message.commit_term)
@@ -508,18 +510,18 @@ class Raft:
         if result is VoteResult.LOST:
             self.step_down()
         elif result is VoteResult.WON:
-            if self.role is Role.PRECANDIDATE:
+            if self.role is RaftRole.PRECANDIDATE:
                 self._stand(force=False)
             else:
                 self._lead()
 
     def _lead(self) -> None:
-        self._enter(Role.LEADER, self.term, leader=self.node_id)
-        self.leadership = Leadership(self)
+        self._enter(RaftRole.LEADER, self.term, leader=self.node_id)
+        self.leadership = RaftLeaderState(self)
         self.leadership.begin()
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
-        if self.role is Role.FOLLOWER and self._may_campaign(ordered=True):
+        if self.role is RaftRole.FOLLOWER and self._may_campaign(ordered=True):
             self._campaign(force=True)
 
     # ---- following
@@ -528,7 +530,7 @@ class Raft:
         """Accept `leader` as the leader of the current term, and reset the election timer."""
         if self.leadership is not None:
             fault("one_leader_per_term", term=self.term, own=self.node_id, other=leader)
-        if self.role is not Role.FOLLOWER:
+        if self.role is not RaftRole.FOLLOWER:
             self._become_follower(self.term, leader=leader)
         self.leader = leader
         self.election_elapsed = 0

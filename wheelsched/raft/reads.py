@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class ReadResult:
+class ReadIndexResult:
     """A confirmed read. The read that `ctx` identifies may be served once every entry up to `index` is applied."""
 
     ctx: object
@@ -44,13 +44,13 @@ class WaitingReads:
         """
         self._waiting = deque((number, ctx, index if old is None else old) for number, ctx, old in self._waiting)
 
-    def take_confirmed(self, number: int) -> list[ReadResult]:
+    def take_confirmed(self, number: int) -> list[ReadIndexResult]:
         """Remove and return the reads with sequence numbers up to `number`, which a quorum has confirmed. Each must have its read index."""
         results = []
         while self._waiting and self._waiting[0][0] <= number:
             _, ctx, index = self._waiting.popleft()
             assert index is not None
-            results.append(ReadResult(ctx, index))
+            results.append(ReadIndexResult(ctx, index))
         if not self._waiting:
             self.newest = 0
         return results

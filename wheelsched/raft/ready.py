@@ -12,10 +12,10 @@ import msgspec
 from wheelsched.raft.configuration import Configuration
 from wheelsched.raft.messages import AnyMessage, Entry, InstallSnapshot
 from wheelsched.raft.progress import FollowerReplicationMode
-from wheelsched.raft.reads import ReadResult
+from wheelsched.raft.reads import ReadIndexResult
 
 
-class Role(StrEnum):
+class RaftRole(StrEnum):
     """The role of a replica. A pre-candidate is collecting pre-votes and has not yet raised its term."""
 
     FOLLOWER = "follower"
@@ -93,9 +93,9 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     now: tuple[AnyMessage, ...]
     after: tuple[AnyMessage, ...]
     committed: tuple[Entry, ...]
-    reads: tuple[ReadResult, ...]
+    reads: tuple[ReadIndexResult, ...]
     must_sync: bool
-    ballot: tuple[int, Role] | None = None
+    ballot: tuple[int, RaftRole] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,7 @@ class RaftStatus:
     """
 
     node_id: int
-    role: Role
+    role: RaftRole
     term: int
     vote: int
     leader: int

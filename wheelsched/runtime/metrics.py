@@ -20,7 +20,7 @@ from prometheus_client import ProcessCollector, generate_latest
 
 from wheelsched._native import NATIVE
 from wheelsched.model.schedules import REASONS, SkipReason
-from wheelsched.model.states import Lane, Outcome, Status
+from wheelsched.model.states import Outcome, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metric_families import FAMILIES, PREFIX
 
@@ -39,7 +39,7 @@ WAIT_BOUNDS_S: Final = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 20, 30,
 RUN_BOUNDS_S: Final = (0.005, 0.02, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3_600, 14_400, 43_200)
 DISK_BOUNDS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5)
 
-LANE_LABELS: Final = tuple(lane.name.lower() for lane in Lane)
+LANE_LABELS: Final = tuple(lane.name.lower() for lane in TimingLane)
 _ATTEMPT_OUTCOMES: Final = tuple(outcome for outcome in Outcome if outcome not in (Outcome.NONE, Outcome.RUNNING))
 # For a callback, RELEASED means a circuit breaker's probe that failed, or a request that was aborted.
 _CALLBACK_OUTCOMES: Final = tuple(outcome for outcome in _ATTEMPT_OUTCOMES if outcome is not Outcome.CANCELLED)

@@ -29,7 +29,7 @@ from wheelsched.model.rows import (
     ready_index_of_flags,
     split_job,
 )
-from wheelsched.model.states import Lane
+from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.callback_targets import (
     PACE_MS,
     CallbackConcurrencySlot,
@@ -207,7 +207,7 @@ class CallbackJobDispatcher:
         self._review_last_take()
         by_tenant = self._choices()
         left = jobs_max
-        for lane in Lane:
+        for lane in TimingLane:
             fair_queue = self._fair_queues[lane]
             available = {}
             for tenant, choices in by_tenant.items():

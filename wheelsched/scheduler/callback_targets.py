@@ -29,9 +29,9 @@ from typing import Final
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES
-from wheelsched.model.states import Lane
+from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.circuit_breaker import FAILING_AFTER_MS, FAILURES_MAX, BreakerState, CircuitBreaker, CircuitBreakerCallOutcome
-from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import LimitBlockedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, QueueState
 from wheelsched.scheduler.structures import PriorityRoundRobin
 
@@ -157,7 +157,7 @@ class CallbackRouteState:
         self.breaker = CircuitBreaker()
         self.answers = answers
         self.in_flight = 0
-        self.parked = ParkedJobs()
+        self.parked = LimitBlockedJobs()
         # An estimate of the jobs that were unparked and have not been examined since; `CallbackTargetLimiter.sweep` resets it. Without it
         # the same capacity would be handed out repeatedly, and a thousand calls ending one by one would unpark half a million jobs only to
         # park them again.
@@ -459,7 +459,7 @@ class CallbackTargetLimiter:
             self._forget(target)
             self._parked.pop(target, None)
             self._parked_count -= target.parked.count
-            target.parked = ParkedJobs()
+            target.parked = LimitBlockedJobs()
 
     def _forget(self, target: CallbackRouteState) -> None:
         del self._known[target], target.host.routes[target.key]
@@ -522,8 +522,8 @@ class CallbackTargetLimiter:
         if BreakerState.PROBING in (target.breaker.state, target.host.breaker.state):
             count = self._unpark_probe(target, queues)
         else:
-            count = self._unpark_lane(target, Lane.PRECISE, capacity, queues)
-            count += self._unpark_lane(target, Lane.FLEXIBLE, capacity - count, queues)
+            count = self._unpark_lane(target, TimingLane.PRECISE, capacity, queues)
+            count += self._unpark_lane(target, TimingLane.FLEXIBLE, capacity - count, queues)
         self._parked_count -= count
         target.returning += count
         self._expected[target] = None

@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
 from wheelsched.model.rows import JobState, ready_index_of
-from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import LimitBlockedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import UNLIMITED, QueueState
 
 
@@ -97,7 +97,7 @@ class ScheduleConcurrencyLimit(JobConcurrencyLimit):
         super().__init__(name, group)
         self.definition_limit = limit
         self._count_runs = count_runs
-        self._parked = ParkedJobs()
+        self._parked = LimitBlockedJobs()
 
     @property
     def limit(self) -> int:

@@ -18,7 +18,7 @@ from wheelsched.model import keys
 from wheelsched.model.flows import is_running_flow
 from wheelsched.model.rows import JobState, decode_state, due_at_ms, ready_index_of, status_of
 from wheelsched.model.schedules import ScheduleRunPhase
-from wheelsched.model.states import LEASED, Lane, Status
+from wheelsched.model.states import LEASED, Status, TimingLane
 from wheelsched.scheduler.callback_targets import CallbackTargetLimiter
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker
@@ -91,7 +91,7 @@ class MemoryConsistencyCheck:
         Jobs are checked in batches, with a pause of `pause_s` between them.
         """
         repairs = 0
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             for group in list(self._led):
                 await self._yield_to_due_jobs()
                 repairs += await self._sweep_group(group, lane, pause_s)

@@ -48,7 +48,7 @@ from wheelsched.model.rows import (
     ready_index_of_flags,
     status_of,
 )
-from wheelsched.model.states import LANES, Lane, Status
+from wheelsched.model.states import LANES, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
@@ -246,7 +246,7 @@ class Dispatcher:
         This loads the precise jobs that are already due, and the timers of all upcoming jobs. Flexible jobs that are already due are left
         to `run`, as are the groups that this node comes to lead later.
         """
-        await self.loader.rebuild_lane(Lane.PRECISE)
+        await self.loader.rebuild_lane(TimingLane.PRECISE)
         await self.loader.load_ahead()
         if not self.on_hold:
             self.claims.open()
@@ -591,7 +591,7 @@ class Dispatcher:
     async def run_once(self) -> None:
         """Do all work that is due at the current time, and wait until its commands have been applied."""
         if self.loader.is_behind:
-            for lane in Lane:
+            for lane in TimingLane:
                 await self.loader.rebuild_lane(lane)
         await self.loader.load_ahead()
         while await self.firing.run_once() or await self.occurrences.run_once():

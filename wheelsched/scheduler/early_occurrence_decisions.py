@@ -15,7 +15,7 @@ from typing import Final
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.engine.schedules import may_decide_ahead
-from wheelsched.model.commands import DecideOccurrenceEarly
+from wheelsched.model.commands import CreateOccurrenceJobEarly
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.scheduler.occurrences import SLICE
@@ -131,7 +131,7 @@ class EarlyOccurrenceJobCreator:
                 with suppress(Exception):
                     following = self._timetable.next_run(definition, course.next_at_ms, check=False)
                     commands.append(
-                        DecideOccurrenceEarly(definition.tenant, definition.name, definition.version, course.next_at_ms, following)
+                        CreateOccurrenceJobEarly(definition.tenant, definition.name, definition.version, course.next_at_ms, following)
                     )
         if commands:
             self._inflight.propose(second.group, commands, None)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from wheelsched.model import keys
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.rows import JobState, due_at_ms, job_key_of, place_of, ready_index_of, status_of
-from wheelsched.model.states import Lane, Status
+from wheelsched.model.states import Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
@@ -65,7 +65,7 @@ class JobChangeHandler:
         self._recorder = recorder
         self._metrics = metrics
         self._watermark_ms = watermark_ms
-        self._lane_prefixes = [[keys.job_range(group, lane, 0)[:3] for group in range(group_count)] for lane in Lane]
+        self._lane_prefixes = [[keys.job_range(group, lane, 0)[:3] for group in range(group_count)] for lane in TimingLane]
 
     def on_change(
         self, group: int, change: JobsChanged, ready: Ready, packed: tuple[list[bytes], list[bytes]], touched: dict[QueueState, None]

@@ -7,7 +7,7 @@ from typing import Final
 
 from wheelsched.core.errors import InvalidSchedule, Unavailable
 from wheelsched.core.ids import group_of, occurrence_id
-from wheelsched.cron import CronExpression, ScheduleTiming, Zone, ZoneData, parse, warnings
+from wheelsched.cron import CronExpression, ScheduleTiming, TimeZoneOffsets, ZoneData, parse, warnings
 from wheelsched.engine.context import placed
 from wheelsched.model import keys
 from wheelsched.model.commands import ProcessOccurrence
@@ -52,7 +52,7 @@ class OccurrenceCalculator:
         self._timings: dict[_Key, ScheduleTiming] = {}
         self._timings_size = 0
         self._zones = zones
-        self._advice: dict[tuple[CronExpression, Zone], tuple[str, ...]] = {}
+        self._advice: dict[tuple[CronExpression, TimeZoneOffsets], tuple[str, ...]] = {}
         self._advice_hour = 0
 
     @property
@@ -112,10 +112,10 @@ class OccurrenceCalculator:
             found = self._advice[timing.expression, zone] = warnings(timing.expression, zone, now_ms)
         return found
 
-    def zone(self, definition: Definition) -> Zone | None:
+    def zone(self, definition: Definition) -> TimeZoneOffsets | None:
         return self.zone_named(definition.zone) if definition.cron else None
 
-    def zone_named(self, name: str) -> Zone:
+    def zone_named(self, name: str) -> TimeZoneOffsets:
         """Return a time zone by name. Raise `Unavailable` if it is known but its file cannot be read, as during a tzdata upgrade."""
         try:
             return self._zones.zone(name)

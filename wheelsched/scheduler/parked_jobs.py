@@ -23,7 +23,7 @@ class ReadyQueueRef(NamedTuple):
     ready_index: int
 
 
-class ParkedJobs(dict[ReadyQueueRef, bytearray]):
+class LimitBlockedJobs(dict[ReadyQueueRef, bytearray]):
     """Due jobs that were taken out of their ready queues because a limit keeps them from starting.
 
     Each key is the ready queue that jobs came from. Its value has their packed records in the order in which they were added, and is never

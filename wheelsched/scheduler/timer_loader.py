@@ -28,7 +28,7 @@ from wheelsched.model.rows import (
     status_of,
     timer_flags,
 )
-from wheelsched.model.states import LEASED, Lane, Status
+from wheelsched.model.states import LEASED, Status, TimingLane
 from wheelsched.scheduler.leases import Lease, LeaseTracker
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
@@ -114,7 +114,7 @@ class TimerLoader:
 
         `rebuild_lane` then reads the jobs whose `fire_at` the watermark has reached, and `load_ahead` reads the later ones.
         """
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
             above_ms = self._watermark_ms(group) + 1
             self._timers.loaded_ms[lane][group] = above_ms
@@ -125,7 +125,7 @@ class TimerLoader:
 
     def end(self, group: int) -> None:
         """Stop loading a group that this node no longer leads."""
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             self._ahead.pop((lane, group), None)
             self._behind.pop((lane, group), None)
 
@@ -136,7 +136,7 @@ class TimerLoader:
 
     def is_rebuilding(self, group: int) -> bool:
         """Return whether this group's due and running jobs (its rows at or below the watermark) are still being loaded."""
-        return bool(self._behind) and ((Lane.PRECISE, group) in self._behind or (Lane.FLEXIBLE, group) in self._behind)
+        return bool(self._behind) and ((TimingLane.PRECISE, group) in self._behind or (TimingLane.FLEXIBLE, group) in self._behind)
 
     @property
     def is_reading(self) -> bool:
@@ -171,7 +171,7 @@ class TimerLoader:
     async def load_ahead(self) -> None:
         """Load the timers of every group that this node leads, up to the horizon. Precise jobs are loaded before flexible ones."""
         async with self._lock:
-            for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+            for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
                 for group in list(self._led):
                     await self._load_group(group, lane)
 
@@ -198,7 +198,7 @@ class TimerLoader:
     def _load_slice(self, group: int, lane: int) -> None:
         if rows := self._next_slice(self._ahead, group, lane):
             self._add_timers(group, lane, rows)
-            if lane == Lane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
+            if lane == TimingLane.PRECISE and self._is_running and self._job_cache.free_bytes > 0:
                 self._job_cache.add_rows(self._store, rows)  # cache the jobs now, because there is no time to read them when they fall due
             self._on_timers()
 
@@ -255,7 +255,7 @@ class TimerLoader:
     def next_row_ms(self) -> int | None:
         """Return the earliest `fire_at` that has not been loaded yet, or None. A virtual clock must not jump past it."""
         found = []
-        for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+        for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
             for group in self._led:
                 start = keys.job_range(group, lane, self._timers.loaded_ms[lane][group])
                 rows = self._store.scan(keys.JOBS, start, keys.prefix_end(start[:3]), 1)
@@ -269,7 +269,7 @@ class TimerLoader:
             # Move the marks at least three times per horizon, so that timers are loaded well before they are due.
             again_ms = self._clock.mono_ms() + min(RECHECK_MS, self._horizon_ms // 3 + 1)
             until_ms = self._clock.wall_ms() + self._reach_ms()
-            for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+            for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
                 for group in self._led:
                     self._move_mark(group, lane, until_ms)
             self._has_new_group = False

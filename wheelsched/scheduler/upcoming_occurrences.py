@@ -7,7 +7,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from wheelsched.model.rows import JobState
-from wheelsched.model.states import Lane
+from wheelsched.model.states import TimingLane
 
 
 class OccurrenceBucketKey(NamedTuple):
@@ -39,7 +39,7 @@ class UpcomingOccurrenceIndex:
         run = state.run
         assert run is not None
         lead_s = min(self._lead_s, (run.scheduled_for_ms - run.from_ms) // 2_000)
-        if lead_s > 0 and state.lane == Lane.PRECISE:
+        if lead_s > 0 and state.lane == TimingLane.PRECISE:
             due_s = state.fire_at_ms // 1_000
             second = self._seconds[state.serial] = OccurrenceBucketKey(due_s, due_s - lead_s, group)
             self._job_ids.setdefault(due_s, {}).setdefault(second, {})[state.serial] = state.job_id

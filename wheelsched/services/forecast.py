@@ -23,7 +23,7 @@ from wheelsched.core.errors import PayloadTooLarge
 from wheelsched.cron import ScheduleTiming
 from wheelsched.model import keys
 from wheelsched.model.rows import decode_course, decode_definition
-from wheelsched.model.states import Lane
+from wheelsched.model.states import TimingLane
 from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.result_types import MinuteForecast
 from wheelsched.store import Store
@@ -188,7 +188,7 @@ def due_in_minute(store: Store, group: int, at_ms: int, *, most: int) -> int:
     """Count a group's jobs that are due in the minute of `at_ms`. Precise and flexible jobs are each counted only up to `most`."""
     start_ms = _minute(at_ms)
     count = 0
-    for lane in (Lane.PRECISE, Lane.FLEXIBLE):
+    for lane in (TimingLane.PRECISE, TimingLane.FLEXIBLE):
         start, end = keys.job_range(group, lane, start_ms), keys.job_range(group, lane, start_ms + MINUTE_MS)
         count += len(store.scan(keys.JOBS, start, end, most))
     return count

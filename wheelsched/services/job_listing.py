@@ -21,7 +21,7 @@ from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.ids import group_of, key_digest
 from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
-from wheelsched.model.states import FINAL, Lane, Status
+from wheelsched.model.states import FINAL, Status, TimingLane
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.result_types import JobFilter
@@ -182,7 +182,7 @@ class JobScanner:
             above = keys.time_prefix(self._watermark_ms(group) + 1)
             start, end = span.start if fired else above, span.end if unfired else above
             if by_time:
-                for lane in Lane:
+                for lane in TimingLane:
                     yield keys.JOBS, keys.job_range(group, lane, 0)[:3], start, end
             else:
                 async for prefix, cells in self._counts(group, queues):
@@ -197,7 +197,7 @@ class JobScanner:
         family) reads only two key ranges per group, and gets the jobs' labels with no extra read. But it must skip the jobs of all other
         queues and tenants.
         """
-        if len(queues) <= len(Lane) and not wanted.labels:
+        if len(queues) <= len(TimingLane) and not wanted.labels:
             return False
         own = await _count_unfinished(queues)
         seeks = len(queues) * len(self._dispatcher.led) + (own if wanted.labels else 0)

@@ -20,7 +20,7 @@ LIMIT_GRACE_MS: Final = 2_000
 _WARNINGS: Final = frozenset({"paused", "at-cap", "dying", "clock-off", "zone-risk", "machine-risk", "standby-behind"})
 
 
-class Trouble(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DetectedProblem(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One problem of a queue, or of the cluster if `queue` is empty. `count` is the number of jobs, nodes or groups affected."""
 
     code: TroubleCode
@@ -101,7 +101,7 @@ class QueueBacklogReport(msgspec.Struct, array_like=True, gc=False):
         return not self.waiting_workers and now_ms - self.last_claim_at_ms >= settings.late_after_ms
 
 
-def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[Trouble]:
+def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -> list[DetectedProblem]:
     """Return a queue's current problems, of which there are at most two.
 
     One is reported if queued jobs are not starting for a reason that needs attention. The other is reported if jobs have recently died.
@@ -110,11 +110,11 @@ def trouble_of(load: QueueBacklogReport, settings: QueueSettings, now_ms: int) -
     if load.ready and (cause := _cause(load, settings, now_ms)) is not None:
         code, since_ms, why = cause
         waiting = "1 job queued" if load.ready == 1 else f"{load.ready:,} jobs queued"
-        found.append(Trouble(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
+        found.append(DetectedProblem(code, load.name, load.ready, since_ms, f"{waiting}; {why}"))
     if load.deaths:
         error = "" if settings.private else load.last_death[1]
         detail = ("1 job died" if load.deaths == 1 else f"{load.deaths:,} jobs died") + (error and f"; {error}")
-        found.append(Trouble("dying", load.name, load.deaths, load.first_death_at_ms, detail))
+        found.append(DetectedProblem("dying", load.name, load.deaths, load.first_death_at_ms, detail))
     return found
 
 

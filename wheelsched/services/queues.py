@@ -25,7 +25,7 @@ from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.jobs import JobService
-from wheelsched.services.queue_problems import LIMIT_GRACE_MS, QueueBacklogReport, Trouble, trouble_of
+from wheelsched.services.queue_problems import LIMIT_GRACE_MS, DetectedProblem, QueueBacklogReport, trouble_of
 from wheelsched.services.result_types import QueueView
 from wheelsched.store import Store
 
@@ -148,11 +148,11 @@ class QueueService:
 
     # Trouble.
 
-    async def trouble(self, tenant: str) -> list[Trouble]:
+    async def trouble(self, tenant: str) -> list[DetectedProblem]:
         """Return the problems of a tenant's queues, such as having no worker, worst first. Raise `Unavailable` if a group has no leader."""
-        return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=Trouble.rank)
+        return sorted(await self.find_trouble(tenant, await self._ask_all(QUEUE_LOADS, tenant)), key=DetectedProblem.rank)
 
-    async def find_trouble(self, tenant: str, parts: Sequence[list[QueueBacklogReport]]) -> list[Trouble]:
+    async def find_trouble(self, tenant: str, parts: Sequence[list[QueueBacklogReport]]) -> list[DetectedProblem]:
         """Diagnose a tenant's queues, and return their problems, such as having no worker, in no particular order.
 
         `parts` has one list per node, with each queue's backlog and worker activity on that node. The figures of all nodes are summed for

@@ -24,7 +24,7 @@ from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler import callback_targets, circuit_breaker
 from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
-from wheelsched.scheduler.parked_jobs import ParkedJobs, ReadyQueueRef
+from wheelsched.scheduler.parked_jobs import LimitBlockedJobs, ReadyQueueRef
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.callbacks.executor_handoff import CallbackResult
 
@@ -498,9 +498,9 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     """Each second all were, and again for each that had been cancelled when somebody looked at their queue: the node stood still for a
     minute."""
     looks = 0
-    first = ParkedJobs.first
+    first = LimitBlockedJobs.first
 
-    def counted(parked: ParkedJobs, place: ReadyQueueRef) -> tuple[int, int]:
+    def counted(parked: LimitBlockedJobs, place: ReadyQueueRef) -> tuple[int, int]:
         nonlocal looks
         looks += 1
         return first(parked, place)
@@ -511,7 +511,7 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
         origin = CallbackUrlOrigin(f"http://{number}.example:80", f"{number}.example")
         assert known.begin("a", origin) is None
         known.park("a", origin, ReadyQueueRef(queue, 0, CALLBACK_INDEX_BASE), TIMER.pack(10_000 - number, number, 1, 0))
-    monkeypatch.setattr(ParkedJobs, "first", counted)
+    monkeypatch.setattr(LimitBlockedJobs, "first", counted)
     for _ in range(3):
         looks = 0
         known.sweep()

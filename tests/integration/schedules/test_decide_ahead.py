@@ -17,7 +17,7 @@ from tests.support.backups import back_up, restored_node
 from wheelsched.core.ids import occurrence_id
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
-from wheelsched.model.commands import DecideOccurrenceEarly, WipeTenant
+from wheelsched.model.commands import CreateOccurrenceJobEarly, WipeTenant
 from wheelsched.model.rows import decode_state
 from wheelsched.model.schedules import NextOccurrence, ScheduleRunPhase
 from wheelsched.model.states import Status
@@ -294,7 +294,9 @@ async def test_only_format_2_decides_ahead(format_max: int) -> None:
     async with open_test_node(settings={"cluster": {"format_max": format_max, "group_count": 1}}) as node:
         due_ms = node.now_ms + 20_000
         await node.put_schedule("s", every_s=3_600, anchor_ms=due_ms)
-        reply = await node.node.leaders.propose_led(0, DecideOccurrenceEarly(node.tenant, "s", 1, due_ms, NextOccurrence(due_ms + HOUR_MS)))
+        reply = await node.node.leaders.propose_led(
+            0, CreateOccurrenceJobEarly(node.tenant, "s", 1, due_ms, NextOccurrence(due_ms + HOUR_MS))
+        )
         assert (reply.refusal, count_ahead(node)) == (("outdated", 0) if format_max == 1 else ("", 1))
 
 

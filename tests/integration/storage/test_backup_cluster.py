@@ -23,7 +23,7 @@ from tests.harness.node import open_test_node
 from tests.support.backups import back_up, restored_cluster, restored_node
 from wheelsched.cli import main
 from wheelsched.cluster.membership.bootstrap import BootstrapRefused
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.settings import NodeSettings, Settings
 from wheelsched.model.cluster import CLUSTER_KEY
@@ -194,7 +194,7 @@ async def test_nodes_restored_from_one_backup_become_a_cluster_with_its_rows(tmp
         assert [log.last_index(group) for group in groups] == [10] * 5
         assert node.store.get(META, CLUSTER_KEY) is None
         # A later start finds what was made, whatever the settings say by then.
-        assert not NodeIdentityCache.open(node.store, settings_of(node.name, ("n1", "n2", "n3", "n4")), random.Random()).is_blank
+        assert not LocalIdentityStore.open(node.store, settings_of(node.name, ("n1", "n2", "n3", "n4")), random.Random()).is_blank
 
 
 @pytest.mark.parametrize("second", ["another backup", "held", "blank"])
@@ -238,10 +238,10 @@ async def test_a_restored_node_starts_with_the_settings_it_was_restored_for_only
     folder = await a_backup(tmp_path / "b")
     store = restored("n1", folder).store
     with pytest.raises(DataDirectoryUnusable, match=r"cluster\.replication_factor 3 and 1.*restore again"):
-        NodeIdentityCache.open(store, settings_of("n1", replication_factor=1), random.Random())
+        LocalIdentityStore.open(store, settings_of("n1", replication_factor=1), random.Random())
     with pytest.raises(DataDirectoryUnusable, match=r"cluster\.nodes without n4"):
-        NodeIdentityCache.open(store, settings_of("n1", ("n1", "n2", "n3", "n4")), random.Random())
-    assert NodeIdentityCache.open(store, settings_of("n1"), random.Random()).is_blank
+        LocalIdentityStore.open(store, settings_of("n1", ("n1", "n2", "n3", "n4")), random.Random())
+    assert LocalIdentityStore.open(store, settings_of("n1"), random.Random()).is_blank
 
 
 async def test_a_node_gets_the_groups_that_it_is_to_hold_and_no_others(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ async def test_a_node_gets_the_groups_that_it_is_to_hold_and_no_others(tmp_path:
     for name in NAMES:
         store, settings = MemoryStore(), settings_of(name, replication_factor=1)
         groups = fill_node(store, folder, check_backup(folder, settings), settings)
-        identity = NodeIdentityCache.open(store, settings, random.Random())
+        identity = LocalIdentityStore.open(store, settings, random.Random())
         for group in groups:
             held[group] = held.get(group, 0) + 1
             assert identity.raft_id in InitialCluster.of(settings).configuration(group).members()

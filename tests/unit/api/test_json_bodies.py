@@ -274,7 +274,7 @@ def test_no_request_model_has_a_default_but_unset() -> None:
     """Duplicates are found by counting, and a member that was not sent must not count."""
     modules = (base_schemas, jobs, attempts, queues, schedules, cluster, callbacks)
     for model in [value for module in modules for value in vars(module).values()]:
-        if isinstance(model, type) and issubclass(model, base_schemas.Model):
+        if isinstance(model, type) and issubclass(model, base_schemas.RequestModel):
             assert set(model.__struct_defaults__) <= {UNSET, msgspec.NODEFAULT}, model
 
 

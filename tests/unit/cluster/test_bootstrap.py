@@ -12,7 +12,7 @@ import structlog
 
 from tests.harness.meeting import NAMES, FakeTable, MeetingNode, founded, network, settings_of
 from wheelsched.cluster.membership.bootstrap import BootstrapRefused, BootstrapRequest, BootstrapResponse
-from wheelsched.cluster.membership.identity import NodeIdentityCache, check_single_node
+from wheelsched.cluster.membership.identity import LocalIdentityStore, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.errors import InvalidRequest, Unavailable
 from wheelsched.core.settings import Settings, raft_ids
@@ -33,7 +33,7 @@ async def test_three_blank_nodes_make_the_same_cluster() -> None:
     nodes = await founded()
     founding = InitialCluster.of(settings_of("n2"))
     for node in nodes:
-        after = NodeIdentityCache.load(node.store.crash())  # so: durable
+        after = LocalIdentityStore.load(node.store.crash())  # so: durable
         assert after is not None
         assert (after.name, after.cluster_id, after.founding) == (node.name, founding.cluster_id, founding)
         assert after.incarnation == node.identity.incarnation
@@ -151,7 +151,7 @@ async def test_the_data_of_a_node_that_was_alone_makes_a_cluster_of_one() -> Non
     for name in ("n1", "n2"):
         store = MemoryStore()
         RaftLog(store, [0, META_GROUP])
-        identity = NodeIdentityCache.open(store, settings_of(name), random.Random(1))
+        identity = LocalIdentityStore.open(store, settings_of(name), random.Random(1))
         assert identity.was_single_node
         await identity.found(InitialCluster.of(settings_of(name), single_node=True))
         assert not identity.was_single_node and identity.first_configuration(0).voters == (identity.raft_id,)
@@ -179,7 +179,7 @@ async def test_a_node_that_was_added_joins_and_only_with_one_data_directory() ->
     n4 = MeetingNode("n4", names=names)
     async with network(*running, n4, names=names):
         await n4.bootstrap()
-    after = NodeIdentityCache.load(n4.store.crash())
+    after = LocalIdentityStore.load(n4.store.crash())
     assert after is not None and after.cluster_id == nodes[0].identity.cluster_id
     assert table.bound == after.incarnation
     assert after.joining([0, 1, META_GROUP]) == [0, 1, META_GROUP]
@@ -206,7 +206,7 @@ async def test_a_replacing_node_learns_its_new_raft_id_and_where_the_others_are(
         table.members = [MemberRow(ids[node.name], node.name, "", f"127.0.0.1:{node.transport.port}") for node in running]
         await n3.bootstrap()
         assert n3.identity.raft_id == n3.transport.identity.raft_id == new_id
-        after = NodeIdentityCache.load(n3.store.crash())
+        after = LocalIdentityStore.load(n3.store.crash())
         assert after is not None and (after.raft_id, after.cluster_id) == (new_id, n1.identity.cluster_id)
         assert {peer.node for peer in n3.transport.statistics().peers} == {ids["n1"], ids["n2"]}
         for node in running:
@@ -264,7 +264,7 @@ async def test_who_was_met_first_is_durable_before_anybody_relies_on_it() -> Non
     # Two greetings at once, as both sides call: none of them may go on before the row is on disk.
     first, second = node.identity.note_peer(other, "n2", b"a" * 16), node.identity.note_peer(other, "n2", b"a" * 16)
     assert await asyncio.gather(first, second) == [None, None]
-    after = NodeIdentityCache.load(node.store.crash())
+    after = LocalIdentityStore.load(node.store.crash())
     assert after is not None and after.known(other) == b"a" * 16
     count = node.store.statistics().sync_count
     assert await node.identity.note_peer(other, "n2", b"a" * 16) is None
@@ -294,5 +294,5 @@ def test_the_identity_row_is_read_by_the_store_as_well() -> None:
     assert (basic.node_id, basic.group_count, basic.incarnation) == ("n1", 4, node.identity.incarnation)
     bare = msgspec.msgpack.encode(basic)
     node.store.write({RAFT_META: {b"I": bare}})
-    loaded = NodeIdentityCache.load(node.store)
+    loaded = LocalIdentityStore.load(node.store)
     assert loaded is not None and loaded.is_blank and loaded.incarnation == basic.incarnation

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from tests.harness.replica_cluster import GROUP, ReplicaCluster, a_create, jobs_of
 from tests.sim.cluster_sim import SimNode
 from tests.sim.simulate_node import quiet_logs
-from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
+from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
 from wheelsched.cluster.replication.checksums import ChecksumLogEntry, ReplicaDivergenceError, compare, end_window, fold, note_of, read_note
 from wheelsched.cluster.replication.replica import Replica
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
@@ -62,7 +62,7 @@ def entries() -> list[list[AnyCommand]]:
 def state_after(store: Store, *, keeps_cache: bool = True) -> GroupState:
     raft_log = RaftLog(store, (GROUP,))
     applier = LogEntryApplier(store, raft_log, on_effects=lambda _group, _effects: None, digest_window=10_000)
-    member = GroupApplyState(GROUP, raft_log.group_state(GROUP))
+    member = AppliedGroupState(GROUP, raft_log.group_state(GROUP))
     for number, commands in enumerate(entries()):
         entry = EntryPayload(NEWEST_FORMAT, 1_700_000_000_000 + number, commands)
         index = raft_log.last_index(GROUP) + 1

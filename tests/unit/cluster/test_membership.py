@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.process import share
 from tests.support.played_cluster import GROUPS, PlayedCluster
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import raft_id_of_generation
 from wheelsched.cluster.membership.planner import YOUNG_MS
 from wheelsched.core.errors import InvalidRequest, NameTaken, NotFound, Unavailable
@@ -296,7 +296,7 @@ async def test_whatever_is_asked_for_and_whoever_dies_it_ends_in_order(seed: int
     """Operators, crashes, elections and new drivers by chance, one node down at a time; then peace, and all has to be in its place."""
     cluster = await PlayedCluster(4, seed=seed).found()
     rng = cluster.rng
-    down: list[NodeIdentityCache] = []
+    down: list[LocalIdentityStore] = []
     gone: set[int] = set()
     number = 5
     for _ in range(60):

@@ -32,14 +32,14 @@ from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
     AnyMessage,
     Append,
-    Change,
-    ChangeKind,
     Entry,
     EntryKind,
     FollowerReplicationMode,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
+    MemberChange,
+    MemberChangeKind,
     RaftConfig,
     make_configuration,
     make_entry,
@@ -544,12 +544,12 @@ async def test_election_timeouts_of_the_voters_that_may_follow_keep_apart(voters
 # ---- members
 
 
-def voter(node_id: int) -> Change:
-    return Change(ChangeKind.ADD_VOTER, node_id)
+def voter(node_id: int) -> MemberChange:
+    return MemberChange(MemberChangeKind.ADD_VOTER, node_id)
 
 
-def gone(node_id: int) -> Change:
-    return Change(ChangeKind.REMOVE, node_id)
+def gone(node_id: int) -> MemberChange:
+    return MemberChange(MemberChangeKind.REMOVE, node_id)
 
 
 @pytest.mark.parametrize(
@@ -560,14 +560,16 @@ def gone(node_id: int) -> Change:
         ([gone(5)], None),
         ([voter(4), voter(5)], InvalidRequest),  # two enter
         ([voter(4), gone(1), gone(2)], InvalidRequest),  # two leave
-        ([voter(4), Change(ChangeKind.ADD_LEARNER, 1), gone(2)], InvalidRequest),  # a voter that becomes a learner leaves too
+        ([voter(4), MemberChange(MemberChangeKind.ADD_LEARNER, 1), gone(2)], InvalidRequest),  # a voter that becomes a learner leaves too
         ([voter(6)], InvalidRequest),  # no learner
         ([voter(5)], Unavailable),  # not level
         ([gone(1)], InvalidRequest),  # too few are left
         ([gone(1), gone(2), gone(3)], InvalidRequest),
     ],
 )
-def test_one_voter_enters_and_one_leaves_at_a_time_and_who_enters_is_level(changes: list[Change], error: type[Exception] | None) -> None:
+def test_one_voter_enters_and_one_leaves_at_a_time_and_who_enters_is_level(
+    changes: list[MemberChange], error: type[Exception] | None
+) -> None:
     configuration = make_configuration([1, 2, 3], learners=[4, 5])
     matches = {1: 5_000, 2: 5_000, 3: 5_000, 4: 5_000 - CAUGHT_UP_ENTRIES, 5: 5_000 - CAUGHT_UP_ENTRIES - 1}
 

@@ -21,7 +21,7 @@ from wheelsched.cluster.membership.rpcs import (
 from wheelsched.cluster.replication.conf_change_checks import check_change
 from wheelsched.core.errors import Unavailable
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow, MemberState, PendingReplicaChange
-from wheelsched.raft import Change, ChangeKind, Configuration
+from wheelsched.raft import Configuration, MemberChange, MemberChangeKind
 
 
 def a_picture(
@@ -115,7 +115,7 @@ def test_a_newcomer_without_its_snapshot_gets_no_vote_however_short_the_log_is()
     with pytest.raises(Unavailable, match="after its snapshot arrives"):
         check_change(
             Configuration((1, 2, 3), learners=(4,)),
-            [Change(ChangeKind.ADD_VOTER, 4)],
+            [MemberChange(MemberChangeKind.ADD_VOTER, 4)],
             matches={4: 0},
             last_index=100,
             voters_min=3,

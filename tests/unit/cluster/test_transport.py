@@ -49,7 +49,7 @@ from wheelsched.cluster.transport.frames import (
 )
 from wheelsched.cluster.transport.handshake import find_refusal, make_hello, proof_of
 from wheelsched.cluster.transport.inbound_rpc import REQUEST_BODY_BYTES_MAX
-from wheelsched.cluster.transport.peer import Peer, PendingPeerRpc, message_bytes
+from wheelsched.cluster.transport.peer import PeerTransportState, PendingPeerRpc, message_bytes
 from wheelsched.cluster.transport.setup import follow_tls, make_transport, read_secret, read_tls
 from wheelsched.cluster.transport.snapshot_stream import RECEIVER_TIMEOUT_MS, SENDER_TIMEOUT_MS, WINDOW, SnapshotRateLimiter
 from wheelsched.core.clock import Clock
@@ -276,7 +276,7 @@ async def test_messages_without_a_connection_are_dropped_and_counted() -> None:
 
 
 def test_a_full_queue_drops_the_oldest_appends_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    peer = Peer(2, PeerAddress("n2", "127.0.0.1", 1))
+    peer = PeerTransportState(2, PeerAddress("n2", "127.0.0.1", 1))
     appends = [an_append(1, 2, index=number, payload=bytes(1_000)) for number in range(1, 21)]
     monkeypatch.setattr(peer_module, "RAFT_BYTES_MAX", sum(message_bytes(message) for _, message in appends))
     assert peer.add_messages(appends[:10]) == 0
@@ -290,7 +290,7 @@ def test_a_full_queue_drops_the_oldest_appends_first(monkeypatch: pytest.MonkeyP
 
 def test_a_flood_of_small_messages_is_bounded_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_module, "RAFT_MESSAGES_MAX", 100)
-    peer = Peer(2, PeerAddress("n2", "127.0.0.1", 1))
+    peer = PeerTransportState(2, PeerAddress("n2", "127.0.0.1", 1))
     assert peer.add_messages([*beats(1, 2, *range(99)), an_append(1, 2)]) == 0
     assert peer.add_messages(beats(1, 2, 99)) == 26, "the append, and the oldest of the rest, down to three quarters"
     assert [group for group, _ in peer._raft] == list(range(25, 100))
@@ -475,7 +475,7 @@ async def test_a_node_that_does_not_belong_here_is_refused_with_what_differs(ide
     async with running(one, two, meet=False):
         two.knows(one)
         one.transport._peers.clear()
-        one.transport._peers[2] = Peer(2, PeerAddress("n2", "127.0.0.1", two.transport.port))
+        one.transport._peers[2] = PeerTransportState(2, PeerAddress("n2", "127.0.0.1", two.transport.port))
         one.transport._dial_new_peers()
         reason = await one.failures.get()
         assert reason.startswith("the peer rejected the connection: ")
@@ -1070,7 +1070,7 @@ async def test_a_request_that_is_cancelled_before_it_began_leaves_its_place_free
 
 async def test_the_queue_of_requests_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_module, "REQUESTS_BYTES_MAX", 100)
-    peer = Peer(2, PeerAddress("n2", "127.0.0.1", 1))
+    peer = PeerTransportState(2, PeerAddress("n2", "127.0.0.1", 1))
     loop = asyncio.get_running_loop()
     assert peer.add_request(PendingPeerRpc(1, "m", 0, loop.create_future(), bytes(90)))
     assert not peer.add_request(PendingPeerRpc(2, "m", 0, loop.create_future(), bytes(90)))

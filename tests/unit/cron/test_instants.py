@@ -22,7 +22,7 @@ from wheelsched.core.errors import InvalidSchedule
 from wheelsched.cron import (
     CronExpression,
     DstPolicy,
-    Zone,
+    TimeZoneOffsets,
     ZoneData,
     between,
     count_between,
@@ -90,7 +90,7 @@ def runs_of(text: str, zone: str, after: str, count: int) -> list[str]:
 # -- beside the reference ------------------------------------------------------------------------------------------------------
 
 
-def window_near(zone: Zone, choose: Callable[[list[Any]], Any]) -> tuple[int, int]:
+def window_near(zone: TimeZoneOffsets, choose: Callable[[list[Any]], Any]) -> tuple[int, int]:
     """Three days of UTC minutes around a clock change of 1970 to 2100; anywhere one time in four, or if the zone has none."""
     from_ms = ODD_UNTIL_MS if zone_is_odd(zone) else FIRST_MS
     changes = [change.at_ms // MINUTE_MS for change in zone.transitions(from_ms, LAST_MS)]
@@ -100,11 +100,11 @@ def window_near(zone: Zone, choose: Callable[[list[Any]], Any]) -> tuple[int, in
     return max(middle - WINDOW_MINUTES // 2, 0), middle + WINDOW_MINUTES // 2
 
 
-def zone_is_odd(zone: Zone) -> bool:
+def zone_is_odd(zone: TimeZoneOffsets) -> bool:
     return zone.digest == ZONES.zone(ODD_CLOCK).digest
 
 
-def check_window(zone: Zone, wall: Wall, text: str, probes: list[int]) -> int:
+def check_window(zone: TimeZoneOffsets, wall: Wall, text: str, probes: list[int]) -> int:
     """The runs in the window are the reference's: none skipped, none invented, from wherever one asks. Returns their number."""
     try:
         expression = parse(text)
@@ -135,7 +135,9 @@ def check_window(zone: Zone, wall: Wall, text: str, probes: list[int]) -> int:
     return len(expected)
 
 
-def check_backwards(expression: CronExpression, zone: Zone, probe_ms: int, expected: list[int], start_ms: int, end_ms: int) -> None:
+def check_backwards(
+    expression: CronExpression, zone: TimeZoneOffsets, probe_ms: int, expected: list[int], start_ms: int, end_ms: int
+) -> None:
     """The last run before the probe, and how many there are on either side of it in [start, end)."""
     index = bisect_left(expected, probe_ms)
     last_ms = last_before(expression, zone, probe_ms)
@@ -177,7 +179,7 @@ def test_no_run_is_skipped_or_invented_in_any_zone() -> None:
     assert checked > 1_000 * ZONES_FRACTION and runs > checked, f"the windows are nearly empty; WHEELSCHED_TEST_SEED={SEED}"
 
 
-def check_random(zone: Zone, wall: Wall, rng: random.Random) -> int:
+def check_random(zone: TimeZoneOffsets, wall: Wall, rng: random.Random) -> int:
     """Some expressions drawn for the middle of the window; the number of their runs."""
     near = datetime.fromtimestamp((wall.start + wall.end) * 30, wall.tz)
     runs = 0
@@ -195,7 +197,7 @@ def check_random(zone: Zone, wall: Wall, rng: random.Random) -> int:
 def test_no_run_is_skipped_or_invented_at_any_kind_of_clock_change() -> None:
     """One of each size that any clock has moved by, forwards and back: 15 minutes to a lost day, half an hour, two, three, seven."""
     rng = random.Random(SEED)
-    kinds: dict[int, list[tuple[Zone, int]]] = {}
+    kinds: dict[int, list[tuple[TimeZoneOffsets, int]]] = {}
     for zone in map(ZONES.zone, ZONE_NAMES):
         for change in zone.transitions(ODD_UNTIL_MS, LAST_MS):
             kinds.setdefault(change.reading_after - change.reading_before, []).append((zone, change.at_ms // MINUTE_MS))
@@ -264,7 +266,7 @@ def test_a_century_of_rare_dates_is_that_of_the_calendar(text: str, zone: str) -
     check_years(ZONES.zone(zone), text, 1971, years=129)
 
 
-def check_years(zone: Zone, text: str, year: int, *, years: int) -> None:
+def check_years(zone: TimeZoneOffsets, text: str, year: int, *, years: int) -> None:
     """The runs of the years, but for two days at either end, which belong to the reference's margin."""
     first, last = date(year, 1, 1), date(year + years - 1, 12, 31)
     try:
@@ -601,7 +603,7 @@ def test_a_fixed_time_is_warned_of_exactly_if_a_change_of_the_coming_year_touche
     assert len(warnings(expression, zone, NOW_MS)) == len(touched), touched
 
 
-def touched_days(expression: CronExpression, zone: Zone) -> Iterator[date]:
+def touched_days(expression: CronExpression, zone: TimeZoneOffsets) -> Iterator[date]:
     """Days on which the reading is missing or comes twice, by asking `zoneinfo` for both folds."""
     tz = zone_info(zone.name)
     (hour, minute), from_ordinal = divmod(expression.first_time, 60), date(2026, 1, 15).toordinal()

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from tests.support.cron_reference import tzif, zone_info, zone_info_of
 from wheelsched.core.errors import InvalidSchedule
-from wheelsched.cron import Zone, ZoneData, changed_zones, next_after, parse
+from wheelsched.cron import TimeZoneOffsets, ZoneData, changed_zones, next_after, parse
 from wheelsched.cron.zones import build_zone
 
 ZONES = ZoneData.of_package()
@@ -186,7 +186,7 @@ def test_the_fingerprint_of_a_patched_copy_of_one_version_differs(tmp_path: Path
     assert changed_zones(ZONES, ZoneData.of_package(), ["Europe/Berlin"]) == []
 
 
-def zone_with_rule(footer: str) -> Zone:
+def zone_with_rule(footer: str) -> TimeZoneOffsets:
     return build_zone("Test", tzif(footer))
 
 

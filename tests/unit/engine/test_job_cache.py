@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.builders import GROUP, NOW_MS, a_create, an_id
 from tests.support.engine_model import merged, random_stories
-from wheelsched.cluster.replication.apply import GroupApplyState, LogEntryApplier, UnappliedEntry
+from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
 from wheelsched.core.ids import group_of
 from wheelsched.core.invariants import InvariantBroken
 from wheelsched.engine import job_cache
@@ -30,7 +30,7 @@ class Group:
         self.store = MemoryStore()
         self.log = RaftLog(self.store, (GROUP,))
         self.applier = LogEntryApplier(self.store, self.log, on_effects=lambda _group, _effects: None)
-        self.member = GroupApplyState(GROUP, self.log.group_state(GROUP))
+        self.member = AppliedGroupState(GROUP, self.log.group_state(GROUP))
 
     def apply(self, entry: EntryPayload) -> None:
         index = self.log.last_index(GROUP) + 1

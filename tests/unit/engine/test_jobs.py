@@ -15,7 +15,7 @@ from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import Cancel, Claim, DiscardJob, Fire, PurgeFinishedJobs, Redrive, RunNow, UpdateJob, WipeTenant
 from wheelsched.model.effects import WatermarkAdvanced
 from wheelsched.model.rows import JobState, decode_spec, idempotency_instant_ms, job_key_of, split_job
-from wheelsched.model.states import Lane, Outcome, Status
+from wheelsched.model.states import Outcome, Status, TimingLane
 
 MINUTE_MS = 60_000
 
@@ -107,7 +107,7 @@ def test_a_flexible_job_falls_into_nine_tenths_of_its_window(group: EngineGroup)
     offsets = []
     for number in range(300):
         state = group.create(f"job {number}", delay_ms=MINUTE_MS, window_ms=10_000)
-        assert state.lane == Lane.FLEXIBLE
+        assert state.lane == TimingLane.FLEXIBLE
         offsets.append(state.fire_at_ms - NOW_MS - MINUTE_MS)
         assert state.run_at_ms == NOW_MS + MINUTE_MS
     assert 0 <= min(offsets) < 500 and 8_500 < max(offsets) < 9_000
@@ -225,9 +225,9 @@ def test_a_change_of_timing_is_reckoned_from_run_at(group: EngineGroup) -> None:
     state = group.create(delay_ms=MINUTE_MS, window_ms=MINUTE_MS)
     assert state.fire_at_ms > NOW_MS + MINUTE_MS
     precise = must(group.do(patch(state, window_ms=0)))
-    assert (precise.lane, precise.fire_at_ms) == (Lane.PRECISE, NOW_MS + MINUTE_MS)
+    assert (precise.lane, precise.fire_at_ms) == (TimingLane.PRECISE, NOW_MS + MINUTE_MS)
     flexible = must(group.do(patch(state, window_ms=MINUTE_MS)))
-    assert (flexible.lane, flexible.fire_at_ms) == (Lane.FLEXIBLE, state.fire_at_ms)
+    assert (flexible.lane, flexible.fire_at_ms) == (TimingLane.FLEXIBLE, state.fire_at_ms)
 
 
 def test_an_update_to_a_time_under_the_watermark_is_held(group: EngineGroup) -> None:

@@ -18,14 +18,14 @@ from wheelsched.raft import (
     AnyMessage,
     Append,
     AppendResponse,
-    Change,
-    ChangeKind,
     Configuration,
     Entry,
     EntryKind,
     Heartbeat,
     HeartbeatResponse,
     InstallSnapshot,
+    MemberChange,
+    MemberChangeKind,
     PersistedRaftState,
     PreVoteRequest,
     PreVoteResponse,
@@ -33,8 +33,8 @@ from wheelsched.raft import (
     RaftConfig,
     RaftInvariantBroken,
     RaftRequestVerdict,
+    RaftRole,
     ReadMode,
-    Role,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
@@ -47,8 +47,8 @@ from wheelsched.raft import (
     make_configuration,
     make_entry,
 )
-from wheelsched.raft.configuration import ConfChange, ConfChangeRefused, ConfChangeType, enter_joint, leave_joint, simple
-from wheelsched.raft.log import Log
+from wheelsched.raft.configuration import ConfChange, ConfChangePhase, ConfChangeRefused, enter_joint, leave_joint, simple
+from wheelsched.raft.log import InMemoryRaftLog
 from wheelsched.raft.quorum import VoteResult, committed_index, vote_result
 
 TEST_CONFIG = RaftConfig(heartbeat_tick=1, pre_vote=False, check_quorum=False, restart_grace=False)
@@ -79,7 +79,7 @@ def a_leader(*, voters: Sequence[int] = (1, 2, 3), config: RaftConfig = TEST_CON
         core.step(VoteResponse(0, peer, 1, 1))
         core.step(AppendResponse(0, peer, 1, 1, 1))
         handle(core)
-    assert core.role is Role.LEADER
+    assert core.role is RaftRole.LEADER
     return core
 
 
@@ -90,7 +90,7 @@ def ticks_until_election(core: Raft) -> int:
     """From a fresh follower on; raft_paper_test FollowerElectionTimeoutRandomized."""
     core.step(Heartbeat(0, 2, core.node_id, core.term + 1))
     ticks = 0
-    while core.role is Role.FOLLOWER:
+    while core.role is RaftRole.FOLLOWER:
         core.tick()
         ticks += 1
     return ticks
@@ -187,7 +187,7 @@ def configurations(draw: st.DrawFn) -> Configuration:
     return make_configuration(voters, outgoing=outgoing, learners=learners, learners_next=demoted, auto_leave=auto_leave)
 
 
-changes = st.lists(st.builds(Change, st.sampled_from(list(ChangeKind)), st.integers(1, 8)), max_size=8)
+changes = st.lists(st.builds(MemberChange, st.sampled_from(list(MemberChangeKind)), st.integers(1, 8)), max_size=8)
 
 
 @given(conf=configurations())
@@ -196,7 +196,7 @@ def test_a_configuration_survives_the_wire_and_the_disk(conf: Configuration) -> 
 
 
 @given(conf=configurations(), batch=changes)
-def test_joint_and_back_is_what_simple_steps_give(conf: Configuration, batch: list[Change]) -> None:
+def test_joint_and_back_is_what_simple_steps_give(conf: Configuration, batch: list[MemberChange]) -> None:
     """confchange quick_test: one change after the other, or all through a joint configuration."""
     start = make_configuration(conf.voters, learners=conf.learners)
     try:
@@ -225,9 +225,9 @@ def check_configuration(conf: Configuration) -> None:
 
 
 @given(conf=configurations(), batch=changes)
-def test_a_refused_change_leaves_no_trace(conf: Configuration, batch: list[Change]) -> None:
+def test_a_refused_change_leaves_no_trace(conf: Configuration, batch: list[MemberChange]) -> None:
     before = conf.encode()
-    for step in ConfChangeType:
+    for step in ConfChangePhase:
         with suppress(ConfChangeRefused):
             check_configuration(conf.apply(ConfChange(step, tuple(batch))))
         assert conf.encode() == before
@@ -246,7 +246,7 @@ def log_moves(draw: st.DrawFn) -> list[tuple[str, int, int]]:
 def test_the_log_is_a_list_with_a_start(moves: list[tuple[str, int, int]]) -> None:
     """Appends that replace tails, writes in flight, compaction and eviction, against lists of what memory and disk hold."""
     disk: dict[int, Entry] = {}
-    log = Log(10, 1, reader=lambda first, last: [disk[index] for index in range(first, last + 1)])
+    log = InMemoryRaftLog(10, 1, reader=lambda first, last: [disk[index] for index in range(first, last + 1)])
     model: dict[int, Entry] = {}
     flights: list[tuple[Entry, ...]] = []
     safe, term = 10, 1  # nothing at or below `safe` is ever replaced, as nothing committed is
@@ -284,7 +284,7 @@ def test_the_log_is_a_list_with_a_start(moves: list[tuple[str, int, int]]) -> No
 @given(runs=st.lists(st.integers(1, 3), min_size=1, max_size=6), index=st.integers(0, 20), term=st.integers(0, 8))
 def test_a_hint_is_what_walking_back_finds(runs: list[int], index: int, term: int) -> None:
     terms = [position + 1 for position, length in enumerate(runs) for _ in range(length)]
-    log = Log(0, 0, [make_entry(0, at + 1, value, EntryKind.EMPTY) for at, value in enumerate(terms)])
+    log = InMemoryRaftLog(0, 0, [make_entry(0, at + 1, value, EntryKind.EMPTY) for at, value in enumerate(terms)])
     expected = min(index, len(terms))
     while expected and terms[expected - 1] > term:
         expected -= 1
@@ -292,7 +292,7 @@ def test_a_hint_is_what_walking_back_finds(runs: list[int], index: int, term: in
 
 
 def test_a_slice_ends_where_the_bytes_do_but_is_never_empty() -> None:
-    log = Log(0, 0, [make_entry(0, index, 1, EntryKind.COMMANDS, b"x" * 10) for index in range(1, 6)])
+    log = InMemoryRaftLog(0, 0, [make_entry(0, index, 1, EntryKind.COMMANDS, b"x" * 10) for index in range(1, 6)])
     assert [entry.index for entry in log.slice(1, 5, 25)] == [1, 2]
     assert [entry.index for entry in log.slice(2, 5, 1)] == [2]
     assert len(log.slice(1, 5, 0)) == 5
@@ -302,7 +302,7 @@ def test_a_slice_ends_where_the_bytes_do_but_is_never_empty() -> None:
 @pytest.mark.parametrize("entries", [[(3, 1)], [(1, 2), (2, 1)], [(1, 1), (3, 1)]], ids=["gap", "falling term", "hole"])
 def test_a_log_refuses_what_does_not_fit(entries: list[tuple[int, int]]) -> None:
     with pytest.raises(RaftInvariantBroken):
-        Log(0, 0).append([make_entry(0, index, term, EntryKind.EMPTY) for index, term in entries])
+        InMemoryRaftLog(0, 0).append([make_entry(0, index, term, EntryKind.EMPTY) for index, term in entries])
 
 
 # ---- messages
@@ -349,7 +349,9 @@ def test_a_checksum_belongs_to_group_place_and_content() -> None:
 
 
 def test_a_change_survives_the_log() -> None:
-    change = ConfChange(ConfChangeType.ENTER_JOINT_AUTO, (Change(ChangeKind.ADD_VOTER, 4), Change(ChangeKind.REMOVE, 1)))
+    change = ConfChange(
+        ConfChangePhase.ENTER_JOINT_AUTO, (MemberChange(MemberChangeKind.ADD_VOTER, 4), MemberChange(MemberChangeKind.REMOVE, 1))
+    )
     assert decode_change(encode_change(change)) == change
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
-from wheelsched.model.states import Lane, Outcome, Status
+from wheelsched.model.states import Outcome, Status, TimingLane
 from wheelsched.runtime.metrics import Histogram, Metrics, QueueLabelLimiter
 
 
@@ -29,7 +29,7 @@ def test_what_is_counted_is_shown() -> None:
     metrics.jobs_finished.add("acme", "mail", Status.SUCCEEDED, 3)
     metrics.jobs_finished.add("acme", "mail", Status.DEAD)
     metrics.attempts[Outcome.LEASE_EXPIRED] += 2
-    metrics.lateness.observe(Lane.FLEXIBLE, 0.0015)
+    metrics.lateness.observe(TimingLane.FLEXIBLE, 0.0015)
     seen = samples_of(metrics)
     assert seen["wheelsched_jobs_created_total", ()] == 5
     assert seen["wheelsched_jobs_finished_total", (("queue", "mail"), ("status", "SUCCEEDED"), ("tenant", "acme"))] == 3

@@ -30,7 +30,7 @@ from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
 from wheelsched.services.error_summary import error_group
 from wheelsched.services.forecast import iterate_yielding
-from wheelsched.services.queue_problems import Trouble, age_s
+from wheelsched.services.queue_problems import DetectedProblem, age_s
 from wheelsched.services.result_types import JobRecord, MinuteForecast
 
 _DEAD_LETTERS_TTL_S: Final = 10.0
@@ -157,7 +157,7 @@ def history_info(from_ms: int, series: list[list[int | None]]) -> diagnostics.Hi
     return diagnostics.HistoryInfo(format_instant(from_ms), STEP_MS // 1000, *series)
 
 
-def _trouble(found: Trouble) -> diagnostics.TroubleInfo:
+def _trouble(found: DetectedProblem) -> diagnostics.TroubleInfo:
     return diagnostics.TroubleInfo(
         code=found.code,
         severity=found.severity,

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.identity import NodeIdentityCache, lost_data
+from wheelsched.cluster.membership.identity import LocalIdentityStore, lost_data
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.stats import TransportStatistics
@@ -127,7 +127,7 @@ class BootstrapHandler:
 
     METHODS: Final = frozenset((ASK, JOIN))
 
-    def __init__(self, identity: NodeIdentityCache, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
+    def __init__(self, identity: LocalIdentityStore, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
         self.table = table  # set once the member table exists
@@ -170,7 +170,7 @@ class BootstrapHandler:
 
 
 async def bootstrap(
-    identity: NodeIdentityCache,
+    identity: LocalIdentityStore,
     settings: Settings,
     transport: BootstrapTransport,
     clock: Clock,
@@ -202,7 +202,7 @@ class _Bootstrap:
 
     def __init__(
         self,
-        identity: NodeIdentityCache,
+        identity: LocalIdentityStore,
         founding: InitialCluster,
         transport: BootstrapTransport,
         clock: Clock,

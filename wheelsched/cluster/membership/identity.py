@@ -50,7 +50,7 @@ class NodeIdentityRow(DirectoryIdentity, array_like=True, frozen=True):
     superseded: str = ""
 
 
-class NodeIdentityCache:
+class LocalIdentityStore:
     """This node's identity row, cached in memory and written through to the store."""
 
     def __init__(self, store: Store, row: NodeIdentityRow) -> None:
@@ -59,7 +59,7 @@ class NodeIdentityCache:
         self._durable: set[int] = set(row.known)
 
     @classmethod
-    def load(cls, store: Store) -> NodeIdentityCache | None:
+    def load(cls, store: Store) -> LocalIdentityStore | None:
         """Return the stored identity, or None if the store has none yet.
 
         Raise `StoreCorrupt` if the row is unreadable, or `DataDirectoryUnusable` if its format is too new.
@@ -78,7 +78,7 @@ class NodeIdentityCache:
         return cls(store, row)
 
     @classmethod
-    def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> NodeIdentityCache:
+    def create(cls, store: Store, *, cluster_name: str, group_count: int, node_id: str, rng: Rng) -> LocalIdentityStore:
         """Write a new identity that belongs to no cluster. The write is not synced yet."""
         incarnation = rng.getrandbits(8 * INCARNATION_BYTES).to_bytes(INCARNATION_BYTES, "big")
         identity = cls(store, NodeIdentityRow(OLDEST_SERVED, cluster_name, group_count, node_id, incarnation))
@@ -86,7 +86,7 @@ class NodeIdentityCache:
         return identity
 
     @classmethod
-    def open(cls, store: Store, settings: Settings, rng: Rng) -> NodeIdentityCache:
+    def open(cls, store: Store, settings: Settings, rng: Rng) -> LocalIdentityStore:
         """Load or create the identity of a node that is listed in `cluster.nodes`.
 
         Raise `DataDirectoryUnusable` if the data was restored from a backup for different settings, or if the standby nodes have taken over
@@ -267,7 +267,7 @@ class NodeIdentityCache:
 
 def check_single_node(store: Store) -> None:
     """Raise `DataDirectoryUnusable` if the data belongs to a cluster. Run as a single node, it would diverge from the other replicas."""
-    identity = NodeIdentityCache.load(store)
+    identity = LocalIdentityStore.load(store)
     if identity is not None and not identity.is_blank:
         raise DataDirectoryUnusable(
             f"the data of {identity.name} belongs to cluster {identity.cluster_id.hex()}, but cluster.nodes is empty; list the "

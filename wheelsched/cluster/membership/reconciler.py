@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.member_table import MemberTable, Propose
 from wheelsched.cluster.membership.placement import plan_changes
@@ -67,7 +67,7 @@ class MembershipReconciler:
     def __init__(
         self,
         table: MemberTable,
-        identity: NodeIdentityCache,
+        identity: LocalIdentityStore,
         local: MembershipRpcHandler,
         ask: Ask,
         propose: Propose,

@@ -18,7 +18,7 @@ from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.settings import NodeAddress, NodeSettings
-from wheelsched.raft import Change, ChangeKind
+from wheelsched.raft import MemberChange, MemberChangeKind
 
 log = structlog.get_logger(__name__)
 
@@ -139,16 +139,19 @@ class MembershipStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
     force: bool = False
     demote: bool = False
 
-    def changes(self) -> list[Change]:
+    def changes(self) -> list[MemberChange]:
         """Return the changes that this step makes to the group's Raft configuration. A transfer makes none."""
-        leaving = ChangeKind.ADD_LEARNER if self.demote else ChangeKind.REMOVE
+        leaving = MemberChangeKind.ADD_LEARNER if self.demote else MemberChangeKind.REMOVE
         match self.kind:
             case MembershipStepKind.LEARN:
-                return [Change(ChangeKind.ADD_LEARNER, self.node)]
+                return [MemberChange(MemberChangeKind.ADD_LEARNER, self.node)]
             case MembershipStepKind.PROMOTE:
-                return [Change(ChangeKind.ADD_VOTER, self.node), *([Change(leaving, self.instead)] if self.instead else [])]
+                return [
+                    MemberChange(MemberChangeKind.ADD_VOTER, self.node),
+                    *([MemberChange(leaving, self.instead)] if self.instead else []),
+                ]
             case MembershipStepKind.REMOVE:
-                return [Change(leaving, self.node)]
+                return [MemberChange(leaving, self.node)]
             case MembershipStepKind.TRANSFER:
                 return []
 

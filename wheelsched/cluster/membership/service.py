@@ -7,7 +7,7 @@ from typing import Final
 
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor, Propose
 from wheelsched.cluster.membership.placement_risks import PlacementRisk, find_risks
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
@@ -34,7 +34,7 @@ class MembershipService:
     def __init__(
         self,
         store: Store,
-        identity: NodeIdentityCache,
+        identity: LocalIdentityStore,
         transport: Transport,
         replicas: MultiRaft,
         groups: Sequence[int],
@@ -138,7 +138,7 @@ class MembershipService:
 
 
 def use_members(
-    transport: Transport, table: MemberTable, identity: NodeIdentityCache, nodes: Sequence[NodeAddress], roster: StandbyRoster
+    transport: Transport, table: MemberTable, identity: LocalIdentityStore, nodes: Sequence[NodeAddress], roster: StandbyRoster
 ) -> None:
     """Update the transport's peers, and the list of standby nodes in `roster`, from the member table.
 

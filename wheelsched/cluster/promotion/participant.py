@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 import msgspec
 import structlog
 
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.member_table import MemberTable, group_name
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, promotion_entries
 from wheelsched.cluster.replication.multi_raft import MultiRaft
@@ -79,7 +79,7 @@ class PromotionParticipant:
     def __init__(
         self,
         store: Store,
-        identity: NodeIdentityCache,
+        identity: LocalIdentityStore,
         table: MemberTable,
         replicas: MultiRaft,
         clock: Clock,

@@ -13,8 +13,8 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.cluster import GroupPlacementRow
 from wheelsched.model.commands import AnyCommand, EntryPayload, RaiseFormat, RecordForcedPromotion, encode_entry
 from wheelsched.model.promotion import ForcedPromotionSeal
-from wheelsched.raft import Change, ChangeKind, ConfChange, Configuration, EntryKind, encode_change, make_configuration
-from wheelsched.raft.configuration import LEAVE_JOINT, ConfChangeType
+from wheelsched.raft import ConfChange, Configuration, EntryKind, MemberChange, MemberChangeKind, encode_change, make_configuration
+from wheelsched.raft.configuration import LEAVE_JOINT, ConfChangePhase
 
 _FORMAT: Final = 2  # the first format that has the `RecordForcedPromotion` command
 
@@ -102,10 +102,10 @@ def promotion_entries(
     Several voters change at once, so the entries enter a joint configuration and leave it. If `before` is itself a joint configuration, the
     first entry leaves that one.
     """
-    changes = [Change(ChangeKind.REMOVE, node) for node in before.members() if node not in after.members()]
-    changes += [Change(ChangeKind.ADD_VOTER, node) for node in after.voters]
-    changes += [Change(ChangeKind.ADD_LEARNER, node) for node in after.learners]
-    steps = [LEAVE_JOINT] * before.is_joint + [ConfChange(ConfChangeType.ENTER_JOINT_MANUAL, tuple(changes)), LEAVE_JOINT]
+    changes = [MemberChange(MemberChangeKind.REMOVE, node) for node in before.members() if node not in after.members()]
+    changes += [MemberChange(MemberChangeKind.ADD_VOTER, node) for node in after.voters]
+    changes += [MemberChange(MemberChangeKind.ADD_LEARNER, node) for node in after.learners]
+    steps = [LEAVE_JOINT] * before.is_joint + [ConfChange(ConfChangePhase.ENTER_JOINT_MANUAL, tuple(changes)), LEAVE_JOINT]
     commands: list[AnyCommand] = [RaiseFormat(_FORMAT), command] if group_format < _FORMAT else [command]
     payload = encode_entry(EntryPayload(max(group_format, _FORMAT), stamp_ms, commands))
     return [*((EntryKind.CONFIGURATION, encode_change(step)) for step in steps), (EntryKind.COMMANDS, payload)]

@@ -23,7 +23,7 @@ EffectSink = Callable[[int, Sequence[Effect]], None]
 COUNTS_KEPT_MAX = 1_000
 
 
-class GroupApplyState:
+class AppliedGroupState:
     """One group's state machine on this node, and the group state that results from the entries applied so far."""
 
     __slots__ = ("counts", "group", "machine", "state")
@@ -43,7 +43,7 @@ class GroupApplyState:
 class UnappliedEntry(msgspec.Struct):
     """A committed entry that waits to be applied. `entry` is None if it holds no commands."""
 
-    replica: GroupApplyState
+    replica: AppliedGroupState
     index: int
     term: int
     entry: EntryPayload | None
@@ -98,7 +98,7 @@ class LogEntryApplier:
             for proposal in item.proposals:
                 start = proposal.answer(replies, start)
 
-    def _run(self, replica: GroupApplyState, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
+    def _run(self, replica: AppliedGroupState, txn: Transaction, entry: EntryPayload) -> tuple[list[Reply], list[Effect]]:
         if len(replica.counts) > COUNTS_KEPT_MAX:
             replica.counts.clear()
         done = replica.machine.apply(replica.state, txn, entry)

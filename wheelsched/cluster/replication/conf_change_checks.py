@@ -10,13 +10,19 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from wheelsched.core.errors import InvalidRequest, Unavailable
-from wheelsched.raft import Change, ChangeKind, Configuration
+from wheelsched.raft import Configuration, MemberChange, MemberChangeKind
 
 CAUGHT_UP_ENTRIES: Final = 1_000
 
 
 def check_change(
-    configuration: Configuration, changes: Sequence[Change], *, matches: Mapping[int, int], last_index: int, voters_min: int, force: bool
+    configuration: Configuration,
+    changes: Sequence[MemberChange],
+    *,
+    matches: Mapping[int, int],
+    last_index: int,
+    voters_min: int,
+    force: bool,
 ) -> None:
     """Raise `InvalidRequest` if the change is not allowed, or `Unavailable` if it may be allowed later.
 
@@ -28,7 +34,7 @@ def check_change(
     before = set(configuration.voters)
     after = set(before)
     for change in changes:
-        if change.kind is ChangeKind.ADD_VOTER:
+        if change.kind is MemberChangeKind.ADD_VOTER:
             after.add(change.node_id)
         else:
             after.discard(change.node_id)

@@ -53,10 +53,10 @@ from wheelsched.model.rows import GroupState
 from wheelsched.raft import (
     AnyMessage,
     Append,
-    Change,
-    ChangeKind,
     Configuration,
     InstallSnapshot,
+    MemberChange,
+    MemberChangeKind,
     PreVoteRequest,
     RaftRequestVerdict,
     is_sound,
@@ -459,23 +459,23 @@ class MultiRaft:
 
     def add_learner(self, group: int, node: int) -> asyncio.Future[Configuration]:
         """Add a node that receives the log but has no vote. A node with no data is sent a snapshot. See `change_members`."""
-        return self.change_members(group, [Change(ChangeKind.ADD_LEARNER, node)])
+        return self.change_members(group, [MemberChange(MemberChangeKind.ADD_LEARNER, node)])
 
     def promote(self, group: int, node: int, *, in_place_of: int | None = None) -> asyncio.Future[Configuration]:
         """Turn a learner into a voter. The learner must have nearly caught up with the log.
 
         If `in_place_of` names a voter, remove that voter in the same membership change.
         """
-        changes = [Change(ChangeKind.ADD_VOTER, node)]
+        changes = [MemberChange(MemberChangeKind.ADD_VOTER, node)]
         if in_place_of is not None:
-            changes.append(Change(ChangeKind.REMOVE, in_place_of))
+            changes.append(MemberChange(MemberChangeKind.REMOVE, in_place_of))
         return self.change_members(group, changes)
 
     def remove(self, group: int, node: int, *, force: bool = False) -> asyncio.Future[Configuration]:
         """Remove a node from the group. With `force`, do so even if fewer than `voters_min` voters remain."""
-        return self.change_members(group, [Change(ChangeKind.REMOVE, node)], force=force)
+        return self.change_members(group, [MemberChange(MemberChangeKind.REMOVE, node)], force=force)
 
-    def change_members(self, group: int, changes: Sequence[Change], *, force: bool = False) -> asyncio.Future[Configuration]:
+    def change_members(self, group: int, changes: Sequence[MemberChange], *, force: bool = False) -> asyncio.Future[Configuration]:
         """Propose a membership change, and return a future for the resulting configuration.
 
         The future completes when the change is applied and any joint configuration has ended. It fails with `OutcomeUnknown` if the leader

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from wheelsched.cluster.replication.apply import GroupApplyState
+from wheelsched.cluster.replication.apply import AppliedGroupState
 from wheelsched.cluster.replication.proposals import BatchedProposal, PendingProposal, Proposal
 from wheelsched.cluster.replication.snapshots import IncomingSnapshot, SnapshotInstaller
 from wheelsched.core.clock import Rng
@@ -107,7 +107,7 @@ def decode_removal(row: bytes) -> ReplicaRemovalProof:
     return msgspec.msgpack.decode(row, type=ReplicaRemovalProof)
 
 
-class Replica(GroupApplyState):
+class Replica(AppliedGroupState):
     """This node's replica of one group. It only holds state; `MultiRaft` and its components make the decisions."""
 
     __slots__ = (

@@ -12,7 +12,7 @@ from wheelsched.core.placed_keys import PLACE_HEADER, format_place
 from wheelsched.model.keys import META_GROUP
 
 
-class PlacePicker:
+class NewJobPartitionPicker:
     """Chooses the partition that this node suggests to clients for new jobs, so that jobs created together land in one group.
 
     The suggestion moves on to another group after `JOBS_PER_PLACE` jobs. It normally rotates through the groups that this node leads, so

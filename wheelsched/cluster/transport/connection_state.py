@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import HandshakeHello
 from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
-from wheelsched.cluster.transport.peer import Peer
+from wheelsched.cluster.transport.peer import PeerTransportState
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 
 
@@ -17,7 +17,7 @@ class PeerConnectionState:
 
     connection: PeerConnection
     is_caller: bool
-    peer: Peer | None = None
+    peer: PeerTransportState | None = None
     hello: HandshakeHello | None = None  # received from the other side
     bulk: OutgoingSnapshot | None = None
     inbound_rpcs: InboundRpcs | None = None  # the peer's requests that this node is handling

@@ -12,7 +12,7 @@ from wheelsched.cluster.transport.connection import ConnectionEnded, PeerConnect
 from wheelsched.cluster.transport.connection_state import PeerConnectionState
 from wheelsched.cluster.transport.frames import FrameError
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportOptions
-from wheelsched.cluster.transport.peer import Peer
+from wheelsched.cluster.transport.peer import PeerTransportState
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot
 from wheelsched.core.clock import Clock, Rng
 
@@ -48,7 +48,7 @@ class Dialer:
         self._establish = establish
         self._on_not_connected = on_not_connected
 
-    async def keep_connected(self, peer: Peer) -> None:
+    async def keep_connected(self, peer: PeerTransportState) -> None:
         """Dial the peer, and dial it again whenever the attempt fails or the connection closes. Run until cancelled."""
         attempt = 0
         while True:
@@ -68,7 +68,7 @@ class Dialer:
         wait_ms = longest_ms // 2 + int(self._rng.random() * (longest_ms / 2))
         await self._clock.sleep_until(self._clock.mono_ms() + wait_ms)
 
-    async def dial(self, peer: Peer, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
+    async def dial(self, peer: PeerTransportState, bulk: OutgoingSnapshot | None = None) -> PeerConnection | None:
         """Connect to the peer and run the handshake. Return None on failure, and log the reason unless it repeats the last one.
 
         `bulk` is the snapshot transfer that the connection is for, or None for the peer's permanent connection.

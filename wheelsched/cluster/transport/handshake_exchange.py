@@ -34,7 +34,7 @@ from wheelsched.cluster.transport.handshake import (
     secret_refusal,
 )
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks
-from wheelsched.cluster.transport.peer import Peer
+from wheelsched.cluster.transport.peer import PeerTransportState
 from wheelsched.core.clock import Rng
 
 log = structlog.get_logger(__name__)
@@ -57,7 +57,9 @@ class HandshakeExchange:
     Both `run_as_*` methods raise `ConnectionEnded` or `FrameError` if the handshake fails.
     """
 
-    def __init__(self, local: HandshakeTransportState, peers: Mapping[int, Peer], handlers: TransportCallbacks, rng: Rng) -> None:
+    def __init__(
+        self, local: HandshakeTransportState, peers: Mapping[int, PeerTransportState], handlers: TransportCallbacks, rng: Rng
+    ) -> None:
         self._local = local
         self._peers = peers
         self._admit_peer = handlers.admit
@@ -207,7 +209,7 @@ class HandshakeExchange:
         elif refusal.code == "other-raft-id" and not self._local.identity.cluster_id and refusal.raft_id not in self._peers:
             self._local.offered_raft_id = refusal.raft_id
 
-    def _note_settings(self, peer: Peer, mine: HandshakeHello, theirs: HandshakeHello) -> None:
+    def _note_settings(self, peer: PeerTransportState, mine: HandshakeHello, theirs: HandshakeHello) -> None:
         differing = differing_settings(mine, theirs)
         if differing and differing != peer.settings_differ:
             log.warning("peer_settings_differ", peer=theirs.name, differing=differing)

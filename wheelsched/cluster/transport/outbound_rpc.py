@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from wheelsched.cluster.transport.errors import PeerBusy, PeerNotConnected
 from wheelsched.cluster.transport.frames import CancelFrame, FrameKind, RequestFrame, ResponseFrame, RpcResponseStatus, encode_body
 from wheelsched.cluster.transport.inbound_rpc import check_request, error_of
-from wheelsched.cluster.transport.peer import Peer, PendingPeerRpc
+from wheelsched.cluster.transport.peer import PeerTransportState, PendingPeerRpc
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown
 
@@ -17,7 +17,7 @@ from wheelsched.core.errors import OutcomeUnknown
 class OutboundRpcs:
     """Tracks each request to a peer until it gets a response, times out, is cancelled or loses its connection."""
 
-    def __init__(self, peers: Mapping[int, Peer], numbers: Iterator[int], clock: Clock) -> None:
+    def __init__(self, peers: Mapping[int, PeerTransportState], numbers: Iterator[int], clock: Clock) -> None:
         self._peers = peers
         self._numbers = numbers
         self._clock = clock
@@ -47,7 +47,7 @@ class OutboundRpcs:
         finally:
             peer.pending_requests.pop(number, None)
 
-    def on_response(self, peer: Peer, response: ResponseFrame) -> None:
+    def on_response(self, peer: PeerTransportState, response: ResponseFrame) -> None:
         """Complete the request that a response belongs to."""
         request = peer.pending_requests.get(response.number)
         if request is None or request.future.done():
@@ -57,7 +57,7 @@ class OutboundRpcs:
         else:
             request.future.set_exception(error_of(response, peer.address.name))
 
-    def fail_all(self, peer: Peer, because: str) -> None:
+    def fail_all(self, peer: PeerTransportState, because: str) -> None:
         """Fail all pending requests to a peer: unsent ones with `PeerNotConnected`, and sent ones with `OutcomeUnknown`."""
         for request in list(peer.pending_requests.values()):
             if request.future.done():
@@ -90,7 +90,7 @@ class OutboundRpcs:
                     OutcomeUnknown(f"{peer.address.name} did not respond to {request.method} in time; retry with the same idempotency key")
                 )
 
-    def _cancel(self, peer: Peer, request: PendingPeerRpc) -> None:
+    def _cancel(self, peer: PeerTransportState, request: PendingPeerRpc) -> None:
         """Tell the peer to cancel a request that was already sent, so that it does not claim jobs for a caller that has gone."""
         if not request.frame and peer.connection is not None:
             peer.connection.write(FrameKind.CANCEL, encode_body(CancelFrame(request.number)))

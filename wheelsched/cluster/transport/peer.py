@@ -55,7 +55,7 @@ class PendingPeerRpc:
     frame: bytes = b""
 
 
-class Peer:
+class PeerTransportState:
     """The connections, send queues and counters for one other node. Use it only from the event loop."""
 
     def __init__(self, node: int, address: PeerAddress) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from wheelsched.cluster.transport.clock_offsets import ClockOffsets
 from wheelsched.cluster.transport.connection import PeerConnection
-from wheelsched.cluster.transport.peer import Peer
+from wheelsched.cluster.transport.peer import PeerTransportState
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,9 @@ class TransportStatistics:
     snapshots_receiving: int
 
 
-def peer_statistics(peer: Peer, connections: Sequence[PeerConnection], offsets: ClockOffsets, wall_ms: int, mono_ms: int) -> PeerStatistics:
+def peer_statistics(
+    peer: PeerTransportState, connections: Sequence[PeerConnection], offsets: ClockOffsets, wall_ms: int, mono_ms: int
+) -> PeerStatistics:
     """Return the statistics of a peer, adding the traffic of its open connections to that of its closed ones."""
     return PeerStatistics(
         node=peer.node,

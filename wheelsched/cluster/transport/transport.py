@@ -43,7 +43,7 @@ from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.listener import PeerSocketListener
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
-from wheelsched.cluster.transport.peer import Peer, PeerAddress
+from wheelsched.cluster.transport.peer import PeerAddress, PeerTransportState
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot, SnapshotRateLimiter, SnapshotStreamReceiver
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics, peer_statistics
 from wheelsched.core.clock import Clock, Rng
@@ -81,7 +81,7 @@ class Transport:
         self._rng = rng
         self.tls = tls  # may be replaced; only new connections use the new contexts
         self._options = options
-        self._peers: dict[int, Peer] = {}
+        self._peers: dict[int, PeerTransportState] = {}
         self._dial_tasks: dict[int, asyncio.Task[None]] = {}
         self._links: dict[PeerConnection, PeerConnectionState] = {}
         self._numbers = itertools.count(1)  # identifies requests and pings
@@ -220,9 +220,9 @@ class Transport:
                 self._forget(peer)
         for node, address in sorted(peers.items()):
             if node not in self._peers:
-                self._peers[node] = Peer(node, address)
+                self._peers[node] = PeerTransportState(node, address)
 
-    def _forget(self, peer: Peer) -> None:
+    def _forget(self, peer: PeerTransportState) -> None:
         self.offsets.forget(peer.node)
         if dialer := self._dial_tasks.pop(peer.node, None):
             dialer.cancel()
@@ -345,7 +345,7 @@ class Transport:
             **self._counts,
         )
 
-    def _statistics_of(self, peer: Peer, wall_ms: int, mono_ms: int) -> PeerStatistics:
+    def _statistics_of(self, peer: PeerTransportState, wall_ms: int, mono_ms: int) -> PeerStatistics:
         connections = [link.connection for link in self._links.values() if link.peer is peer]
         return peer_statistics(peer, connections, self.offsets, wall_ms, mono_ms)
 
@@ -412,12 +412,12 @@ class Transport:
             self._outbound_rpcs.fail_all(peer, connection.ended_because)
             self._report_unreachable(peer)
 
-    def _count_dropped(self, peer: Peer, count: int) -> None:
+    def _count_dropped(self, peer: PeerTransportState, count: int) -> None:
         if count:
             peer.dropped_messages += count
             self._report_unreachable(peer)
 
-    def _report_unreachable(self, peer: Peer) -> None:
+    def _report_unreachable(self, peer: PeerTransportState) -> None:
         if self._tasks is None:
             return
         try:
@@ -472,7 +472,7 @@ class Transport:
         if not (hello.cluster_id and self.identity.cluster_id):
             raise FrameError(f"{hello.name} sent Raft data before both nodes had joined the cluster")
 
-    def _on_raft(self, peer: Peer, hello: HandshakeHello, body: memoryview) -> None:
+    def _on_raft(self, peer: PeerTransportState, hello: HandshakeHello, body: memoryview) -> None:
         self._check_member(hello)
         batch = decode_raft_batch(body)
         unsound = 0

@@ -7,7 +7,17 @@ from typing import Annotated, Final
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import BATCH_LENGTH, BatchItemResponse, Instant, Json, LeaseS, Model, Name, ResponseModel, batch_item
+from wheelsched.core.schemas.base import (
+    BATCH_LENGTH,
+    BatchItemResponse,
+    Instant,
+    Json,
+    LeaseS,
+    Name,
+    RequestModel,
+    ResponseModel,
+    batch_item,
+)
 from wheelsched.core.schemas.enums import OutcomeName, OutcomeShown, StatusName, TriggerName
 from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
 
@@ -15,7 +25,7 @@ _Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
 _UP_TO_A_BATCH: Final = {"maxItems": limits.BATCH_ITEMS_MAX}
 
 
-class ClaimRequest(Model, kw_only=True):
+class ClaimRequest(RequestModel, kw_only=True):
     max: Annotated[int, Meta(ge=1, le=limits.CLAIM_JOBS_MAX, extra_json_schema={"default": 1})] | UnsetType = UNSET
     lease_s: LeaseS | UnsetType = UNSET
     wait_s: (
@@ -46,7 +56,7 @@ class ClaimMany(ClaimRequest, kw_only=True):
     ]
 
 
-class Heartbeat(Model, kw_only=True):
+class Heartbeat(RequestModel, kw_only=True):
     lease_s: LeaseS | UnsetType = UNSET
     progress: Json | UnsetType = UNSET
 
@@ -60,14 +70,14 @@ _ErrorJson = Annotated[
 ]
 
 
-class Completion(Model, kw_only=True):
+class Completion(RequestModel, kw_only=True):
     outcome: OutcomeName
     error: _ErrorJson | UnsetType = UNSET
     result: Json | UnsetType = UNSET
     retry_after_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
 
 
-class ReleaseRequest(Model, kw_only=True):
+class ReleaseRequest(RequestModel, kw_only=True):
     delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
 
 
@@ -75,11 +85,11 @@ class BatchCompletion(Completion, kw_only=True):
     token: str
 
 
-class HeartbeatBatch(Model, kw_only=True):
+class HeartbeatBatch(RequestModel, kw_only=True):
     heartbeats: Annotated[list[Annotated[Raw, batch_item("BatchHeartbeat")]], BATCH_LENGTH]
 
 
-class CompletionBatch(Model, kw_only=True):
+class CompletionBatch(RequestModel, kw_only=True):
     completions: Annotated[_Completions, BATCH_LENGTH]
 
 

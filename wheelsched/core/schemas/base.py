@@ -70,11 +70,11 @@ def batch_item(model_name: str) -> Meta:
 BATCH_LENGTH: Final = Meta(min_length=1, extra_json_schema={"maxItems": limits.BATCH_ITEMS_MAX})
 
 
-class Model(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+class RequestModel(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The base class of request bodies. Unknown fields are rejected, and every optional field must default to `UNSET`."""
 
 
-class Nothing(Model, kw_only=True):
+class Nothing(RequestModel, kw_only=True):
     """An empty request body, or an empty object."""
 
 

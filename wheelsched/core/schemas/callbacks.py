@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Instant, Model, ResponseModel, given
+from wheelsched.core.schemas.base import Instant, RequestModel, ResponseModel, given
 from wheelsched.core.schemas.enums import MethodName, TargetStateName
 from wheelsched.core.schemas.jobs import HttpTarget, SecretHeader
 from wheelsched.core.schemas.problem import Fault, invalid
@@ -223,11 +223,11 @@ def _fault_of_value(value: str | SecretHeader) -> str:
     return "" if _VALUE.match(value) else "has a value with a character other than visible ASCII or a space"
 
 
-class TargetReset(Model, kw_only=True):
+class TargetReset(RequestModel, kw_only=True):
     target: Annotated[str, Meta(description="`scheme://host:port`, as in `GET /v1/targets`. A full URL also works.")]
 
 
-class SigningRotation(Model, kw_only=True):
+class SigningRotation(RequestModel, kw_only=True):
     """How long requests are signed with both the old and the new secrets."""
 
     overlap_s: (

@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from wheelsched.core.schemas.base import Instant, Model, Name, ResponseModel
+from wheelsched.core.schemas.base import Instant, Name, RequestModel, ResponseModel
 
 
-class ClockAdvance(Model, kw_only=True):
+class ClockAdvance(RequestModel, kw_only=True):
     """How far to advance the clock. Set either `by_s` or `to`."""
 
     by_s: Annotated[float, Meta(ge=0)] | UnsetType = UNSET
@@ -34,7 +34,7 @@ _ADDRESS = r"^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.%]+\]):[0-9]{1,5}$"
 Address = Annotated[str, Meta(pattern=_ADDRESS, description="host:port, with an IPv6 address in brackets.")]
 
 
-class NodeAdd(Model, kw_only=True):
+class NodeAdd(RequestModel, kw_only=True):
     """A node to add. Set `replace` if the node with this id has permanently lost its data; `http` and `peer` are then optional."""
 
     id: Name
@@ -46,11 +46,11 @@ class NodeAdd(Model, kw_only=True):
     ) = UNSET
 
 
-class GroupTransfer(Model, kw_only=True):
+class GroupTransfer(RequestModel, kw_only=True):
     to: Name
 
 
-class PromotionRequest(Model, kw_only=True):
+class PromotionRequest(RequestModel, kw_only=True):
     """A request to make the standby nodes the active ones. `without` and `hold` are allowed only together with `force`."""
 
     force: Annotated[bool, Meta(description="Take over without the active side, and lose what has not arrived from it.")] | UnsetType = (
@@ -173,7 +173,7 @@ class Transferring(msgspec.Struct, kw_only=True):
 _PATH_LENGTH_MAX = 4_096
 
 
-class BackupRequest(Model, kw_only=True):
+class BackupRequest(RequestModel, kw_only=True):
     path: Annotated[
         str,
         Meta(

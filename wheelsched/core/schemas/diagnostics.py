@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core.limits import BATCH_ITEMS_MAX, WINDOW_S_MAX
-from wheelsched.core.schemas.base import Instant, Labels, Model, Name, ResponseModel
+from wheelsched.core.schemas.base import Instant, Labels, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.enums import StatusName, TroubleCode, WaitCode
 from wheelsched.core.schemas.jobs import Job, JobKey
 from wheelsched.core.schemas.queues import LatenessInfo
@@ -125,7 +125,7 @@ class DeadLetterSummary(ResponseModel, kw_only=True):
     is_exact: bool
 
 
-class BulkFilter(Model, kw_only=True):
+class BulkFilter(RequestModel, kw_only=True):
     """Selects the jobs for a bulk action. Set at least one field. `status` defaults to the statuses that the action applies to. `from`
     (inclusive) and `to` limit the jobs' `fire_at`.
     """
@@ -142,7 +142,7 @@ class BulkFilter(Model, kw_only=True):
     job_key: JobKey | UnsetType = UNSET
 
 
-class BulkRequest(Model, kw_only=True):
+class BulkRequest(RequestModel, kw_only=True):
     """Selects the jobs for a bulk action, with either `job_ids` or `filter`."""
 
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)] | UnsetType = UNSET
@@ -155,7 +155,7 @@ class BulkRequest(Model, kw_only=True):
 _Finished = Annotated[bool, Meta(description="Also delete SUCCEEDED, CANCELLED and SKIPPED jobs, not only DEAD ones.")]
 
 
-class DiscardRequest(Model, kw_only=True):
+class DiscardRequest(RequestModel, kw_only=True):
     finished: _Finished | UnsetType = UNSET
 
 

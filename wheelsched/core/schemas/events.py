@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 from msgspec import UNSET, Meta, UnsetType, field
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Instant, Json, Model, Name, ResponseModel
+from wheelsched.core.schemas.base import Instant, Json, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.enums import EventTypeName, StatusName
 from wheelsched.core.schemas.jobs import SecretHeader, TargetHeaders, TargetUrl
 
@@ -74,7 +74,7 @@ class EventPage(ResponseModel, kw_only=True):
     has_more: bool | UnsetType = UNSET
 
 
-class SinkPut(Model, kw_only=True):
+class SinkPut(RequestModel, kw_only=True):
     """The settings of a sink, which is a URL that receives events. `types` and `queues` filter the events. Omit a filter, or set it to
     null, to allow all values.
     """

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core.limits import FLOW_TASKS_MAX
-from wheelsched.core.schemas.base import Model, Name
+from wheelsched.core.schemas.base import Name, RequestModel
 from wheelsched.core.schemas.enums import WhenName
 from wheelsched.core.schemas.jobs import CommonJobRequestFields
 
@@ -33,7 +33,7 @@ class FlowTask(CommonJobRequestFields, kw_only=True):
     ) = UNSET
 
 
-class RawFlowTasksSchema(Model, kw_only=True):
+class RawFlowTasksSchema(RequestModel, kw_only=True):
     """The `tasks` of a flow by name, each still as raw JSON.
 
     The tasks are decoded one by one so that an error can name its task. msgspec does not say which value of a mapping is invalid.
@@ -42,7 +42,7 @@ class RawFlowTasksSchema(Model, kw_only=True):
     tasks: Annotated[dict[str, Raw], Meta(min_length=1, max_length=FLOW_TASKS_MAX)]
 
 
-class FlowClear(Model, kw_only=True):
+class FlowClear(RequestModel, kw_only=True):
     """The tasks to rerun. Without `tasks`, every task that finished without succeeding is rerun."""
 
     tasks: Annotated[list[Name], Meta(min_length=1, max_length=FLOW_TASKS_MAX)] | UnsetType = UNSET

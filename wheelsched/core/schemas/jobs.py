@@ -17,8 +17,8 @@ from wheelsched.core.schemas.base import (
     Instant,
     Json,
     Labels,
-    Model,
     Name,
+    RequestModel,
     ResponseModel,
     SpreadS,
     TimeoutS,
@@ -27,11 +27,11 @@ from wheelsched.core.schemas.base import (
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
 
 
-class Precise(Model, tag_field="class", tag="precise", kw_only=True):
+class Precise(RequestModel, tag_field="class", tag="precise", kw_only=True):
     """The job is due exactly at `run_at`."""
 
 
-class Flexible(Model, tag_field="class", tag="flexible", kw_only=True):
+class Flexible(RequestModel, tag_field="class", tag="flexible", kw_only=True):
     """The job is due at some point in the window that starts at `run_at`."""
 
     window_s: Annotated[float, Meta(ge=1, le=limits.WINDOW_S_MAX)]
@@ -40,7 +40,7 @@ class Flexible(Model, tag_field="class", tag="flexible", kw_only=True):
 Timing = Precise | Flexible
 
 
-class Retry(Model, kw_only=True):
+class Retry(RequestModel, kw_only=True):
     """The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1))."""
 
     max_attempts: Annotated[int, Meta(ge=1, le=limits.ATTEMPTS_MAX)] | UnsetType = UNSET
@@ -48,11 +48,11 @@ class Retry(Model, kw_only=True):
     max_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
 
 
-class TaskTarget(Model, tag_field="type", tag="task", kw_only=True):
+class TaskTarget(RequestModel, tag_field="type", tag="task", kw_only=True):
     """A worker claims and runs the job."""
 
 
-class SecretHeader(Model, kw_only=True):
+class SecretHeader(RequestModel, kw_only=True):
     """A header value that the node reads from `executor.secrets_dir` when it sends the request."""
 
     secret: Name
@@ -75,7 +75,7 @@ TargetHeaders = Annotated[
 ]
 
 
-class HttpTarget(Model, tag_field="type", tag="http", kw_only=True):
+class HttpTarget(RequestModel, tag_field="type", tag="http", kw_only=True):
     """The cluster runs the job by sending an HTTP request."""
 
     url: TargetUrl
@@ -99,7 +99,7 @@ Target = TaskTarget | HttpTarget
 PayloadRef = Annotated[str, Meta(description="A blob uploaded within the last 24 hours, to use instead of `payload`.")]
 
 
-class CommonJobRequestFields(Model, kw_only=True):
+class CommonJobRequestFields(RequestModel, kw_only=True):
     """The fields that a job and a flow's task have in common."""
 
     timing: Timing | UnsetType = UNSET
@@ -176,12 +176,12 @@ class BatchJob(JobCreate, kw_only=True):
     ) = UNSET
 
 
-class JobBatch(Model, kw_only=True):
+class JobBatch(RequestModel, kw_only=True):
     jobs: Annotated[list[Annotated[Raw, batch_item("BatchJob")]], BATCH_LENGTH]
     spread_s: SpreadS | UnsetType = UNSET
 
 
-class JobPatch(Model, kw_only=True):
+class JobPatch(RequestModel, kw_only=True):
     run_at: Instant | UnsetType = UNSET
     delay_s: DelayS | UnsetType = UNSET
     timing: Timing | UnsetType = UNSET

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Instant, LeaseS, Model, ResponseModel, SpreadS
+from wheelsched.core.schemas.base import Instant, LeaseS, RequestModel, ResponseModel, SpreadS
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.jobs import Retry
 
@@ -16,7 +16,7 @@ def _weight(default: int) -> Meta:
     return Meta(ge=1, le=1_000, extra_json_schema={"default": default})
 
 
-class Weights(Model, kw_only=True):
+class Weights(RequestModel, kw_only=True):
     critical: Annotated[int, _weight(70)] | UnsetType = UNSET
     default: Annotated[int, _weight(25)] | UnsetType = UNSET
     bulk: Annotated[int, _weight(5)] | UnsetType = UNSET
@@ -25,7 +25,7 @@ class Weights(Model, kw_only=True):
 RETENTION_S_MAX: Final = 10 * limits.DELAY_S_MAX
 
 
-class QueuePut(Model, kw_only=True):
+class QueuePut(RequestModel, kw_only=True):
     """A queue's settings. Omitted settings return to their defaults, and `null` means no limit."""
 
     max_concurrency: Annotated[int, Meta(ge=1, le=1000000)] | UnsetType | None = UNSET
@@ -55,14 +55,14 @@ class QueuePut(Model, kw_only=True):
     ) = UNSET
 
 
-class PauseRequest(Model, kw_only=True):
+class PauseRequest(RequestModel, kw_only=True):
     note: (
         Annotated[str, Meta(max_length=limits.NOTE_LENGTH_MAX, description="The reason for the pause, shown to other operators.")]
         | UnsetType
     ) = UNSET
 
 
-class DeadSelection(Model, kw_only=True):
+class DeadSelection(RequestModel, kw_only=True):
     """Selects dead letters, with either `job_ids` or `all` and its optional filters."""
 
     job_ids: Annotated[list[str], Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)] | UnsetType = UNSET

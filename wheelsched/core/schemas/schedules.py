@@ -8,7 +8,17 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import BATCH_LENGTH, BatchItemResponse, DelayS, Instant, Json, Model, Name, ResponseModel, batch_item
+from wheelsched.core.schemas.base import (
+    BATCH_LENGTH,
+    BatchItemResponse,
+    DelayS,
+    Instant,
+    Json,
+    Name,
+    RequestModel,
+    ResponseModel,
+    batch_item,
+)
 from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy, PriorityName, StatusName
 from wheelsched.core.schemas.jobs import Job, JobTemplate, PayloadRef, RetryInfo, TargetJson, TasksJson, Timing
 from wheelsched.core.schemas.queues import PauseInfo
@@ -23,7 +33,7 @@ StartingDeadlineS = Annotated[
 ]
 
 
-class MissedRuns(Model, kw_only=True):
+class MissedRuns(RequestModel, kw_only=True):
     """What to do with occurrences that could not be fired when they were due, for example during an outage."""
 
     policy: Annotated[MissedPolicy, Meta(extra_json_schema={"default": "run_latest"})] | UnsetType = UNSET
@@ -36,7 +46,7 @@ SkipDates = Annotated[
 ]
 
 
-class _ScheduleFields(Model, kw_only=True):
+class _ScheduleFields(RequestModel, kw_only=True):
     """The fields of a schedule other than its name and job template. Setting a field to `null` selects its default."""
 
     cron: (
@@ -155,16 +165,16 @@ class SchedulePreview(_ScheduleFields, kw_only=True):
     count: Annotated[int, Meta(ge=1, le=limits.PREVIEW_MAX, extra_json_schema={"default": limits.NEXT_RUNS})] | UnsetType = UNSET
 
 
-class ScheduleBatch(Model, kw_only=True):
+class ScheduleBatch(RequestModel, kw_only=True):
     schedules: Annotated[list[Annotated[Raw, batch_item("ScheduleCreate")]], BATCH_LENGTH]
 
 
-class Interval(Model, kw_only=True):
+class Interval(RequestModel, kw_only=True):
     from_: Annotated[Instant, Meta(description="Inclusive.")] = msgspec.field(name="from")
     to: Annotated[Instant, Meta(description="Exclusive.")]
 
 
-class RunCreate(Model, kw_only=True):
+class RunCreate(RequestModel, kw_only=True):
     """A manual run, now or at a given time."""
 
     run_at: Instant | UnsetType = UNSET

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Instant, Model, Name, ResponseModel
+from wheelsched.core.schemas.base import Instant, Name, RequestModel, ResponseModel
 from wheelsched.core.schemas.enums import ScopeName
 
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
@@ -21,7 +21,7 @@ ExpiresAt = Annotated[
 ]
 
 
-class TokenCreate(Model, kw_only=True):
+class TokenCreate(RequestModel, kw_only=True):
     """A new API token. `tenant` defaults to the request's tenant. Set it to null to create a cluster token, which belongs to no tenant.
     Only a caller with a cluster token may do that.
     """
@@ -44,7 +44,7 @@ class TokenCreate(Model, kw_only=True):
     tenant: Name | UnsetType | None = UNSET
 
 
-class TokenRotate(Model, kw_only=True):
+class TokenRotate(RequestModel, kw_only=True):
     """Options for replacing a token with a new one. Without `expires_at`, the new token gets the same lifetime as the old one."""
 
     overlap_s: (
@@ -87,7 +87,7 @@ class TokenPage(ResponseModel, kw_only=True):
     next_cursor: str | None
 
 
-class Login(Model, kw_only=True):
+class Login(RequestModel, kw_only=True):
     token: str
 
 
@@ -130,7 +130,7 @@ def _limit(what: str, *, ge: int = 0, le: int = 1 << 53) -> Meta:
     return Meta(ge=ge, le=le, description=f"{what}, across the whole cluster. Null means no limit.")
 
 
-class TenantPut(Model, kw_only=True):
+class TenantPut(RequestModel, kw_only=True):
     """A tenant's settings. Omitted settings return to their defaults."""
 
     weight: (

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedJsonObject
+from wheelsched.core.json_documents import LineTrackingDict
 from wheelsched.core.yaml_documents import json_scalar
 from wheelsched.cron.importers.plan import ImportEntryRejected
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
@@ -94,19 +94,19 @@ def mark_repeated_keys(document: Any) -> None:
     The repetition is then reported only if the importer uses that value.
     """
     for one in walk(document):
-        for repeated in one.repeated if isinstance(one, ParsedJsonObject) else ():
+        for repeated in one.repeated if isinstance(one, LineTrackingDict) else ():
             if repeated.differs:
                 first = f", first on line {repeated.first_line}" if repeated.first_line else ""
                 one[repeated.key] = UnresolvedTemplateValue(f"appears twice{first}", "remove or rename one", repeated.line)
 
 
 def line_of(parent: Any, key: str, default: int) -> int:
-    return parent.lines.get(key, default) if isinstance(parent, ParsedJsonObject) else default
+    return parent.lines.get(key, default) if isinstance(parent, LineTrackingDict) else default
 
 
-def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> ParsedJsonObject:
+def map_members(value: dict[str, Any], resolve: Callable[[Any], Any]) -> LineTrackingDict:
     """Return a copy of a mapping with `resolve` applied to each value, keeping the line numbers of its keys."""
-    found = ParsedJsonObject(getattr(value, "line", None))
+    found = LineTrackingDict(getattr(value, "line", None))
     for key, member in value.items():
         resolved, line = resolve(member), line_of(value, key, 0) or None
         if isinstance(resolved, UnresolvedTemplateValue) and not (resolved.remedy and resolved.line):

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 from croniter import CroniterBadDateError, CroniterError, croniter
 
 from wheelsched.core.instants import format_instant
-from wheelsched.cron import ScheduleTiming, Zone, ZoneData, parse
+from wheelsched.cron import ScheduleTiming, TimeZoneOffsets, ZoneData, parse
 from wheelsched.cron.importers.local_time_conversion import instants_of_reading
 
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
@@ -72,7 +72,7 @@ class ImportFireTimeDifferences:
     only_there_ms: tuple[int, ...]
     only_here_ms: tuple[int, ...]
 
-    def sentence(self, zone: Zone) -> str:
+    def sentence(self, zone: TimeZoneOffsets) -> str:
         parts = []
         for who, runs in ((self.scheduler, self.only_there_ms), ("wheelsched", self.only_here_ms)):
             if runs:
@@ -164,7 +164,7 @@ def _by_croniter(fields: list[str], now_ms: int) -> _Readings:
     return days, tuple(range(24) if "*" in hours else map(int, hours)), tuple(range(60) if "*" in minutes else map(int, minutes))
 
 
-def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
+def _between(readings: _Readings, zone: TimeZoneOffsets, within: range) -> Iterator[int]:
     """Yield the matching local times that may fall into `within`, a range of Unix milliseconds.
 
     `readings` has the matching days, hours and minutes. The results are in local seconds since 1970, in ascending order.
@@ -178,7 +178,7 @@ def _between(readings: _Readings, zone: Zone, within: range) -> Iterator[int]:
                 yield from (hour_ms // 1000 + minute * 60 for minute in minutes)
 
 
-def _instants(readings_s: Iterable[int], rules: DstRules, zone: Zone) -> Iterator[int]:
+def _instants(readings_s: Iterable[int], rules: DstRules, zone: TimeZoneOffsets) -> Iterator[int]:
     shown_s = 0  # the local time of the last run delayed by a gap; the next run is searched from there
     for reading_s in readings_s:
         if reading_s <= shown_s:

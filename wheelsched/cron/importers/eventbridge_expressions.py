@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from wheelsched.core.instants import format_instant
-from wheelsched.cron import Zone
+from wheelsched.cron import TimeZoneOffsets
 from wheelsched.cron.importers.cron_fields import (
     DAY,
     FIELDS,
@@ -50,7 +50,7 @@ class EventBridgeTiming:
     end_ms: int | None = None
 
 
-def read_expression(expression: str, zone: Zone, warnings: list[str]) -> EventBridgeTiming:
+def read_expression(expression: str, zone: TimeZoneOffsets, warnings: list[str]) -> EventBridgeTiming:
     """Translate an EventBridge `cron(...)` or `rate(...)` expression into our cron expression or interval.
 
     Raise `ImportEntryRejected` if the expression is invalid, runs only once, or has no exact equivalent.
@@ -77,7 +77,7 @@ def read_expression(expression: str, zone: Zone, warnings: list[str]) -> EventBr
     return EventBridgeTiming(cron=cron, start_ms=start_ms, end_ms=end_ms)
 
 
-def _once(text: str, zone: Zone) -> ImportEntryRejected:
+def _once(text: str, zone: TimeZoneOffsets) -> ImportEntryRejected:
     try:
         at = format_instant(parse_instant(text, zone))
     except (ValueError, OverflowError):
@@ -173,7 +173,7 @@ def _step(kind: CronFieldKind, item: CronFieldItem) -> int:
     return int(item.step)
 
 
-def _bounds(text: str, zone: Zone) -> tuple[int | None, int | None]:
+def _bounds(text: str, zone: TimeZoneOffsets) -> tuple[int | None, int | None]:
     """Convert a cron year field to the schedule's start and exclusive end, in Unix milliseconds. An open end is None, as both are for `*`.
 
     Raise `ImportEntryRejected` unless the years form one contiguous range.

@@ -15,7 +15,7 @@ from wheelsched.core.instants import format_instant
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
 from wheelsched.core.text_files import TextFileReadError
-from wheelsched.cron import Zone
+from wheelsched.cron import TimeZoneOffsets
 from wheelsched.cron.importers.aws_unresolved_values import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
@@ -205,7 +205,7 @@ def _planned(
     )
 
 
-def _zone(collector: ImportPlanBuilder, item: JsonFieldReader) -> Zone:
+def _zone(collector: ImportPlanBuilder, item: JsonFieldReader) -> TimeZoneOffsets:
     """Return a rule's time zone. A rule that names no zone runs in UTC, even if the user gave `--zone`."""
     named = item.text("ScheduleExpressionTimezone") or "UTC"
     try:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from wheelsched import cron
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedJsonObject
+from wheelsched.core.json_documents import LineTrackingDict
 from wheelsched.core.limits import TIMEOUT_S_MAX
 from wheelsched.cron.dialect_translation import extended_readings, split_zone
 from wheelsched.cron.expression import MACROS
@@ -158,7 +158,7 @@ def _planned(
 
 def _labels(labels: JsonFieldReader) -> dict[str, str]:
     """Return labels as strings, exactly as they were typed. For example, an unquoted `1.10` stays "1.10" and does not become "1.1"."""
-    written = labels.value.written if isinstance(labels.value, ParsedJsonObject) else {}
+    written = labels.value.written if isinstance(labels.value, LineTrackingDict) else {}
     found = {}
     for key, value in labels.value.items():
         if isinstance(value, dict | list):

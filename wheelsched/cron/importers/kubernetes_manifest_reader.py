@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedJsonObject, load_json, repeated_keys
+from wheelsched.core.json_documents import LineTrackingDict, load_json, repeated_keys
 from wheelsched.core.text_files import TextFileReadError, normalise
 from wheelsched.core.yaml_documents import kubernetes_scalar, load_yaml
 from wheelsched.cron.importers.plan import ImportEntryRejected
@@ -98,7 +98,7 @@ def check_keys(value: Any, *, deep: bool) -> None:
 
     Helm charts often repeat a label with the same value, which is harmless.
     """
-    own = value.repeated if isinstance(value, ParsedJsonObject) else []
+    own = value.repeated if isinstance(value, LineTrackingDict) else []
     is_list = isinstance(value, dict) and value.keys() & {"items", "objects"}
     for repeated in repeated_keys(value) if deep else own:
         if repeated.differs or (is_list and not deep):

@@ -6,18 +6,18 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from wheelsched.core.instants import parse_timestamp
-from wheelsched.cron import Zone
+from wheelsched.cron import TimeZoneOffsets
 
 _NAIVE_EPOCH: Final = datetime(1970, 1, 1)
 _DAY_S: Final = 86_400
 
 
-def parse_instant(text: str, zone: Zone | None = None) -> int:
+def parse_instant(text: str, zone: TimeZoneOffsets | None = None) -> int:
     """Parse ISO 8601 into Unix milliseconds. A time without an offset is local to `zone`, and raises `ValueError` if no zone is given."""
     return parse_timestamp(text, None if zone is None else lambda reading_s: instants_of_reading(zone, reading_s)[0])
 
 
-def instants_of_reading(zone: Zone, reading_s: int) -> tuple[int, ...]:
+def instants_of_reading(zone: TimeZoneOffsets, reading_s: int) -> tuple[int, ...]:
     """Return the Unix seconds, in ascending order, at which a zone's clock shows a local time (seconds since 1970-01-01 00:00 local).
 
     A repeated time has two instants. A skipped time is interpreted with the offset before the gap, so there is always at least one.
@@ -28,7 +28,7 @@ def instants_of_reading(zone: Zone, reading_s: int) -> tuple[int, ...]:
     return tuple(found) or (reading_s - before_s,)
 
 
-def year_start_ms(zone: Zone, year: int) -> int:
+def year_start_ms(zone: TimeZoneOffsets, year: int) -> int:
     """Return the instant at which a year begins in a zone."""
     reading_s = (datetime(year, 1, 1) - _NAIVE_EPOCH) // timedelta(seconds=1)
     return instants_of_reading(zone, reading_s)[0] * 1000

@@ -15,7 +15,7 @@ from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.instants import INSTANT_MS_MAX
 from wheelsched.core.json_documents import load_json
 from wheelsched.core.text_files import check_encoding, normalise
-from wheelsched.cron import Zone
+from wheelsched.cron import TimeZoneOffsets
 from wheelsched.cron.importers.local_time_conversion import instants_of_reading, parse_instant
 from wheelsched.cron.importers.typed_fields import whole_file
 
@@ -47,7 +47,7 @@ class OldSchedulerLoggedRun:
     user: str | None = None
 
 
-def read_log(text: str, *, zone: Zone, until_ms: int, form: LogFormat | None = None) -> list[OldSchedulerLoggedRun]:
+def read_log(text: str, *, zone: TimeZoneOffsets, until_ms: int, form: LogFormat | None = None) -> list[OldSchedulerLoggedRun]:
     """Parse the old scheduler's log and return its runs, oldest first.
 
     `zone` applies to times without an offset.
@@ -75,7 +75,7 @@ def _form_of(text: str) -> LogFormat:
     return "syslog" if is_syslog else "csv"
 
 
-def _instant(text: str, zone: Zone, place: str) -> int:
+def _instant(text: str, zone: TimeZoneOffsets, place: str) -> int:
     """Parse a timestamp in RFC 3339 or in Unix seconds."""
     stripped = text.strip()
     try:
@@ -101,7 +101,7 @@ def _header(text: str) -> tuple[int, str] | None:
     return None
 
 
-def _csv(text: str, zone: Zone) -> Iterator[OldSchedulerLoggedRun]:
+def _csv(text: str, zone: TimeZoneOffsets) -> Iterator[OldSchedulerLoggedRun]:
     lines, header = text.split("\n"), _header(text)
     if header is None:
         for number, line in enumerate(lines, 1):
@@ -136,7 +136,7 @@ def _has_time(cells: list[str], column: int) -> bool:
     return len(cells) > column and cells[column][:1].isdigit()
 
 
-def _jsonl(text: str, zone: Zone) -> Iterator[OldSchedulerLoggedRun]:
+def _jsonl(text: str, zone: TimeZoneOffsets) -> Iterator[OldSchedulerLoggedRun]:
     """Yield the runs in a JSON log. It usually has one object per line, but any sequence or array of objects is accepted."""
     remedy = 'write one {"name": …, "time": …} per line'
     uncommented = re.sub(r"(?m)^[ \t]*#.*", "", text)
@@ -148,7 +148,7 @@ def _jsonl(text: str, zone: Zone) -> Iterator[OldSchedulerLoggedRun]:
             yield OldSchedulerLoggedRun(name, _instant(str(time if isinstance(time, str | int) else float(time)), zone, f"line {number}"))
 
 
-def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[OldSchedulerLoggedRun]:
+def _syslog(text: str, zone: TimeZoneOffsets, until_ms: int) -> Iterator[OldSchedulerLoggedRun]:
     """Yield the runs in syslog. Lines other than cron's CMD lines are ignored, but an unreadable CMD line is an error."""
     last_ms = 0
     for number, line in enumerate(text.split("\n"), 1):
@@ -163,7 +163,7 @@ def _syslog(text: str, zone: Zone, until_ms: int) -> Iterator[OldSchedulerLogged
             )
 
 
-def _syslog_time(text: str, zone: Zone, until_ms: int, last_ms: int, place: str) -> int:
+def _syslog_time(text: str, zone: TimeZoneOffsets, until_ms: int, last_ms: int, place: str) -> int:
     if text[0].isdigit():
         return _instant(text, zone, place)
     month = _MONTHS.index(text[:3]) + 1 if text[:3] in _MONTHS else 0

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from wheelsched.core import exact_json
-from wheelsched.core.json_documents import ParsedJsonObject, load_one_json
+from wheelsched.core.json_documents import LineTrackingDict, load_one_json
 from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron.importers.aws_unresolved_values import (
     UnresolvedTemplateValue,
@@ -91,12 +91,12 @@ class _ServerlessServiceReader:
     def _place(self, section: str) -> str:
         return f"line {line_of(self._service, section, self._line)} ({section})"
 
-    def _merged(self, section: str, value: Any, *, depth: int = 0) -> ParsedJsonObject:
+    def _merged(self, section: str, value: Any, *, depth: int = 0) -> LineTrackingDict:
         """Resolve the variables in a section of the service file, and return it as one mapping.
 
         The section may be a list of mappings, which are merged. With a `depth` of 1, mappings under the same key are merged too.
         """
-        merged, resolved = ParsedJsonObject(), self._variables.resolve(value)
+        merged, resolved = LineTrackingDict(), self._variables.resolve(value)
         for part in resolved if isinstance(resolved, list) else [resolved]:
             with self._collector.at(self._place(section)):
                 _merge(merged, require_object(part, section, _EXPORT).value, depth)
@@ -223,10 +223,10 @@ def _may_be_scheduled(event: Any) -> bool:
     )
 
 
-def _merge(into: ParsedJsonObject, part: Mapping[str, Any], depth: int) -> None:
+def _merge(into: LineTrackingDict, part: Mapping[str, Any], depth: int) -> None:
     for key, value in part.items():
         line, old = line_of(part, key, 0) or None, into.get(key)
-        if depth and isinstance(old, ParsedJsonObject) and isinstance(value, dict):
+        if depth and isinstance(old, LineTrackingDict) and isinstance(value, dict):
             _merge(old, value, depth - 1)
         elif old is None or old == value:
             into.put(key, value, line)

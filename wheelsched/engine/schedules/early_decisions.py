@@ -22,12 +22,12 @@ from wheelsched.engine.schedules.row_lookups import (
     schedule_of_run,
 )
 from wheelsched.engine.schedules.runs import assign_interval, hold_again, uncovered_from_ms, withdraw
-from wheelsched.model.commands import DecideOccurrenceEarly, Reply
+from wheelsched.model.commands import CreateOccurrenceJobEarly, Reply
 from wheelsched.model.effects import JobsChanged
 from wheelsched.model.flows import is_flow
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import Course, Definition, EarlyOccurrenceJobRecord, MissedRunPolicy
-from wheelsched.model.states import Lane
+from wheelsched.model.states import TimingLane
 
 
 def may_decide_ahead(definition: Definition, state: JobState) -> bool:
@@ -44,12 +44,12 @@ def may_decide_ahead(definition: Definition, state: JobState) -> bool:
         and definition.starting_deadline_ms < 0
         and not definition.shadow
         and state.start_deadline_ms < 0
-        and state.lane == Lane.PRECISE
+        and state.lane == TimingLane.PRECISE
         and not is_flow(state)
     )
 
 
-def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply:
+def decide_ahead(context: ApplyContext, command: CreateOccurrenceJobEarly) -> Reply:
     """Turn a schedule's next occurrence into an ordinary waiting job before it is due, and create the job for the occurrence after it.
 
     The watermark then fires the job, which saves work at the due time. If this command is rejected, the occurrence is simply processed when
@@ -74,7 +74,7 @@ def decide_ahead(context: ApplyContext, command: DecideOccurrenceEarly) -> Reply
     return Reply()
 
 
-def _is_up_to_date(context: ApplyContext, course: Course, command: DecideOccurrenceEarly) -> bool:
+def _is_up_to_date(context: ApplyContext, course: Course, command: CreateOccurrenceJobEarly) -> bool:
     """Return whether a command to decide an occurrence early is still valid. The schedule may have changed since it was proposed.
 
     The command must name the schedule's next occurrence according to `course`, the schedule's progress. That occurrence must not be due

@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.settings import Settings
@@ -144,7 +144,7 @@ def fill_node(
     old_count, new_count = manifest.group_count, settings.cluster.group_count
     held = [*range(new_count), META_GROUP]
     if settings.cluster.nodes:
-        identity = NodeIdentityCache.open(store, settings, random.SystemRandom())
+        identity = LocalIdentityStore.open(store, settings, random.SystemRandom())
         founding = InitialCluster.of(settings, origin=origin_of(manifest, hold=hold))
         held = [group for group in held if identity.raft_id in founding.configuration(group).members()]
         identity.restore(founding)

@@ -25,7 +25,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import STEP_COUNT, STEP_MS, Quantiles, TenantActivityHistory
 from wheelsched.scheduler.queues import QueueState
-from wheelsched.services.queue_problems import NEVER, QueueBacklogReport, Trouble
+from wheelsched.services.queue_problems import NEVER, DetectedProblem, QueueBacklogReport
 from wheelsched.services.queues import QueueService, worst_quantiles
 from wheelsched.store import Store
 
@@ -78,7 +78,7 @@ class TenantOverview:
     jobs: list[int]
     finished: list[int]
     lateness: list[Quantiles | None]
-    trouble: list[Trouble]
+    trouble: list[DetectedProblem]
     history_from_ms: int
     history: list[list[int | None]]
 
@@ -127,7 +127,7 @@ class OverviewService:
             [sum(counts) for counts in zip(*(part.jobs for part in parts), strict=True)],
             [sum(counts) for counts in zip(*(part.finished for part in parts), strict=True)],
             [worst_quantiles(of_lane) for of_lane in zip(*(part.lateness for part in parts), strict=True)],
-            sorted(trouble, key=Trouble.rank)[:TROUBLE_MAX],
+            sorted(trouble, key=DetectedProblem.rank)[:TROUBLE_MAX],
             (step - STEP_COUNT + 1) * STEP_MS,
             [_summed(series) for series in zip(*(part.history for part in parts), strict=True)],
         )
@@ -214,12 +214,12 @@ class OverviewService:
         standby_lags_ms = [] if membership is None else list(membership.standby_lag.lags_ms().values())
         return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms, standby_lags_ms)
 
-    async def _cluster_trouble(self) -> list[Trouble]:
+    async def _cluster_trouble(self) -> list[DetectedProblem]:
         """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
         now_ms = self._clock.wall_ms()
         found = list(self._faults(await self._leaders.ask_everyone(CONDITION)))
         self._since_ms = {(code, node): self._since_ms.get((code, node), now_ms) for code, node, _, _ in found}
-        return [Trouble(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
+        return [DetectedProblem(code, "", count, self._since_ms[code, node], detail) for code, node, count, detail in found]
 
     def _faults(self, conditions: dict[int, _NodeHealth]) -> Iterator[tuple[TroubleCode, int, int, str]]:
         """Yield (problem code, node id or 0, count affected, message) for each problem of the cluster.

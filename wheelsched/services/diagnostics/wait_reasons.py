@@ -19,7 +19,7 @@ from wheelsched.core.schemas.enums import WaitCode
 from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState, due_at_ms
 from wheelsched.model.schedules import ScheduleRunPhase
-from wheelsched.model.states import FINAL, LEASED, Lane, Outcome, Status
+from wheelsched.model.states import FINAL, LEASED, Outcome, Status, TimingLane
 from wheelsched.scheduler.circuit_breaker import BreakerState
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.diagnostics.overview import HELD
@@ -125,7 +125,7 @@ class WaitExplainer:
             yield "backoff", f"its worker snoozed it until {due}"
         elif status is Status.RETRYING:
             yield "backoff", f"attempt {state.attempt} failed, and the next is due at {due}"
-        elif state.lane == Lane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:
+        elif state.lane == TimingLane.FLEXIBLE and state.run_at_ms <= now_ms and not state.attempt:
             yield "window", f"it has a flexible window, and its assigned start time is {due}"
         else:
             yield "not-due", f"it is not due until {due}"

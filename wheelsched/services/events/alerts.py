@@ -19,7 +19,7 @@ from wheelsched.model.commands import ReportTrouble
 from wheelsched.model.events import TROUBLE, QueueTroubleRow, key_of
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.events.sinks import SinkService
-from wheelsched.services.queue_problems import Trouble
+from wheelsched.services.queue_problems import DetectedProblem
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_slices
 
@@ -43,7 +43,7 @@ class QueueProblemMonitor:
         leaders: LeaderRouter,
         sinks: SinkService,
         clock: Clock,
-        trouble: Callable[[str], Awaitable[list[Trouble]]],
+        trouble: Callable[[str], Awaitable[list[DetectedProblem]]],
     ) -> None:
         self._store = store
         self._dispatcher = dispatcher
@@ -60,7 +60,7 @@ class QueueProblemMonitor:
     async def check(self) -> None:
         """Emit events for queue problems that began or ended since the last check. Raise `WheelschedError` if any group has no leader."""
         tenants = dict.fromkeys(self.tenants)
-        seen: dict[_Name, Trouble] = {}
+        seen: dict[_Name, DetectedProblem] = {}
         for tenant in tenants:
             seen |= {(tenant, trouble.queue, trouble.code): trouble for trouble in await self._trouble(tenant)}
         begun = await self._begun()
@@ -94,5 +94,5 @@ class QueueProblemMonitor:
         await (self._leaders.propose(own) if own else asyncio.sleep(0))
 
 
-def _row(trouble: Trouble) -> QueueTroubleRow:
+def _row(trouble: DetectedProblem) -> QueueTroubleRow:
     return QueueTroubleRow(trouble.queue, trouble.code, trouble.severity, trouble.count, trouble.since_ms, trouble.detail)

@@ -16,7 +16,7 @@ from typing import Final, NoReturn
 
 import structlog
 
-from wheelsched.cluster.membership.identity import NodeIdentityCache
+from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import META_GROUP, RAFT_META
 from wheelsched.model.rows import GroupState
@@ -126,7 +126,7 @@ def convert_store(old: Store, new: Store) -> None:
     Each group's remaining log entries are applied during the conversion, and its new Raft log starts after the last of them.
     """
     new.write({RAFT_META: {key: row for key, row in old.scan(RAFT_META, b"", b"", _META_ROWS_MAX) if key[:1] not in _REWRITTEN}})
-    identity = NodeIdentityCache.load(old)
+    identity = LocalIdentityStore.load(old)
     assert identity is not None, "a store is only opened with its identity row"
     states = stored_groups(old)
     old_log = RaftLog(old, list(states))
