@@ -283,7 +283,7 @@ async def turns(scale: float) -> list[Figure]:
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(temporary_directory())
         (folder / "sitecustomize.py").write_text(
-            "from wheelsched.api.context.fair_queue import FairQueue; FairQueue._has_capacity = lambda *_: True"
+            "from wheelsched.api.context.fair_queue import FairRequestQueue; FairRequestQueue._has_capacity = lambda *_: True"
         )
         services = []
         for variables in ({}, {"PYTHONPATH": str(folder)}):

@@ -20,7 +20,7 @@ _RETRIES: Final = slice(3 * Status.RETRYING, 3 * Status.RETRYING + 3)
 Head = tuple[int, int, bool]  # (due time, lane, whether it is a callback)
 
 
-class BacklogInspector:
+class QueueWaitInspector:
     """Answers how long a queue's QUEUED jobs have been waiting, and how many are ahead of a given job.
 
     Ready queues may contain stale records, whose jobs have since changed. This class drops those that it meets, and then calls `on_stale`.

@@ -54,7 +54,7 @@ from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler import claim_on_fire
 from wheelsched.scheduler.active_job_listing import ActiveJobLister
-from wheelsched.scheduler.backlog_inspector import BacklogInspector
+from wheelsched.scheduler.backlog_inspector import QueueWaitInspector
 from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import ClaimBroker
@@ -169,7 +169,7 @@ class Dispatcher:
             parks=self._large_keys.parks,
         )
         self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
-        self.backlog = BacklogInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
+        self.backlog = QueueWaitInspector(store, self.callbacks.targets, replicas.watermark_ms, self._on_stale, group_count=group_count)
         self.timetable = OccurrenceCalculator(store, zones, group_count=group_count)
         self.occurrences = OccurrenceLoop(
             store,

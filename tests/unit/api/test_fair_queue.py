@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from wheelsched.api.context.fair_queue import ALONE_AFTER_S, FairQueue
+from wheelsched.api.context.fair_queue import ALONE_AFTER_S, FairRequestQueue
 from wheelsched.api.routes import ROUTES
 
 pytestmark = pytest.mark.virtual_time
@@ -18,7 +18,7 @@ class Node:
     """Does ten items in a millisecond, one call after the other."""
 
     def __init__(self, **weights: int) -> None:
-        self.turns = FairQueue(lambda tenant: weights.get(tenant, 1), items_max=1_000)
+        self.turns = FairRequestQueue(lambda tenant: weights.get(tenant, 1), items_max=1_000)
         self.done: Counter[str] = Counter()
         self._loop = asyncio.Lock()
 
@@ -97,7 +97,7 @@ def test_a_batch_is_as_large_however_its_members_are_spelled() -> None:
 
 
 async def test_a_tenant_that_is_alone_has_twice_the_room_until_another_calls() -> None:
-    turns = FairQueue(lambda _: 1, items_max=1_000)
+    turns = FairRequestQueue(lambda _: 1, items_max=1_000)
     assert [turns.enter("a", 1_000) for _ in range(2)] == [True, False]
     await asyncio.sleep(ALONE_AFTER_S)
     assert [turns.enter("a", 1_000) for _ in range(2)] == [True, False]

@@ -8,7 +8,7 @@ over the tenants (Shreedhar and Varghese, 1995) picks the next one. Below the li
 completion makes a job run twice. Three measures ensure this, and `tests/integration/http/test_urgent_requests.py` checks them for every
 route:
 
-1. Each `RequestCategory` has its own `FairQueue`. Outside `RequestCategory.WORK`, a small request needs no slot, and a
+1. Each `RequestCategory` has its own `FairRequestQueue`. Outside `RequestCategory.WORK`, a small request needs no slot, and a
    batch waits only for batches of its own kind.
 2. Slots ration the event loop, so a request that is only waiting gives up its slot: at once if it waits for a leader election, and
    otherwise after `HOLD_S_MAX`.
@@ -66,7 +66,7 @@ class FairQueueSlot:
 
     __slots__ = ("_queue", "began_s", "size")
 
-    def __init__(self, queue: FairQueue, size: int, began_s: float) -> None:
+    def __init__(self, queue: FairRequestQueue, size: int, began_s: float) -> None:
         self._queue, self.size, self.began_s = queue, size, began_s
 
     def __enter__(self) -> None:
@@ -80,7 +80,7 @@ class FairQueueSlot:
         self._queue.end(self)
 
 
-class FairQueue:
+class FairRequestQueue:
     """Limits how much work is handled at once, and admits waiting requests by deficit round robin over tenants.
 
     Work is measured in items, such as the jobs of a batch request.

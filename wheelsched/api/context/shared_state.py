@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairQueue, RequestCategory
+from wheelsched.api.context.fair_queue import URGENT_ITEMS_MAX, FairRequestQueue, RequestCategory
 from wheelsched.api.context.metrics import RejectionMetrics, RequestMetrics
 from wheelsched.api.context.response_cache import HttpResponseTtlCache
 from wheelsched.core.clock import Clock
@@ -52,13 +52,13 @@ class SharedHttpHandlerState:
     ) -> None:
         self.subrequest = subrequest
         self.orders = CreationSequenceCounter(clock)
-        self.work_queue = FairQueue(access.weight_of, on_waited_s=on_waited_s)
+        self.work_queue = FairRequestQueue(access.weight_of, on_waited_s=on_waited_s)
         self.lanes = [
-            self.work_queue if lane is RequestCategory.WORK else FairQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)
+            self.work_queue if lane is RequestCategory.WORK else FairRequestQueue(access.weight_of, free_items_max=URGENT_ITEMS_MAX)
             for lane in RequestCategory
         ]
         # Requests that may wait for the object store have their own queue, so that a hung store holds up no other request.
-        self.blob_queue = FairQueue(access.weight_of)
+        self.blob_queue = FairRequestQueue(access.weight_of)
         self.cache = HttpResponseTtlCache()
         self.counters = counters
         self.rejections = RejectionMetrics()
