@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import time
 from contextlib import suppress
 from itertools import count
@@ -35,9 +36,10 @@ class RealClock:
         A step of the wall clock does not affect the sleep. A caller that waits for a wall-clock time must check it after waking.
         """
         until_ns = mono_ms * _MS_NS
-        # uvloop rounds a delay to whole milliseconds and may wake early, so check again and sleep for the remainder.
+        # uvloop may wake early, so check again and sleep for the remainder. It rounds a delay to whole milliseconds, so the remainder is
+        # rounded up here. Otherwise this loop would spin through the last half millisecond.
         while (left_ns := until_ns - time.clock_gettime_ns(_MONO_CLOCK)) > 0:  # noqa: ASYNC110 - time passes, nobody signals it
-            await asyncio.sleep(min(left_ns, _SLICE_NS) / 1e9)
+            await asyncio.sleep(math.ceil(min(left_ns, _SLICE_NS) / _MS_NS) / 1e3)
 
 
 class OffsetClock(RealClock):

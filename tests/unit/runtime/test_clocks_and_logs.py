@@ -173,3 +173,18 @@ def test_text_logs_have_event_and_fields_and_no_colour_where_nobody_looks(stream
     assert "\x1b" not in text and "not_shown" not in text
     assert "ValueError: boom" in text
     assert secret not in text, "local variables hold what clients sent"
+
+
+async def test_real_clock_asks_for_no_delay_that_uvloop_would_round_to_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_ns, delays_s = 9_700_000, []
+
+    async def sleep(delay_s: float) -> None:
+        nonlocal now_ns
+        delays_s.append(delay_s)
+        now_ns += round(delay_s * 1e3) * 1_000_000 + 10_000
+
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "clock_gettime_ns", lambda _clock: now_ns)
+        patch.setattr(asyncio, "sleep", sleep)
+        await RealClock().sleep_until(15)
+    assert delays_s == [0.006]
