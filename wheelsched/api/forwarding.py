@@ -11,11 +11,13 @@ import msgspec
 from wheelsched.api import rolling_upgrade
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
+from wheelsched.api.handlers import claims
 from wheelsched.api.routes import ROUTES, Route, find
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.model.audit import AuditAuthor
 from wheelsched.node import Node
+from wheelsched.scheduler.remote.forwarded_claims import COMPLETE_AND_CLAIM
 from wheelsched.services.tenants.auth import Principal
 
 
@@ -65,6 +67,7 @@ class RequestForwarder:
     def serve(self, shared: SharedHttpHandlerState) -> None:
         """Start to handle the requests that other nodes forward to this one."""
         self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
+        self._node.leaders.serve(COMPLETE_AND_CLAIM, partial(claims.serve_forwarded, self._node))
 
     def dispatch(self, route: Route, request: Request) -> Awaitable[Response]:
         """Run the route's handler here or at its group's leader. Errors from either are raised as `WheelschedError`."""

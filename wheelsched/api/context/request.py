@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Final
 
@@ -75,7 +75,7 @@ class Response(msgspec.Struct, gc=False):
     body: bytes
     content_type: bytes = JSON
     headers: tuple[bytes, ...] = ()
-    claimed_jobs: list[ClaimedJob] | None = None
+    claimed_jobs: Sequence[ClaimedJob] | None = None
     payload_ref: str = ""  # a blob to send instead of `body`; the node that the client called opens it as `download`
     download: BlobDownload | None = None
     may_be_stored: bool = False  # a browser may cache the response, but must revalidate it before each use

@@ -157,16 +157,16 @@ def _ended(reply: Reply) -> CompletionInfo:
 
 async def complete_batch(node: Node, request: Request) -> Response:
     _, ends = await read_ends(node, request.body, CompletionBatch)
-    return Response(200, ended_json(await complete_all(node, request, ends), request.request_id))
+    return Response(200, ended_json(await complete_all(node, request.tenant, ends), request.request_id))
 
 
-async def complete_all(node: Node, request: Request, ends: list[End]) -> Sequence[Reply | WheelschedError]:
+async def complete_all(node: Node, tenant: str, ends: Sequence[End]) -> Sequence[Reply | WheelschedError]:
     """Apply a batch of completions, and return a reply or an error for every item.
 
     Each item of `ends` is a parsed completion, or the error that made it invalid.
     """
     good = [end for end in ends if type(end) is tuple]
-    replies: Sequence[Reply | WheelschedError] = await node.complete_many(good, tenant=request.tenant) if good else []
+    replies: Sequence[Reply | WheelschedError] = await node.complete_many(good, tenant=tenant) if good else []
     if len(good) < len(ends):
         given = iter(replies)
         replies = [end if isinstance(end, WheelschedError) else next(given) for end in ends]

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple, cast
 
 from msgspec import UNSET
 
@@ -16,23 +16,40 @@ from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import End
 from wheelsched.cluster.routing.reachability import NodeServingStatus
-from wheelsched.core.errors import PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
-from wheelsched.core.limits import REQUEST_BYTES_MAX
+from wheelsched.core.errors import OutcomeUnknown, PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.ids import group_of
+from wheelsched.core.limits import CLAIM_JOBS_MAX, REQUEST_BYTES_MAX
 from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.model.commands import Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
+from wheelsched.scheduler.remote.forwarded_claims import (
+    ForwardedClaimRequest,
+    ForwardedClaimResponse,
+    ParsedCompletion,
+    RemotelyClaimedJobs,
+    encode_states,
+)
 
 _NO_JOBS: Final = b'{"jobs":[]}'
 _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
 # The least time that a claim with completions waits under a cluster-wide concurrency limit. The slot that it freed may first have to move
 # to the node that has the next job, which takes a few round trips.
 _SLOT_TRANSFER_MS: Final = 100
+# A larger claim is not forwarded as a whole. Its completions take the general path, which splits them to fit between nodes.
+_FORWARDED_BYTES_MAX: Final = 1024 * 1024
 
 Claim = Callable[..., Awaitable[list[ClaimedJob]]]  # `AttemptService.claim` with every argument bound except `wait_ms`
 Results = Sequence[Reply | WheelschedError]  # one for each completion of a claim
+
+
+class _Completed(NamedTuple):
+    """The rendered results of a claim's completions. `made_nothing_due` is always False on a single node, which has no use for it."""
+
+    results_json: bytes
+    made_nothing_due: bool
 
 
 async def claim_queue(node: Node, request: Request) -> Response:
@@ -63,27 +80,36 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     if model.worker is not UNSET:
         check_name(worker, "/worker", "worker")
         node.workers.note_claim(request.tenant, worker, queues)
-    claim: Claim = partial(node.claim, request.tenant, queues, jobs_max=jobs_max, lease_ms=ms_of(model.lease_s, None), worker=worker)
+    tenant, lease_ms = request.tenant, ms_of(model.lease_s, None)
+    claim: Claim = partial(node.claim, tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, worker=worker)
     jobs: list[ClaimedJob] = []
-    results: Results | None = None
+    completed: _Completed | None = None
     # Hold a fair-queue slot while taking jobs that are ready, but not while waiting for more.
     work_queue, size = request.shared.work_queue, max(jobs_max, len(ends))
-    slot = work_queue.try_take(request.tenant, size)
+    slot = work_queue.try_take(tenant, size)
     if slot is None and ends:
         # Completions must not wait behind other work, so they use their own lane (`context/fair_queue.py`).
-        with await request.shared.lanes[RequestCategory.COMPLETIONS].take(request.tenant, len(ends)):
-            node.access.check_valid(request.caller, request.tenant)
-            results, size = await _complete(node, request, ends), jobs_max
-    with slot or await work_queue.take(request.tenant, size):
-        node.access.check_valid(request.caller, request.tenant)  # the token may have been revoked during the wait
-        if ends and results is None and _are_independent(node, request.tenant, queues, jobs_max, ends):
-            jobs, results = await _claim_while_completing(node, claim, _complete(node, request, ends))
-        elif model.completions is not UNSET and results is None:
-            results = await _complete(node, request, ends)
-        if not jobs and results and not wait_ms and node.remote_claims is not None and _made_nothing_due(ends, results):
+        with await request.shared.lanes[RequestCategory.COMPLETIONS].take(tenant, len(ends)):
+            node.access.check_valid(request.caller, tenant)
+            completed, size = await _complete(node, tenant, ends, request.request_id), jobs_max
+    with slot or await work_queue.take(tenant, size):
+        node.access.check_valid(request.caller, tenant)  # the token may have been revoked during the wait
+        if completed is not None or model.completions is UNSET:
+            pass
+        elif (peer := _peer_that_leads(node, request, ends)) is not None:
+            parsed = cast(list[ParsedCompletion], ends)
+            wanted = ForwardedClaimRequest(tenant, queues, jobs_max, lease_ms, worker, parsed, request.request_id)
+            if isinstance(forwarded := await _forward(node, peer, wanted), Response):
+                return forwarded
+            completed = forwarded
+        elif ends and _are_independent(node, tenant, queues, jobs_max, ends):
+            jobs, completed = await _claim_while_completing(node, claim, _complete(node, tenant, ends, request.request_id))
+        else:
+            completed = await _complete(node, tenant, ends, request.request_id)
+        if not jobs and not wait_ms and ends and completed is not None and completed.made_nothing_due:
             # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
             claim = partial(claim, trusts_hints=True)
-        if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(request.tenant, queues)):
+        if not jobs and any(queue.ready_count and queue.may_take() for queue in node.queues.claimed_from(tenant, queues)):
             with suppress(Unavailable):  # the claim is tried again below
                 jobs = await claim(wait_ms=0)
     if ends and not jobs and any(queue.shares_a_cap for queue in node.queues.claimed_from(request.tenant, queues)):
@@ -98,27 +124,87 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
         if not ends:
             raise  # if there were completions, a 503 would wrongly imply that they were not accepted
     body = fast_path.claimed_json(jobs) if jobs else _NO_JOBS
-    if results is not None:
-        body = b",".join((memoryview(body)[:-1], memoryview(attempts.ended_json(results, request.request_id))[1:]))
-    return Response(200, body, claimed_jobs=jobs or None)
+    return Response(200, body if completed is None else _joined(body, completed.results_json), claimed_jobs=jobs or None)
+
+
+def _joined(jobs_json: bytes, results_json: bytes) -> bytes:
+    """Merge two JSON objects into one."""
+    return b",".join((memoryview(jobs_json)[:-1], memoryview(results_json)[1:]))
 
 
 def _cut_off(node: Node) -> Unavailable:
     return Unavailable(f"{node.leaders.reach.reason()}; claim at another node", retry_after_s=1)
 
 
-async def _complete(node: Node, request: Request, ends: list[End]) -> Results:
-    """Apply the completions that a worker sent along with its claim request, and return a result for each.
+def _peer_that_leads(node: Node, request: Request, ends: list[End]) -> int | None:
+    """Return the other node that leads the jobs of all the completions `ends`, or None if the request cannot be forwarded to one node."""
+    if node.remote_claims is None or not 0 < len(ends) <= CLAIM_JOBS_MAX or len(request.body) > _FORWARDED_BYTES_MAX:
+        return None
+    leaders, first = node.leaders, ends[0]
+    if type(first) is not tuple or (peer := leaders.leader_of(group_of(first[0], leaders.group_count))) in (None, leaders.own_id):
+        return None
+    groups = {group_of(end[0], leaders.group_count) if type(end) is tuple else None for end in ends}
+    return peer if all(group is not None and leaders.leader_of(group) == peer for group in groups) else None
 
-    An error is returned in the items' results instead of being raised, so that the claim can still proceed.
+
+async def _forward(node: Node, peer: int, wanted: ForwardedClaimRequest) -> Response | _Completed:
+    """Send a claim and its completions to the peer that leads the completed jobs.
+
+    Return the whole response if the peer has also claimed jobs. Otherwise return the completions' results, and the caller claims elsewhere.
     """
+    assert node.remote_claims is not None
     try:
-        return await attempts.complete_all(node, request, ends)
+        response = await node.remote_claims.forward(peer, wanted, node.leaders.request)
+    except (Unavailable, OutcomeUnknown) as error:
+        # The peer has failed, or runs a release without this RPC. Repeating a completion is harmless.
+        is_repeat = isinstance(error, OutcomeUnknown)
+        return await _complete(node, wanted.tenant, wanted.completions, wanted.request_id, is_repeat=is_repeat)
+    if not response.job_count:
+        return _Completed(response.results_json, response.made_nothing_due)
+    return Response(200, _joined(response.jobs_json, response.results_json), claimed_jobs=RemotelyClaimedJobs(response))
+
+
+async def serve_forwarded(node: Node, wanted: ForwardedClaimRequest) -> ForwardedClaimResponse:
+    """Apply the completions that another node has forwarded, and claim jobs that are ready here for its worker, without waiting."""
+    remote, tenant, ends = node.remote_claims, wanted.tenant, wanted.completions
+    assert remote is not None
+
+    def claim(wait_ms: int) -> Awaitable[list[ClaimedJob]]:
+        return remote.claim_now(tenant, wanted.queues, wanted.jobs_max, wanted.lease_ms, wanted.worker)
+
+    jobs: list[ClaimedJob] = []
+    if wanted.jobs_max and _are_independent(node, tenant, wanted.queues, wanted.jobs_max, ends):
+        jobs, completed = await _claim_while_completing(node, claim, _complete(node, tenant, ends, wanted.request_id))
+    else:
+        completed = await _complete(node, tenant, ends, wanted.request_id)
+        with suppress(Unavailable):
+            jobs = await claim(0) if wanted.jobs_max else []
+    jobs_json, hints = fast_path.claimed_json(jobs) if jobs else _NO_JOBS, remote.offers.summaries(tenant, wanted.queues)
+    return ForwardedClaimResponse(completed.results_json, jobs_json, completed.made_nothing_due, len(jobs), encode_states(jobs), hints)
+
+
+async def _complete(node: Node, tenant: str, ends: Sequence[End], request_id: str, *, is_repeat: bool = False) -> _Completed:
+    """Apply the completions that a worker sent along with its claim request, and render a result for each.
+
+    An error goes into the items' results instead of being raised, so that the claim can still proceed. `is_repeat` means that an earlier
+    try may have applied them, so no result may say that nothing was accepted.
+    """
+    results: Results
+    try:
+        results = await attempts.complete_all(node, tenant, ends)
     except WheelschedError as error:
-        return [end if isinstance(end, WheelschedError) else error for end in ends]
+        results = [end if isinstance(end, WheelschedError) else error for end in ends]
+    if is_repeat:
+        unknown = OutcomeUnknown("no node responded in time; the completion may still have taken effect")
+        results = [unknown if _code_of(result) == Unavailable.code else result for result in results]
+    return _Completed(attempts.ended_json(results, request_id), node.remote_claims is not None and _made_nothing_due(ends, results))
 
 
-def _made_nothing_due(ends: list[End], results: Results) -> bool:
+def _code_of(result: Reply | WheelschedError) -> str:
+    return result.refusal if isinstance(result, Reply) else result.code
+
+
+def _made_nothing_due(ends: Sequence[End], results: Results) -> bool:
     """Return True if applying the completions `ends` cannot have made another job due. `results` holds the reply to each.
 
     This requires that every completion was accepted as a success, and that none of the jobs belongs to a schedule or a flow. Only the
@@ -132,7 +218,7 @@ def _made_nothing_due(ends: list[End], results: Results) -> bool:
     return True
 
 
-def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: list[End]) -> bool:
+def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: int, ends: Sequence[End]) -> bool:
     """Return whether a claim can run concurrently with the completions `ends`, because they cannot affect which jobs it gets.
 
     All of these must hold:
@@ -149,7 +235,7 @@ def _are_independent(node: Node, tenant: str, queues: Sequence[str], jobs_max: i
     return ready >= jobs_max and _are_plain_successes(node, ends)
 
 
-def _are_plain_successes(node: Node, ends: list[End]) -> bool:
+def _are_plain_successes(node: Node, ends: Sequence[End]) -> bool:
     """Return True if this node can tell, before applying the completions `ends`, that they will make no other job due.
 
     Each must report a success, for a job that is leased on this node and belongs to no schedule or flow.
@@ -161,7 +247,9 @@ def _are_plain_successes(node: Node, ends: list[End]) -> bool:
     return True
 
 
-async def _claim_while_completing(node: Node, claim: Claim, completing: Coroutine[None, None, Results]) -> tuple[list[ClaimedJob], Results]:
+async def _claim_while_completing(
+    node: Node, claim: Claim, completing: Coroutine[None, None, _Completed]
+) -> tuple[list[ClaimedJob], _Completed]:
     """Run the claim and the completions concurrently. They share an fsync, so a busy worker waits for the disk only once per job."""
     results = asyncio.Task(completing)
     jobs: list[ClaimedJob] = []

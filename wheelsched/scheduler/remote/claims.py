@@ -30,13 +30,21 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
-from wheelsched.cluster.routing.router import Request
+from wheelsched.cluster.routing.router import CALL_MS, Request
 from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import ClaimWaiter, QueueState
+from wheelsched.scheduler.remote.forwarded_claims import (
+    COMPLETE_AND_CLAIM,
+    ForwardedClaimRequest,
+    ForwardedClaimResponse,
+    RemotelyClaimedJobs,
+)
 from wheelsched.scheduler.remote.offers import (
     CLAIM_NOW,
     DELIVER,
@@ -423,12 +431,71 @@ class RemoteClaims:
             wanted.tenant, wanted.queues, jobs_max=count, lease_ms=wanted.lease_ms, wait_ms=wait_ms, worker=wanted.worker
         )
 
-    async def claim_now(self, tenant: str, queues: list[str], jobs_max: int, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
+    async def claim_now(self, tenant: str, queues: Sequence[str], jobs_max: int, lease_ms: int | None, worker: str) -> list[ClaimedJob]:
         """Claim jobs that are ready here for a worker on another node. Release those that do not fit in one response."""
         jobs = await self._claim_here(tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=0, worker=worker)
         fitting, rest = split_to_fit(jobs)
         self.give_back(rest)
         return fitting
+
+    async def forward(self, node: int, wanted: ForwardedClaimRequest, send: Request) -> ForwardedClaimResponse:
+        """Have `node` apply a claim's completions, and also serve the claim itself if that node is known to have the next jobs.
+
+        Raise `Unavailable` if nothing was applied, and `OutcomeUnknown` if that is not certain. If the caller is cancelled, the RPC
+        continues and its jobs are released.
+        """
+        states = self._queue_states(wanted.tenant, wanted.queues)
+        for queue in states:
+            self._note_interest(queue)
+        if (source := self._next_jobs_at(node, states, wanted.jobs_max)) is None:
+            wanted = replace(wanted, jobs_max=0)
+        else:
+            source.ready -= wanted.jobs_max  # deduct now, so that concurrent claims do not all go for the same jobs
+        asking = self._spawn(self._send_forwarded(node, wanted, send), "forward a claim")
+        if asking is None:
+            raise Unavailable("the node is not running")
+        try:
+            await asyncio.wait((asking,))
+        except asyncio.CancelledError:
+            asking.add_done_callback(self._release_forwarded)
+            raise
+        response: ForwardedClaimResponse | Exception = OutcomeUnknown("the node stopped") if asking.cancelled() else asking.result()
+        if isinstance(response, Exception):
+            raise response if isinstance(response, Unavailable) else OutcomeUnknown(str(response))
+        return response
+
+    def _next_jobs_at(self, node: int, queues: Sequence[QueueState], count: int) -> _CachedReadyJobsSummary | None:
+        """Return what `node` last reported about the first queue that has jobs, if the next `count` jobs should all come from there.
+
+        Another peer goes first only if its jobs are more urgent, or older by more than `AHEAD_MS`, because switching costs a second RPC.
+        """
+        now_ms = self._clock.mono_ms()
+        for queue in queues:
+            if queue.needs_share:
+                return None
+            if not (heads := self._remote_heads(queue, now_ms, set())) and not queue.ready_count:
+                continue
+            if not any(head[2] == node for head in heads) or self._node_with_older_jobs((queue,), set()) is None:
+                return None
+            cached, (lane, fire_at_ms, _) = self._hints[queue][node], min(heads)
+            return cached if cached.ready >= count and cached.lane == lane and cached.fire_at_ms - AHEAD_MS <= fire_at_ms else None
+        return None
+
+    async def _send_forwarded(self, node: int, wanted: ForwardedClaimRequest, send: Request) -> ForwardedClaimResponse | Exception:
+        """Send the RPC and return its response. An error is returned too, because raising it would end this component's task group."""
+        rpc = COMPLETE_AND_CLAIM
+        try:
+            response = rpc.decode_result(await send(node, rpc.name, rpc.encode((wanted,)), CALL_MS))
+        except RPC_ERRORS as error:
+            return error
+        for name, hint in zip(wanted.queues, response.hints, strict=False):
+            if (queue := self._queues.get(wanted.tenant, name)) in self._interest:
+                self._take_hints(node, [queue], [hint])
+        return response
+
+    def _release_forwarded(self, asking: asyncio.Task[ForwardedClaimResponse | Exception]) -> None:
+        if not asking.cancelled() and asking.exception() is None and isinstance(response := asking.result(), ForwardedClaimResponse):
+            self.give_back(RemotelyClaimedJobs(response))
 
     def _queue_states(self, tenant: str, queues: Sequence[str]) -> list[QueueState]:
         return [queue for name in queues if (queue := self._queues.get(tenant, name)) is not None]

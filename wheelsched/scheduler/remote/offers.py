@@ -192,6 +192,11 @@ class JobOfferSender:
             hints.append(self._hint(queue))
         return hints
 
+    def summaries(self, tenant: str, queues: Sequence[str]) -> list[ReadyJobsSummary]:
+        """Return a summary of the jobs that are ready here in each of the queues."""
+        states = [self._queues.get(tenant, name) for name in queues]
+        return [ReadyJobsSummary(0, is_empty=True) if queue is None else self._hint(queue) for queue in states]
+
     def _add_demand(self, queue: QueueState, node: int) -> _RemoteJobDemand:
         """Add a node to the round robin in which the queue's jobs are offered, and return a new record of how many jobs it wants.
 

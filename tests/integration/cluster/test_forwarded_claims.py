@@ -1,0 +1,158 @@
+"""A claim whose completions all belong to one other node is forwarded to that node as a whole."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+from multidict import CIMultiDict
+
+from tests.harness.cluster import GROUP_COUNT, open_test_cluster
+from tests.harness.http import Body, _apis
+from wheelsched.cluster.routing.router import PROPOSE
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.scheduler.remote.forwarded_claims import COMPLETE_AND_CLAIM
+from wheelsched.scheduler.remote.offers import CLAIM_NOW
+
+pytestmark = pytest.mark.virtual_time
+
+CLAIM = "/v1/queues/q:claim"
+
+
+class Worker:
+    """A worker at a node that does not lead group 0. `rpcs` lists that node's RPCs for claims and completions."""
+
+    def __init__(self, cluster):
+        self.cluster, self.leader = cluster, cluster.leader_of(0)
+        self.node = next(node for node in cluster.others(self.leader) if cluster.face(node).dispatcher.led)
+        self.face, self.rpcs = cluster.face(self.node), []
+        self.send = self.face.leaders._request
+        self.intercept = lambda *rpc: self.send(*rpc)
+        self.face.leaders._request = self.face.remote_claims._request = self._request
+
+    def _request(self, node, method, *rest):
+        if method not in (COMPLETE_AND_CLAIM.name, CLAIM_NOW.name, PROPOSE.name):
+            return self.send(node, method, *rest)
+        self.rpcs.append(method)
+        return self.intercept(node, method, *rest)
+
+    async def create(self, count, group=0, **fields):
+        place = f"wheelsched-retry:{group * PARTITION_COUNT // GROUP_COUNT:016x}"
+        jobs = [{"queue": "q", "payload": n, "idempotency_key": f"{place} {len(fields)}-{n}", **fields} for n in range(count)]
+        await self.cluster.call(self.cluster.leader_of(group), "POST", "/v1/jobs:batch", {"jobs": jobs})
+
+    async def claim(self, count, done=(), outcome="succeeded"):
+        self.rpcs.clear()
+        return await self.cluster.call(self.node, "POST", CLAIM, claim_body(count, done, outcome))
+
+    async def depth(self):
+        depth = (await self.cluster.call(self.leader, "GET", "/v1/queues/q"))["depth"]
+        return {status: count for status, counts in depth.items() if (count := sum(counts.values()))}
+
+
+def claim_body(count, done, outcome="succeeded"):
+    completions = [{"token": job["lease_token"], "outcome": outcome} for job in done]
+    return {"max": count, "worker": "w", "lease_s": 300} | ({"completions": completions} if done else {})
+
+
+@asynccontextmanager
+async def busy_worker(count=10):
+    """Yield a worker and the three jobs that it holds, out of `count` on another node."""
+    async with open_test_cluster() as cluster:
+        await cluster.wait_for_format(2)
+        worker = Worker(cluster)
+        await worker.create(count, labels={"a": "b"})
+        held = (await worker.claim(3))["jobs"]
+        assert len(held) == 3
+        yield worker, held
+
+
+async def test_one_rpc_completes_and_claims_and_the_response_is_that_of_a_local_claim():
+    async with busy_worker() as (worker, held):
+        answer = await worker.claim(3, held)
+        assert worker.rpcs == [COMPLETE_AND_CLAIM.name]
+        assert answer["results"] == [{"status": 200, "job_id": job["job_id"], "job_status": "SUCCEEDED"} for job in held]
+        assert [job["payload"] for job in answer["jobs"]] == [3, 4, 5]
+        assert all(job.keys() == held[0].keys() and job["labels"] == {"a": "b"} for job in answer["jobs"])
+        assert await worker.depth() == {"SUCCEEDED": 3, "RUNNING": 3, "QUEUED": 4}
+
+
+async def test_the_last_jobs_of_a_node_are_claimed_although_they_do_not_fill_a_claim():
+    async with busy_worker(4) as (worker, held):
+        answer = await worker.claim(3, held)
+        assert [job["payload"] for job in answer["jobs"]] == [3]
+        assert [result["status"] for result in answer["results"]] == [200] * 3
+
+
+async def test_a_worker_returns_to_the_jobs_of_its_own_node():
+    async with busy_worker() as (worker, held):
+        await worker.create(3, group=worker.face.dispatcher.led[0])
+        answer = await worker.claim(3, held)
+        assert worker.rpcs == [COMPLETE_AND_CLAIM.name]
+        assert [(job["payload"], job.get("labels") or None) for job in answer["jobs"]] == [(0, None), (1, None), (2, None)]
+
+
+async def test_a_stale_token_fails_only_its_own_item():
+    async with busy_worker() as (worker, held):
+        await worker.cluster.call(worker.leader, "POST", f"/v1/attempts/{held[0]['lease_token']}:release", {})
+        answer = await worker.claim(3, held)
+        assert worker.rpcs == [COMPLETE_AND_CLAIM.name]
+        assert [result["status"] for result in answer["results"]] == [409, 200, 200]
+        assert len(answer["jobs"]) == 3
+
+
+async def test_a_peer_of_an_earlier_release_is_served_with_the_separate_rpcs():
+    async with busy_worker() as (worker, held):
+        del worker.cluster.face(worker.leader).leaders._handlers[COMPLETE_AND_CLAIM.name]
+        answer = await worker.claim(3, held)
+        assert worker.rpcs[:2] == [COMPLETE_AND_CLAIM.name, PROPOSE.name]
+        assert [result["status"] for result in answer["results"]] == [200] * 3
+        assert len(answer["jobs"]) == 3
+
+
+@pytest.mark.parametrize(("is_reachable", "status"), [(True, 200), (False, OutcomeUnknown.status)])
+async def test_completions_whose_response_is_lost_are_sent_again_and_never_reported_as_rejected(is_reachable, status):
+    async with busy_worker() as (worker, held):
+
+        async def lose_response(node, method, *rest):
+            if method == COMPLETE_AND_CLAIM.name:
+                await worker.send(node, method, *rest)
+                raise OutcomeUnknown("the connection broke")
+            if not is_reachable:
+                raise Unavailable("not connected")
+            return await worker.send(node, method, *rest)
+
+        worker.intercept = lose_response
+        assert [result["status"] for result in (await worker.claim(3, held))["results"]] == [status] * 3
+        assert (await worker.depth())["SUCCEEDED"] == 3
+
+
+async def test_jobs_are_released_if_the_worker_hangs_up_while_the_response_is_on_its_way():
+    async with busy_worker() as (worker, held):
+
+        async def hang_up(*rpc):
+            response = await worker.send(*rpc)
+            claiming.cancel()
+            await asyncio.sleep(0.01)
+            return response
+
+        worker.intercept = hang_up
+        claiming = asyncio.create_task(worker.claim(3, held))
+        await asyncio.wait([claiming])
+        await asyncio.sleep(1)
+        assert await worker.depth() == {"SUCCEEDED": 3, "QUEUED": 7}
+        worker.intercept = worker.send
+        assert {job["attempt"] for job in (await worker.claim(7))["jobs"]} == {1}
+
+
+async def test_jobs_of_a_response_that_was_not_delivered_can_be_released():
+    async with busy_worker() as (worker, held):
+        body = Body(json.dumps(claim_body(3, held)).encode())
+        response, _ = await _apis[worker.face].handle("POST", CLAIM, CIMultiDict(Host="127.0.0.1"), body)
+        assert worker.rpcs[-1] == COMPLETE_AND_CLAIM.name
+        worker.face.give_back(response.claimed_jobs)
+        await asyncio.sleep(1)
+        assert await worker.depth() == {"SUCCEEDED": 3, "QUEUED": 7}
