@@ -20,6 +20,7 @@ cdef enum:
 cdef tuple NAMES = (
     "Host", "Content-Length", "Connection", "Content-Type", "Authorization", "Idempotency-Key", "Accept", "Accept-Encoding", "User-Agent",
     "Wheelsched-Tenant", "traceparent", "X-Request-Id", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP",
+    "Wheelsched-Admit",
 )
 cdef tuple BEGINNINGS = tuple([f"{name}: ".encode() for name in NAMES])
 

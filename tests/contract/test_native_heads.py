@@ -11,6 +11,7 @@ from aiohttp.http_parser import HttpRequestParser
 from multidict import CIMultiDict
 
 from wheelsched._native import compiled
+from wheelsched.client import auto_batch
 
 native: Any = compiled("heads")
 if native is None:
@@ -51,3 +52,8 @@ def test_what_has_a_say_in_how_a_request_is_read_is_left_to_the_parser(line: byt
 @pytest.mark.parametrize(("usual", "other"), [(b"Keep-Alive", b"close"), (b"12", b"9" * 20), (b"12", b""), (b"host: n:1\r\n", b"")])
 def test_and_so_are_other_values(usual: bytes, other: bytes) -> None:
     assert native.read_post(HEAD.replace(usual, other)) is None
+
+
+async def test_the_batches_that_the_sdk_makes_of_concurrent_creates_are_taken() -> None:
+    lines = "".join(f"{name}: {value}\r\n" for name, value in auto_batch._HEADERS.items())
+    assert is_taken(HEAD[:-2] + lines.encode() + b"\r\n")
