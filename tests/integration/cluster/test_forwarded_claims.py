@@ -11,6 +11,7 @@ from multidict import CIMultiDict
 
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import Body, _apis
+from wheelsched.api.handlers import claims
 from wheelsched.cluster.routing.router import PROPOSE
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.ids import PARTITION_COUNT
@@ -156,3 +157,36 @@ async def test_jobs_of_a_response_that_was_not_delivered_can_be_released():
         worker.face.give_back(response.claimed_jobs)
         await asyncio.sleep(1)
         assert await worker.depth() == {"SUCCEEDED": 3, "QUEUED": 7}
+
+
+async def test_an_old_bulk_backlog_on_one_node_does_not_starve_critical_jobs_on_another():
+    async with open_test_cluster() as cluster:
+        await cluster.wait_for_format(2)
+        worker = Worker(cluster)
+        await worker.create(50, priority="bulk")
+        held = (await worker.claim(1))["jobs"]
+        await asyncio.sleep(2)
+        await worker.create(20, priority="critical", labels={"at": "peer"})
+        await worker.create(1, group=worker.face.dispatcher.led[0], priority="critical", labels={"at": "own"})
+        taken = []
+        for _ in range(4):
+            held = (await worker.claim(1, held))["jobs"]
+            taken.append((held[0].get("labels") or {}).get("at"))
+        assert "own" in taken
+
+
+async def test_a_peer_that_no_longer_leads_the_jobs_rejects_the_claim_at_once():
+    async with busy_worker() as (worker, held):
+        other = next(node for node in worker.cluster.others(worker.leader) if node != worker.node)
+        worker.intercept = lambda node, method, *rest: worker.send(other if method == COMPLETE_AND_CLAIM.name else node, method, *rest)
+        answer = await worker.claim(3, held)
+        assert worker.rpcs[:2] == [COMPLETE_AND_CLAIM.name, PROPOSE.name]
+        assert [result["status"] for result in answer["results"]] == [200] * 3
+
+
+async def test_jobs_whose_json_does_not_fit_between_nodes_are_released(monkeypatch):
+    async with busy_worker() as (worker, held):
+        monkeypatch.setattr(claims, "ANSWER_BYTES_MAX", 3 * len(json.dumps(held[0], separators=(",", ":"))))
+        assert len((await worker.claim(4, held))["jobs"]) == 2
+        await asyncio.sleep(1)
+        assert await worker.depth() == {"SUCCEEDED": 3, "RUNNING": 2, "QUEUED": 5}

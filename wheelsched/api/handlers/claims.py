@@ -15,6 +15,7 @@ from wheelsched.api.context.fair_queue import RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
 from wheelsched.api.handlers.attempts import End
+from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
 from wheelsched.cluster.routing.reachability import NodeServingStatus
 from wheelsched.core.errors import OutcomeUnknown, PayloadTooLarge, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.ids import group_of
@@ -99,7 +100,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
         elif (peer := _peer_that_leads(node, request, ends)) is not None:
             parsed = cast(list[ParsedCompletion], ends)
             wanted = ForwardedClaimRequest(tenant, queues, jobs_max, lease_ms, worker, parsed, request.request_id)
-            if isinstance(forwarded := await _forward(node, peer, wanted), Response):
+            if isinstance(forwarded := await _forward(node, request, peer, wanted), Response):
                 return forwarded
             completed = forwarded
         elif ends and _are_independent(node, tenant, queues, jobs_max, ends):
@@ -147,27 +148,31 @@ def _peer_that_leads(node: Node, request: Request, ends: list[End]) -> int | Non
     return peer if all(group is not None and leaders.leader_of(group) == peer for group in groups) else None
 
 
-async def _forward(node: Node, peer: int, wanted: ForwardedClaimRequest) -> Response | _Completed:
+async def _forward(node: Node, request: Request, peer: int, wanted: ForwardedClaimRequest) -> Response | _Completed:
     """Send a claim and its completions to the peer that leads the completed jobs.
 
     Return the whole response if the peer has also claimed jobs. Otherwise return the completions' results, and the caller claims elsewhere.
     """
     assert node.remote_claims is not None
+    node.queues.claimed_from(wanted.tenant, wanted.queues)  # this can reject a new queue, which must happen before anything is applied
     try:
         response = await node.remote_claims.forward(peer, wanted, node.leaders.request)
     except (Unavailable, OutcomeUnknown) as error:
-        # The peer has failed, or runs a release without this RPC. Repeating a completion is harmless.
+        # The peer has failed, no longer leads these jobs, or runs a release without this RPC. A completion takes effect only once.
         is_repeat = isinstance(error, OutcomeUnknown)
         return await _complete(node, wanted.tenant, wanted.completions, wanted.request_id, is_repeat=is_repeat)
     if not response.job_count:
         return _Completed(response.results_json, response.made_nothing_due)
-    return Response(200, _joined(response.jobs_json, response.results_json), claimed_jobs=RemotelyClaimedJobs(response))
+    jobs = RemotelyClaimedJobs(response)
+    _check_token(node, request, jobs)
+    return Response(200, _joined(response.jobs_json, response.results_json), claimed_jobs=jobs)
 
 
 async def serve_forwarded(node: Node, wanted: ForwardedClaimRequest) -> ForwardedClaimResponse:
     """Apply the completions that another node has forwarded, and claim jobs that are ready here for its worker, without waiting."""
     remote, tenant, ends = node.remote_claims, wanted.tenant, wanted.completions
     assert remote is not None
+    node.leaders.require(*{group_of(end[0], node.leaders.group_count) for end in ends})
 
     def claim(wait_ms: int) -> Awaitable[list[ClaimedJob]]:
         return remote.claim_now(tenant, wanted.queues, wanted.jobs_max, wanted.lease_ms, wanted.worker)
@@ -179,8 +184,19 @@ async def serve_forwarded(node: Node, wanted: ForwardedClaimRequest) -> Forwarde
         completed = await _complete(node, tenant, ends, wanted.request_id)
         with suppress(Unavailable):
             jobs = await claim(0) if wanted.jobs_max else []
-    jobs_json, hints = fast_path.claimed_json(jobs) if jobs else _NO_JOBS, remote.offers.summaries(tenant, wanted.queues)
-    return ForwardedClaimResponse(completed.results_json, jobs_json, completed.made_nothing_due, len(jobs), encode_states(jobs), hints)
+    # With escapes, the JSON can be larger than `claim_now` has allowed for.
+    while len(jobs_json := fast_path.claimed_json(jobs) if jobs else _NO_JOBS) > ANSWER_BYTES_MAX and len(jobs) > 1:
+        node.give_back(jobs[len(jobs) // 2 :])
+        jobs = jobs[: len(jobs) // 2]
+    return ForwardedClaimResponse(
+        results_json=completed.results_json,
+        jobs_json=jobs_json,
+        made_nothing_due=completed.made_nothing_due,
+        job_count=len(jobs),
+        newest_fire_at_ms=max([job.state.fire_at_ms for job in jobs], default=-1),
+        states=encode_states(jobs),
+        hints=remote.offers.summaries(tenant, wanted.queues),
+    )
 
 
 async def _complete(node: Node, tenant: str, ends: Sequence[End], request_id: str, *, is_repeat: bool = False) -> _Completed:
@@ -279,9 +295,14 @@ async def _poll(node: Node, request: Request, claim: Claim, wait_ms: int) -> lis
             raise
     finally:
         polls.pop(scope, None)
+    _check_token(node, request, jobs)
+    return jobs
+
+
+def _check_token(node: Node, request: Request, jobs: Sequence[ClaimedJob]) -> None:
+    """Release `jobs` and raise `Unauthenticated` if the caller's token has become invalid while they were being claimed."""
     try:
         node.access.check_valid(request.caller)
     except Unauthenticated:
         node.give_back(jobs)
         raise
-    return jobs

@@ -19,6 +19,8 @@ A claim that does not wait uses *hints* instead: each node responds to a demand 
 that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims share
 one request per node. Only a claim that reports plain successes skips the nodes that have recently had no jobs. Busy workers make such
 claims all the time, so their cost must not grow with the number of nodes.
+
+If all of a claim's completions belong to one other node, they are *forwarded* to it together with the claim (`forwarded_claims.py`).
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from wheelsched.cluster.routing.router import CALL_MS, Request
+from wheelsched.cluster.routing.router import Request
 from wheelsched.cluster.routing.rpc import split_to_fit
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
@@ -461,6 +463,8 @@ class RemoteClaims:
             raise
         response: ForwardedClaimResponse | Exception = OutcomeUnknown("the node stopped") if asking.cancelled() else asking.result()
         if isinstance(response, Exception):
+            if source is not None:
+                source.ready += wanted.jobs_max
             raise response if isinstance(response, Unavailable) else OutcomeUnknown(str(response))
         return response
 
@@ -485,12 +489,16 @@ class RemoteClaims:
         """Send the RPC and return its response. An error is returned too, because raising it would end this component's task group."""
         rpc = COMPLETE_AND_CLAIM
         try:
-            response = rpc.decode_result(await send(node, rpc.name, rpc.encode((wanted,)), CALL_MS))
+            response = rpc.decode_result(await send(node, rpc.name, rpc.encode((wanted,)), CLAIM_MS))
         except RPC_ERRORS as error:
             return error
         for name, hint in zip(wanted.queues, response.hints, strict=False):
             if (queue := self._queues.get(wanted.tenant, name)) in self._interest:
-                self._take_hints(node, [queue], [hint])
+                # A summary has the peer's oldest job of any priority. As in `_claim_at`, the peer counts as no older than the jobs that it
+                # has handed out, until the next demand. Otherwise an old bulk backlog there would starve urgent jobs everywhere else.
+                known = self._hints.get(queue, {}).get(node)
+                fire_at_ms = max(hint.fire_at_ms, response.newest_fire_at_ms, -1 if known is None else known.fire_at_ms)
+                self._take_hints(node, [queue], [replace(hint, fire_at_ms=fire_at_ms)])
         return response
 
     def _release_forwarded(self, asking: asyncio.Task[ForwardedClaimResponse | Exception]) -> None:

@@ -38,6 +38,7 @@ class ForwardedClaimResponse(msgspec.Struct, array_like=True, frozen=True, gc=Fa
     """The two halves of the worker's HTTP response, and what the worker's node must know about them.
 
     `made_nothing_due`: no completion can have made another job due.
+    `newest_fire_at_ms`: the latest due time among the claimed jobs, or -1 if there are none.
     `states`: the claimed jobs' states, from `encode_states`.
     `hints`: what the peer still has ready in each of the request's queues.
     """
@@ -46,6 +47,7 @@ class ForwardedClaimResponse(msgspec.Struct, array_like=True, frozen=True, gc=Fa
     jobs_json: bytes
     made_nothing_due: bool
     job_count: int
+    newest_fire_at_ms: int
     states: bytes
     hints: list[ReadyJobsSummary]
 
