@@ -108,7 +108,7 @@ class PeerProgressView:
     paused: bool
     inflight: int
     pending_snapshot: int
-    is_heard: bool  # whether the peer has responded since the last quorum check but one
+    is_heard: bool  # whether the peer has responded since the last quorum check, or in the period before it
 
 
 @dataclass(frozen=True, slots=True)

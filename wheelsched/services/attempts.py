@@ -60,8 +60,7 @@ class AttemptService:
     def release_later(self, jobs: Sequence[ClaimedJob]) -> None:
         """Release claimed jobs that never reached the worker, in the background and without using up an attempt.
 
-        Each release goes to the leader of the job's group, which may be another node. `give_back` works only for groups that this node
-        leads.
+        Each release goes to the leader of the job's group, which may be another node. In a cluster, `give_back` calls this.
         """
         for job in jobs:
             state = job.state

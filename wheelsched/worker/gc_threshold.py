@@ -19,7 +19,7 @@ _DEFAULT_THRESHOLDS: Final = (700, 2_000)
 
 
 @contextmanager
-def room_for_attempts(slots: int) -> Iterator[None]:
+def raised_gc_threshold(slots: int) -> Iterator[None]:
     """Raise the collector's first threshold to fit `slots` attempts while the block runs, unless the application has set its own."""
     before, wanted = gc.get_threshold()[0], min(slots * _OBJECTS_PER_ATTEMPT, _THRESHOLD_MAX)
     if before not in _DEFAULT_THRESHOLDS or wanted <= before:

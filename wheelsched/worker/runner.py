@@ -16,7 +16,7 @@ from wheelsched.client import AsyncClient, Heartbeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.worker import attempts, system
 from wheelsched.worker.claims import ClaimLoops
-from wheelsched.worker.gc_threshold import room_for_attempts
+from wheelsched.worker.gc_threshold import raised_gc_threshold
 from wheelsched.worker.handlers import Coroutines, Starter, Threads
 from wheelsched.worker.handover import LEASE_S as HANDOVER_LEASE_S
 from wheelsched.worker.handover import Handover
@@ -136,7 +136,7 @@ class Runner:
         """Run the start hooks, work until stopped, and run the stop hooks."""
         await self._hooks.start()
         try:
-            with tracking(self._loop), watching(self._loop, self._on_blocked), room_for_attempts(self._settings.slots):
+            with tracking(self._loop), watching(self._loop, self._on_blocked), raised_gc_threshold(self._settings.slots):
                 await self._work()
         finally:
             await self._hooks.stop()

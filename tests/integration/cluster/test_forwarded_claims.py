@@ -13,7 +13,7 @@ from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import Body, _apis
 from wheelsched.api.handlers import claims
 from wheelsched.cluster.routing.router import PROPOSE
-from wheelsched.core.errors import OutcomeUnknown, Unavailable
+from wheelsched.core.errors import OutcomeUnknown, Unauthenticated, Unavailable
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.scheduler.remote.forwarded_claims import COMPLETE_AND_CLAIM
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
@@ -190,3 +190,20 @@ async def test_jobs_whose_json_does_not_fit_between_nodes_are_released(monkeypat
         assert len((await worker.claim(4, held))["jobs"]) == 2
         await asyncio.sleep(1)
         assert await worker.depth() == {"SUCCEEDED": 3, "RUNNING": 2, "QUEUED": 5}
+
+
+async def test_jobs_are_released_if_the_token_is_revoked_during_the_rpc(monkeypatch):
+    async with busy_worker() as (worker, held):
+
+        def reject(*_):
+            raise Unauthenticated("the token was revoked")
+
+        async def revoke(*rpc):
+            monkeypatch.setattr(worker.face.access, "check_valid", reject)
+            return await worker.send(*rpc)
+
+        worker.intercept = revoke
+        with pytest.raises(Unauthenticated):
+            await worker.claim(3, held)
+        await asyncio.sleep(1)
+        assert await worker.depth() == {"SUCCEEDED": 3, "QUEUED": 7}

@@ -6,7 +6,9 @@ import gc
 
 import pytest
 
-from wheelsched.worker.gc_threshold import room_for_attempts
+from wheelsched.worker import App
+from wheelsched.worker.gc_threshold import raised_gc_threshold
+from wheelsched.worker.runner import Runner
 
 
 @pytest.fixture(autouse=True)
@@ -21,13 +23,28 @@ def restore_thresholds():
 )
 def test_the_threshold_follows_the_slots_and_is_restored(before, slots, during):
     gc.set_threshold(before)
-    with room_for_attempts(slots):
+    with raised_gc_threshold(slots):
         assert gc.get_threshold()[0] == during
     assert gc.get_threshold()[0] == before
 
 
 def test_a_threshold_that_the_application_sets_meanwhile_is_kept():
     gc.set_threshold(700)
-    with room_for_attempts(400):
+    with raised_gc_threshold(400):
         gc.set_threshold(123)
     assert gc.get_threshold()[0] == 123
+
+
+async def test_a_worker_raises_the_threshold_while_it_works(monkeypatch):
+    app, seen = App("http://127.0.0.1:1", slots=400), []
+
+    @app.task("q")
+    async def handle(job): ...
+
+    async def work(_runner):
+        seen.append(gc.get_threshold()[0])
+
+    monkeypatch.setattr(Runner, "_work", work)
+    gc.set_threshold(700)
+    await app.serve()
+    assert (seen, gc.get_threshold()[0]) == ([16_000], 700)

@@ -96,7 +96,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     with slot or await work_queue.take(tenant, size):
         node.access.check_valid(request.caller, tenant)  # the token may have been revoked during the wait
         if completed is not None or model.completions is UNSET:
-            pass
+            pass  # there are no completions left to apply
         elif (peer := _peer_that_leads(node, request, ends)) is not None:
             parsed = cast(list[ParsedCompletion], ends)
             wanted = ForwardedClaimRequest(tenant, queues, jobs_max, lease_ms, worker, parsed, request.request_id)
