@@ -1,4 +1,4 @@
-"""Calls that wait where they are, by the standard library: no event loop, no thread, and quick to import."""
+"""The blocking transport. It uses only the standard library, so it needs no event loop or thread, and is quick to import."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 def finished(call: Coroutine[Any, Any, T]) -> T:
-    """What a coroutine returns that never waits for an event loop, as all do that call through a `BlockingTransport`."""
+    """Run a coroutine without an event loop, and return its result. The coroutine must never suspend."""
     try:
         call.send(None)
     except StopIteration as end:
@@ -44,7 +44,7 @@ def finished(call: Coroutine[Any, Any, T]) -> T:
 
 
 class BlockingTransport(Transport):
-    """A connection for each call under way, kept for later ones; for any number of threads."""
+    """Uses one connection for each request in progress, and keeps it for later requests. Any number of threads may share it."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -59,12 +59,12 @@ class BlockingTransport(Transport):
             while idle:
                 idle.pop().socket.close()
         for connection in list(self._busy):
-            # Whoever waits for its answer is told at once, and closes it.
+            # This wakes the thread that is waiting for the response, which then closes the connection.
             with suppress(OSError):
                 connection.socket.shutdown(socket.SHUT_RD)
 
     async def pause(self, wait_s: float) -> None:
-        time.sleep(wait_s)  # noqa: ASYNC251  # there is no loop that it holds up
+        time.sleep(wait_s)  # noqa: ASYNC251  # There is no event loop to block.
 
     async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
         return self._exchange(address, request, partial(self._is_silent, address) if self._has_fallback else None)
@@ -88,7 +88,7 @@ class BlockingTransport(Transport):
         try:
             connection.begin(request.timeout_s, is_silent)
             reset_on_close(connection.socket, on=request.is_claim)
-            with suppress(BrokenPipeError, ConnectionResetError):  # refused before all of it was sent: why is there to be read
+            with suppress(BrokenPipeError, ConnectionResetError):  # The server may reject a request early. Its response says why.
                 connection.http.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
             response = connection.http.getresponse()
             content = response.read()
@@ -108,7 +108,7 @@ class BlockingTransport(Transport):
 
     def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
         if self._pid != os.getpid():
-            # After a fork: two processes on one connection would read each other's answers.
+            # Drop the connections inherited through a fork, or the two processes would read each other's responses.
             self._pid, self._idle, self._busy = os.getpid(), {url: [] for url in self._idle}, set()
         idle = self._idle[address.url]
         while idle:
@@ -125,7 +125,7 @@ class BlockingTransport(Transport):
             made = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
         try:
             made.connect()
-        except (OSError, UnicodeError) as error:  # a name that is none is no OSError
+        except (OSError, UnicodeError) as error:  # An invalid host name raises UnicodeError.
             made.close()
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise Unreachable(f"cannot connect to {address.url}: {reason}") from error
@@ -140,11 +140,11 @@ class _Connection:
         self.socket: socket.socket = connected.sock
 
     def begin(self, timeout_s: float, is_silent: Callable[[], bool] | None) -> None:
-        """Set the bounds of the next request."""
+        """Set the time limits for the next request."""
         self.http.sock = _WatchedSocket(self.socket, timeout_s, is_silent)
 
     def is_quiet(self) -> bool:
-        """Whether it may be used again: nothing was asked, so what there is to read is its end."""
+        """Return whether this idle connection can be reused. If it is readable, the server has closed it."""
         news = select.poll()
         news.register(self.socket, select.POLLIN)
         return not news.poll(0)
@@ -153,7 +153,7 @@ class _Connection:
 class _WatchedSocket(io.RawIOBase):
     """The part of a socket that `http.client` uses. Closing it leaves the real socket open.
 
-    A send or receive fails after `timeout_s`. Until then `is_silent()`, if given, is asked after every `QUIET_S` without progress.
+    A send or receive fails after `timeout_s`. Until then `is_silent()`, if given, is called after every `QUIET_S` without progress.
     """
 
     def __init__(self, real: socket.socket, timeout_s: float, is_silent: Callable[[], bool] | None) -> None:
@@ -167,7 +167,7 @@ class _WatchedSocket(io.RawIOBase):
             left = left[self._wait(self._real.send, left) :]
 
     def makefile(self, _mode: str) -> io.BufferedReader:
-        # Another instance, because `http.client` may close its socket before it has read the body.
+        # This needs a second instance, because `http.client` may close its socket before it has read the body.
         return io.BufferedReader(_WatchedSocket(self._real, self._timeout_s, self._is_silent))
 
     def readable(self) -> bool:
@@ -185,7 +185,7 @@ class _WatchedSocket(io.RawIOBase):
             try:
                 return transfer(buffer)
             except TimeoutError as error:
-                if error.errno is not None:  # the kernel has given the connection up
+                if error.errno is not None:  # The kernel has dropped the connection.
                     raise
             if self._is_silent():
                 raise Silent

@@ -1,4 +1,4 @@
-"""What the nouns of a client have in common: one transport, keys for what may be repeated, and how answers are read."""
+"""The code that all of a client's resources share: sending requests and batches, making idempotency keys, and decoding responses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
-# What works through up to 1,000 jobs, or a clock that fires a year of timers, may take this many times a single call's time.
+# A slow request, such as a batch of 1,000 jobs or a large advance of the test clock, gets this multiple of the usual timeout.
 _BATCH_TIMEOUT_FACTOR: Final = 4
 
 
@@ -42,13 +42,13 @@ class BatchFailed(WheelschedError):
 
 
 class Valued(Protocol[R_co]):
-    """One result of a batch, as it was answered."""
+    """One item of a batch response. `value` returns its result or its error."""
 
     def value(self) -> R_co | WheelschedError: ...
 
 
 class Calls:
-    """Calls by path. `long_s` is the time for those that work through much."""
+    """Sends requests through a transport and decodes the responses. `long_s` is the timeout for slow requests, such as batches."""
 
     def __init__(self, transport: Transport, *, auto_idempotency: bool) -> None:
         self.transport = transport
@@ -59,11 +59,11 @@ class Calls:
         return self.transport.timeout_s * _BATCH_TIMEOUT_FACTOR
 
     async def ask(self, method: str, path: str, kind: type[T], **options: Any) -> T:
-        """The answer to a call, as a `kind`; options as `Transport.call` has them."""
+        """Send a request and decode its response as `kind`. The options are those of `Transport.call`."""
         return decoded((await self.transport.call(method, path, **options)).body, kind)
 
     def key(self, given: str | None) -> str | None:
-        """The idempotency key of a create: the one given, or a short-lived one that covers this client's retries."""
+        """Return the idempotency key for a create request: the caller's, or else a short-lived one that covers this client's retries."""
         if given is not None:
             return header_value("idempotency_key", given, length_max=IDEMPOTENCY_KEY_LENGTH_MAX)
         return new_key("") if self._auto_idempotency else None
@@ -76,15 +76,15 @@ class Calls:
         return [key or automatic for key, automatic in zip(given, made, strict=True)] if any(given) else made
 
     def once(self, given: str | None = None) -> dict[str, Any]:
-        """Options of a call that must take effect once, however often it is sent."""
+        """Return the request options that keep a retry from taking effect a second time."""
         key = self.key(given)
         return {"repeat": Repeat.REFUSED} if key is None else {"headers": {"Idempotency-Key": key}}
 
     async def send_many(self, path: str, member: str, items: Sequence[bytes], kind: type[Valued[R]]) -> tuple[R | WheelschedError, ...]:
-        """What became of each item, in order, sent in requests of 1,000 items or 32 MiB.
+        """Send the items in requests of at most 1,000 items or 32 MiB, and return the result or error of each, in order.
 
-        A request that failed as a whole ends the call: its items and the ones after it have that error, for they would fare like it, and
-        the earlier ones are done.
+        If a whole request fails, no more are sent, because they would probably fail too. Its items and all later ones get its error, and
+        the earlier items keep their results.
         """
         results: list[R | WheelschedError] = []
         for chunk in chunks(items, overhead=len(member) + 8):
@@ -98,7 +98,7 @@ class Calls:
     async def send_batch(
         self, path: str, member: str, items: Sequence[bytes], kind: type[Valued[R]], *, tail: bytes = b"", repeat: Repeat = Repeat.ALWAYS
     ) -> list[R | WheelschedError]:
-        """What became of each item of one request; what was refused for the moment is tried again alone."""
+        """Send one batch, and return the result or error of each item. Items that fail with a temporary error are retried."""
 
         async def send(some: Sequence[bytes]) -> list[R | WheelschedError]:
             body = b'{"%b":[%b]%b}' % (member.encode(), b",".join(some), tail)
@@ -118,9 +118,9 @@ class Calls:
             try:
                 answered = await send([items[index] for index in again])
             except WheelschedError as error:
-                answered = [error] * len(again)  # the others are done
+                answered = [error] * len(again)  # The other items keep their results.
             for index, result in zip(again, answered, strict=True):
-                # The rejection of a placed key makes the caller use a new key. That is safe only if it answers the very first try.
+                # The caller switches to a new key when a placed key is rejected. That is safe only if the very first try was rejected.
                 before = results[index]
                 if isinstance(before, WheelschedError) and (isinstance(before, OutcomeUnknown) or rejects_placed_key(result)):
                     result = after_unknown(before.detail, result) or result
@@ -129,7 +129,7 @@ class Calls:
 
 
 def at_version(version: int | None) -> dict[str, Any]:
-    """Options of a change that is for one version only. A version that was matched once does not match again."""
+    """Return the options for a conditional update. It is not retried after an unknown outcome, because the version may have changed."""
     return {} if version is None else {"headers": {"If-Match": f'"v{version}"'}, "repeat": Repeat.REFUSED}
 
 
@@ -168,7 +168,7 @@ def _results_of(kind: Any) -> type[Any]:
 
 
 def chunks(items: Sequence[bytes], *, overhead: int) -> Iterator[Sequence[bytes]]:
-    """Runs of items that fit a batch; one that is too large by itself goes alone, for the server to refuse."""
+    """Split the items into batches within the size limits. An oversized item gets a batch of its own, which the server rejects."""
     if 0 < len(items) <= BATCH_ITEMS_MAX and overhead + sum(map(len, items)) + len(items) <= BATCH_BYTES_MAX:
         yield items
         return

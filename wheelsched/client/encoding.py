@@ -1,4 +1,4 @@
-"""JSON that loses nothing, and instants: what goes into a request and comes out of an answer."""
+"""Encodes and decodes the parts of requests and responses: JSON without loss of precision, timestamps, path segments and headers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-# Of one value; a batch puts three levels around it.
+# The nesting limit for one value. A batch request adds three levels around it.
 _DEPTH_MAX: Final = DEPTH_MAX - 3
 _ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=json_default)
 _SCALARS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
@@ -32,21 +32,21 @@ _encode_unchecked: Final = msgspec.json.Encoder().encode
 
 
 def encode_json(value: Any) -> bytes:
-    """`value` as JSON bytes; `bytes`, and the `payload_raw` of a job, are taken as JSON text and come back unchanged.
+    """Encode `value` as JSON. Bytes, such as a job's `payload_raw`, are treated as JSON text and returned unchanged.
 
-    Raises ValueError for NaN, Infinity, a circular or too deeply nested value (the server would refuse all that travels with it) and
-    for bytes that are not one JSON value, TypeError for a type that has no encoding in `values.py`.
+    Raise ValueError for NaN, infinity, bytes that are not one JSON value, and a circular or too deeply nested value, for which the server
+    would reject the whole batch. Raise TypeError for a type that has no encoding in `values.py`.
     """
     try:
         if _are_plain((value,), _DEPTH_MAX):
             return _encode_unchecked(value)
-    except (ValueError, RecursionError):  # half a surrogate pair, or an integer of too many digits
+    except (ValueError, RecursionError):  # The value has a lone surrogate, or an integer with too many digits.
         pass
     try:
         if isinstance(value, bytes | bytearray | memoryview | msgspec.Raw):
             raw = _checked(bytes(value))
         else:
-            # Half a surrogate pair, which a payload may have brought, has no UTF-8; what Python writes in its place is JSON's escape.
+            # A lone surrogate cannot be encoded in UTF-8. Python's backslash escape for it is also a valid JSON escape.
             raw = _dumps(value).encode("utf-8", "backslashreplace")
     except RecursionError:
         raw = None
@@ -98,7 +98,7 @@ def encode_plain_object(members: dict[str, Any], scalars: frozenset[type] = _SCA
 
 
 def encode_object(members: Mapping[str, Any]) -> bytes:
-    """A JSON object; members that are `msgspec.Raw` stand in it as they are, and durations in seconds. Raises as `encode_json` does."""
+    """Encode a JSON object, copying `msgspec.Raw` members unchanged and writing durations in seconds. Errors are as for `encode_json`."""
     if type(members) is dict and (encoded := encode_plain_object(members, _SCALARS_AND_RAW)) is not None:
         return encoded
     members = in_seconds(members)
@@ -110,7 +110,7 @@ def encode_object(members: Mapping[str, Any]) -> bytes:
 
 
 def _checked(raw: bytes) -> bytes:
-    # A fragment goes into an envelope: `1, "queue": "other"` would change what stands around it.
+    # These bytes are inserted into a request, so a fragment such as `1, "queue": "other"` would change its other fields.
     try:
         raw.decode()
         decode(raw, msgspec.Raw)
@@ -120,7 +120,7 @@ def _checked(raw: bytes) -> bytes:
 
 
 def decode(body: bytes, kind: type[T]) -> T:
-    """`body` as a `kind`, its `Raw` members byte for byte, also where half a surrogate pair stands in them. Raises as msgspec does."""
+    """Decode `body` as `kind`, keeping `Raw` members byte for byte even if they have lone surrogates. Errors are msgspec's."""
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError:
@@ -130,11 +130,11 @@ def decode(body: bytes, kind: type[T]) -> T:
 
 
 def decode_json(raw: bytes | msgspec.Raw) -> Any:
-    """The value of JSON bytes: integers exact, a number beyond a float's range or the digits of an `int` as `decimal.Decimal`."""
+    """Decode JSON with exact integers. A number that is too large for a `float` or too long for an `int` becomes a `Decimal`."""
     try:
         return msgspec.json.decode(raw)
-    except (ValueError, msgspec.DecodeError):  # a ValueError only in later versions of msgspec
-        # Numbers like 1e400 and lone surrogates are JSON, but not to msgspec; and Python reads no integer of 5,000 digits.
+    except (ValueError, msgspec.DecodeError):  # DecodeError is a ValueError only in later versions of msgspec.
+        # msgspec rejects some valid JSON, such as 1e400 and lone surrogates, and Python rejects an integer of 5,000 digits.
         return json.loads(bytes(raw), parse_float=_exact_float, parse_int=_exact_int)
 
 
@@ -151,9 +151,9 @@ def _exact_int(text: str) -> int | Decimal:
 
 
 def format_instant(at: datetime | str) -> str:
-    """RFC 3339 in UTC, rounded up to the millisecond so that nothing is early; a string is passed on for the server to judge.
+    """Format a time as RFC 3339 in UTC, rounded up to the millisecond so that no job runs early.
 
-    Raises ValueError for a datetime without a time zone: whose midnight it is cannot be guessed.
+    A string is returned unchanged, for the server to validate. Raise ValueError for a datetime without a time zone.
     """
     if isinstance(at, str):
         return at
@@ -164,18 +164,18 @@ def format_instant(at: datetime | str) -> str:
 
 
 def path_segment(text: str) -> str:
-    """`text` as one segment of a path, everything that has a meaning there escaped.
+    """Escape `text` for use as one segment of a URL's path.
 
-    Raises ValueError for "", "." and "..", which no escape protects (RFC 3986, 5.2.4: they change the path they stand in).
+    Raise ValueError for "", "." and "..", which change the path even when they are escaped (RFC 3986, section 5.2.4).
     """
     if text in ("", ".", ".."):
         raise ValueError(f"{text!r} cannot be a name or an id")
-    # Half a surrogate pair is no name, and for the server to say so.
+    # A lone surrogate is escaped too, so that the server can reject the name with its usual error.
     return quote(text, safe="", errors="backslashreplace")
 
 
 def header_value(name: str, text: str, *, length_max: int) -> str:
-    """`text`, if it is 1 to `length_max` visible ASCII characters; raises ValueError naming the one that is not."""
+    """Return `text` if it has 1 to `length_max` visible ASCII characters. Otherwise raise a ValueError that says what is wrong."""
     if not 1 <= len(text) <= length_max:
         raise ValueError(f"{name} has {len(text)} characters; 1 to {length_max} are allowed")
     for position, letter in enumerate(text):

@@ -1,10 +1,11 @@
-"""One call and its repetitions. Here and nowhere else is decided what is safe to send twice.
+"""Sends a request, retries it, and fails over to other nodes. This is the only module that decides which requests are safe to resend.
 
-How a call gets to the node is another's to say: `aiohttp` beside an event loop (`pooled.py`), sockets that block (`blocking.py`).
+Subclasses do the I/O: `pooled.py` uses aiohttp on an event loop, and `blocking.py` uses blocking sockets.
 
-A client with several addresses starts at a random one, and moves to the next when a node is unreachable, answers 503 or 504, or is silent.
-A long poll is silent on purpose, so a request that has waited `QUIET_S` is not given up: the node is sent a `PROBE` on another connection,
-and counts as silent only if that times out too. The nodes' half of this rule is in `cluster/routing/reachability.py`.
+A client with several addresses starts at a random one. It moves to the next when a node is unreachable, returns 503 or 504, or stops
+responding. A long poll is slow on purpose, so a request is not abandoned just because it has waited `QUIET_S`. Instead, the client sends a
+`PROBE` on another connection, and treats the node as unresponsive only if that times out too. Nodes apply the same rule to each other in
+`cluster/routing/reachability.py`.
 """
 
 from __future__ import annotations
@@ -44,15 +45,15 @@ from wheelsched.core.errors import (
 from wheelsched.core.schemas.problem import from_problem
 from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_addresses, split_addresses
 
-# A wait the server asks for beyond this is the caller's to plan: the error says how long (`retry_after_s`).
+# If the server asks for a longer wait than this, the client does not retry. The caller finds the wait in the error's `retry_after_s`.
 RETRY_AFTER_S_MAX: Final = 30.0
 CONNECT_S_MAX: Final = 5.0
-# The next three apply only if there is another address to try. A silent node is left after `QUIET_S + PROBE_S` at most.
+# The next three apply only if there is another address to try. The client leaves an unresponsive node within `QUIET_S + PROBE_S`.
 CONNECT_S_WITH_FALLBACK: Final = 2.0
 QUIET_S: Final = 3.0
 PROBE_S: Final = 4.0
 
-# What a proxy in front of a node answers without a problem document. Its 503 may come after it has forwarded the request.
+# Error codes for responses without a problem document, which come from a proxy. A proxy may return 503 after forwarding the request.
 _CODE_BY_STATUS: Final = {
     401: Unauthenticated.code,
     403: Forbidden.code,
@@ -66,7 +67,7 @@ READ_METHODS: Final = frozenset({"GET", "HEAD"})
 
 
 def urls_of(given: str | Sequence[str] | None) -> list[str]:
-    """The addresses given, in a row or with commas between; without any those of `WHEELSCHED_URL`, or else the node on this machine."""
+    """Return the URLs in a sequence or a comma-separated string. The default is `WHEELSCHED_URL`, or else the local node."""
     if given is None:
         given = os.environ.get(URL_VARIABLE) or DEFAULT_URL
     return split_addresses(given) if isinstance(given, str) else list(given)
@@ -77,17 +78,17 @@ class Unreachable(Unavailable):
 
 
 class Silent(TimeoutError):
-    """The node answered neither a request nor the probe that followed it."""
+    """The node responded neither to a request nor to the probe that followed it."""
 
     def __init__(self) -> None:
         super().__init__(f"the node did not respond to the request, or to /livez within {PROBE_S:g} s")
 
 
 class Repeat(Enum):
-    """When a call may be sent again."""
+    """When a request may be retried."""
 
-    ALWAYS = "always"  # a repetition changes nothing, or carries an idempotency key
-    REFUSED = "refused"  # only when it is sure that the first one was not accepted
+    ALWAYS = "always"  # The request is idempotent, or has an idempotency key.
+    REFUSED = "refused"  # Retry only if the previous try was certainly not accepted.
     NEVER = "never"
 
 
@@ -96,7 +97,7 @@ class _Random(Protocol):
 
 
 class Headers(Protocol):
-    """An answer's headers; capitals do not count."""
+    """A response's headers. Names are case-insensitive."""
 
     def get(self, name: str, /) -> str | None: ...
 
@@ -117,14 +118,14 @@ class Backoff(msgspec.Struct, frozen=True):
     def wait_s(self, tries: int, rng: _Random, *, retry_after_s: float | None = None) -> float:
         """Return the seconds to wait after `tries` failures, drawn from `rng`. The server's `retry_after_s` is added, up to 30 seconds."""
         assert tries >= 1
-        # A proxy's page says "tomorrow", and so does a date where this machine's clock is wrong; a node is back in seconds.
+        # A proxy, or a date read with a wrong local clock, can ask for hours. A node usually recovers within seconds.
         asked_s = min(retry_after_s or 0.0, RETRY_AFTER_S_MAX)
-        # 2^n of a large n overflows a float; beyond 2^30 every cap is long reached.
+        # The exponent is limited so that the float cannot overflow. Any realistic cap is reached before 2^30.
         return asked_s + rng.random() * min(seconds(self.cap_s), seconds(self.initial_s) * 2.0 ** min(tries - 1, 30))
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """A 2xx answer. `after_unknown`: an earlier try of the same call may have been accepted as well. `url`: the node that gave it."""
+    """A 2xx response from the node at `url`. If `after_unknown` is true, an earlier try of the request may have been accepted too."""
 
     status: int
     body: bytes
@@ -133,7 +134,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Request(msgspec.Struct, frozen=True):
-    """One try. `target` is path and query, escaped; `timeout_s` bounds it. A claim waits on purpose: see `Transport`."""
+    """One try of a request. `target` is the escaped path and query. `Transport` explains why a claim is treated differently."""
 
     method: str
     target: str
@@ -148,12 +149,11 @@ PROBE: Final = Request("GET", "/livez", None, {}, PROBE_S, is_claim=False)
 
 
 class Transport(ABC):
-    """Calls to one or several nodes of a cluster; any node answers any call.
+    """Sends requests to one or more nodes of a cluster. Any node can serve any request.
 
-    A claim that is broken off has to look like what it is: while it waits, closing its connection, by us or by the kernel of a process
-    that dies, sends a reset (`reset_on_close`). That is how a server learns that an answer on its way was not read, and gives the jobs
-    back uncounted at once. Once the answer is read, a close is an ordinary one again: a worker that dies at work has its jobs, and that
-    attempt has to count.
+    While a claim waits for its response, its socket is set to send a TCP reset when it is closed (`reset_on_close`), even if the process
+    dies. The reset tells the server that its response was never read, so it releases the jobs at once without counting an attempt. After
+    the response has been read, the socket closes normally again, because the attempt must count if the worker dies while running the job.
     """
 
     def __init__(
@@ -180,11 +180,11 @@ class Transport(ABC):
 
     @property
     def url(self) -> str:
-        """The node that is asked next."""
+        """The URL of the node that gets the next request."""
         return self._addresses[self._base_index].url
 
     def leave(self, url: str) -> None:
-        """Turn from this node to the next. Many calls fail together when a node goes, and only the first of them turns."""
+        """Switch to the next node if `url` is the current one. When many requests fail together, only the first causes a switch."""
         if self.url == url:
             self._base_index = (self._base_index + 1) % len(self._addresses)
 
@@ -195,7 +195,7 @@ class Transport(ABC):
         return placed_keys.new_keys(self._places.of(self.url), count)
 
     def leave_if_unavailable(self, answer: Answer, results: Iterable[object]) -> None:
-        """Turn to the next node if this one could not reach the leader for some item of a batch."""
+        """Switch to the next node if this one could not reach the leader for some item of a batch."""
         if self._has_fallback and any(isinstance(result, Unavailable | OutcomeUnknown) for result in results):
             self.leave(answer.url)
 
@@ -206,8 +206,10 @@ class Transport(ABC):
 
     @abstractmethod
     async def exchange(self, address: NodeEndpoint, request: Request) -> tuple[int, Headers, bytes]:
-        """Status, headers and body of whatever the node answers. Raises `Unreachable` where nobody takes the call, `OutcomeUnknown`
-        where no answer comes."""
+        """Send one request, and return the response's status, headers and body.
+
+        Raise `Unreachable` if no connection could be made, and `OutcomeUnknown` if no response arrived.
+        """
 
     @abstractmethod
     async def pause(self, wait_s: float) -> None:
@@ -215,7 +217,7 @@ class Transport(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Close the connections; calls after it raise RuntimeError."""
+        """Close the connections. Later requests raise RuntimeError."""
 
     async def call(
         self,
@@ -231,15 +233,16 @@ class Transport(ABC):
         echo: type[WheelschedError] | None = None,
         failed: WheelschedError | None = None,
     ) -> Answer:
-        """The 2xx answer to a call, repeated as `repeat` allows and `retries` bounds.
+        """Send a request and return its 2xx response. Retry up to `retries` times, as far as `repeat` allows.
 
-        A token that is refused is read anew from its file, and the call made once more with another one.
+        If the token is rejected and its file now holds a different one, the request is sent once more with that. When all tries fail,
+        raise the last one's error, except that `Unavailable` is raised only if no try can have been accepted.
 
-        `path` is escaped already. `echo` is how the server refuses what it has done already (a lease given back twice): after a
-        try with unknown outcome that refusal is an answer, with an empty body. Raises the error of the last try, except that
-        `Unavailable` always means that no try was accepted.
-
-        `failed` is the error of a first try that was already made, as part of a batch. The call goes on from there.
+        Args:
+            path: The path, already escaped.
+            echo: The error with which the server rejects a duplicate, such as a second release of a lease. After a try with an unknown
+                outcome, this error counts as a success with an empty body.
+            failed: The error of a first try that was already made as part of a batch. Retrying continues from there.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         # Bodies are small and the node is near: compressing them costs more than sending them.
@@ -273,14 +276,14 @@ class Transport(ABC):
                         raise still_unknown from error
                     raise
                 if isinstance(error, Unreachable) and tries < len(self._addresses):
-                    continue  # the next one is not known to be away
+                    continue  # Try the next node without waiting, because it has not failed yet.
                 if isinstance(error, Unavailable) and tries == 1 < len(self._addresses):
-                    continue  # a node that stops says so, and its Retry-After is not the others'; a second refusal is the cluster's
+                    continue  # This node may be shutting down, so its Retry-After need not apply to the others.
                 wait_s = self.wait_s(tries, retry_after_s=error.retry_after_s)
             await self.pause(wait_s)
 
     def wait_s(self, tries: int, *, retry_after_s: float | None = None) -> float:
-        """Seconds to wait after the given number of failed tries."""
+        """Return how many seconds to wait after the given number of failed tries."""
         return self.backoff.wait_s(tries, self._rng, retry_after_s=retry_after_s)
 
     async def _try(self, address: NodeEndpoint, request: Request) -> tuple[int, bytes]:
@@ -301,27 +304,29 @@ def first_index(count: int) -> int:
 
 
 def reset_on_close(connection: socket.socket | None, *, on: bool) -> None:
-    """Whether closing this connection sends a reset."""
+    """Set whether closing this connection sends a TCP reset."""
     if connection is not None:
-        with suppress(OSError, ValueError):  # closed meanwhile; uvloop raises ValueError for that
+        with suppress(OSError, ValueError):  # The socket may be closed already, for which uvloop raises ValueError.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", on, 0))
 
 
 def is_silence(error: BaseException | None) -> bool:
-    """Return whether a probe that failed with this error found nobody there. A node that is shutting down refuses or closes new
-    connections, but still answers the requests that it has accepted."""
+    """Return whether a probe's error means that the node is unresponsive.
+
+    A refused or closed connection does not: a node that is shutting down still responds to the requests that it has accepted.
+    """
     return isinstance(error, TimeoutError) or (isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH))
 
 
 def unanswered(address: NodeEndpoint, request: Request, error: Exception) -> OutcomeUnknown:
-    """What is raised where an answer did not come."""
+    """Return the error for a request that got no response."""
     return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {error or type(error).__name__}")
 
 
 def after_unknown(detail: str, error: object) -> OutcomeUnknown | None:
     """Return the error to raise if a try had an unknown outcome, described by `detail`, and a later one ended with `error`.
 
-    Return None if `error` can stand. It cannot if it would suggest that nothing was accepted without the node having looked.
+    Return None if `error` itself can be raised. It cannot if it implies that nothing was accepted, although the node has not checked.
     """
     if isinstance(error, WheelschedError) and (isinstance(error, Unavailable) or rejects_placed_key(error)):
         return OutcomeUnknown(f"{detail}; then: {error.detail}", retry_after_s=error.retry_after_s)
@@ -329,12 +334,12 @@ def after_unknown(detail: str, error: object) -> OutcomeUnknown | None:
 
 
 def is_repeatable(result: object, repeat: Repeat) -> bool:
-    """Whether what came of a call is an error that a repetition may cure without harm."""
+    """Return whether `result` is a temporary error after which a retry is safe."""
     error = result if isinstance(result, WheelschedError) else None
     if error is None or repeat is Repeat.NEVER or (error.retry_after_s or 0.0) > RETRY_AFTER_S_MAX:
         return False
     if isinstance(error, QuotaExceeded):
-        return error.quota != "max_due_per_minute"  # that minute stays full
+        return error.quota != "max_due_per_minute"  # A full minute does not get more room.
     if isinstance(error, Unavailable):
         return True
     return isinstance(error, OutcomeUnknown) and repeat is Repeat.ALWAYS
@@ -346,13 +351,13 @@ def _error_of(request: Request, status: int, headers: Headers, content: bytes) -
     except msgspec.DecodeError:
         problem = {}
     if problem.get("code") not in BY_CODE and status in _CODE_BY_STATUS:
-        is_refused_read = status == Unavailable.status and request.method in READ_METHODS  # it changed nothing, wherever it got to
+        is_refused_read = status == Unavailable.status and request.method in READ_METHODS  # A read changes nothing.
         problem = {**problem, "code": Unavailable.code if is_refused_read else _CODE_BY_STATUS[status]}
     if not problem.get("detail") and not problem.get("title"):
         shown = content[:200].decode(errors="replace")
         problem["detail"] = f"{request.method} {request.target} returned {status}: {shown}"
     error = from_problem(problem, retry_after_s=parse_retry_after(headers.get("Retry-After")))
-    # A code of a later release: its class is unknown, its status is not.
+    # An error code from a later release has no class here, so keep its status on the instance.
     if type(error) is WheelschedError:
         error.__dict__["status"] = status
     if request_id := problem.get("request_id") or headers.get("X-Request-Id"):
@@ -361,7 +366,7 @@ def _error_of(request: Request, status: int, headers: Headers, content: bytes) -
 
 
 def parse_retry_after(text: str | None) -> float | None:
-    """Seconds to wait, never negative; None where there is none to read (RFC 9110, 10.2.3: seconds or a date)."""
+    """Return the seconds in a Retry-After header, or None if it is missing or invalid. It may be a date (RFC 9110, section 10.2.3)."""
     if text is None:
         return None
     try:
