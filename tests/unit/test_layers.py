@@ -51,12 +51,6 @@ BESIDE = {
 }
 # Only these packages may import the two converters, which are not needed to serve jobs.
 RESTRICTED = {"cron.importers": {"cli"}, "services.format0": {"node", "services"}}
-# The only imports that may close a cycle. All are in the SDK, and none runs when its module is loaded.
-BACK_REFERENCES = {
-    "client.earlier": "client.queues",  # for annotations: the first release's methods are mixed into today's classes
-    "worker.job": "worker.producer",  # for annotations: a running job can enqueue further jobs
-    "worker.pool_process": "worker.app",  # a pool process loads the application that started it
-}
 PURE = ("engine", "raft", "model", "scheduler.structures", "core.schemas")
 
 FORBIDDEN_MODULES = {"asyncio", "time", "random", "secrets", "uuid", "socket", "threading", "zoneinfo", "datetime", "pathlib"}
@@ -187,12 +181,8 @@ def find_cycle(graph: Mapping[str, frozenset[str]]) -> list[str]:
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_package_has_no_import_cycle(package: str) -> None:
     """No module of a cycle can be understood without all the others, even if the import is only for annotations."""
-    cycle = find_cycle({module: imports_of(module) - {BACK_REFERENCES.get(module)} for module in modules_in(package)})
+    cycle = find_cycle({module: imports_of(module) for module in modules_in(package)})
     assert not cycle, " imports ".join(cycle)
-
-
-def test_every_allowed_back_reference_is_still_needed() -> None:
-    assert not [module for module, imported in BACK_REFERENCES.items() if imported not in imports_of(module)]
 
 
 def test_the_cycle_check_finds_an_indirect_cycle() -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, TypedDict, TypeVar, Unpack
+from typing import Any, Final, TypedDict, TypeVar, Unpack
 
 import msgspec
 from msgspec import UNSET
@@ -17,14 +17,12 @@ from wheelsched.client.calls import BatchFailed, Calls, at_version, decoded, giv
 from wheelsched.client.encoding import decode_json, encode_json, encode_object, format_instant, path_segment
 from wheelsched.client.facade import Blocking, blocking, blocking_iterator
 from wheelsched.client.jobs import Jobs, Listed, NewJob, RetryPolicy
-from wheelsched.client.types import Attempt, Backfilled, Event, Job, Page, Queue, Runs
+from wheelsched.client.queues import DeadLetters, Queues
+from wheelsched.client.schedules import Schedules
+from wheelsched.client.types import Attempt, Backfilled, Job, Page, Queue, Runs
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.limits import PAGE_MAX
 from wheelsched.core.schemas.enums import PriorityName
-
-if TYPE_CHECKING:
-    from wheelsched.client.queues import DeadLetters, Queues
-    from wheelsched.client.schedules import Schedules
 
 S = TypeVar("S", bound=msgspec.Struct)
 C = TypeVar("C", bound="EarlierAsyncClient")
@@ -49,23 +47,6 @@ def also_dataclass(cls: type[S]) -> type[S]:
 
 also_dataclass(NewJob)
 also_dataclass(RetryPolicy)
-
-
-class CallableQueues:
-    async def __call__(self: Queues, *, limit: int | None = None, cursor: str | None = None) -> Page[Queue]:  # type: ignore[misc]
-        return await self.list(limit=limit, cursor=cursor)
-
-
-class CallableDeadLetters:
-    async def __call__(self: DeadLetters, queue: str, *, limit: int | None = None, cursor: str | None = None) -> Page[Job]:  # type: ignore[misc]
-        return await self.list(queue, limit=limit, cursor=cursor)
-
-
-class CallableEvents:
-    _calls: Calls
-
-    async def __call__(self, job_id: str) -> tuple[Event, ...]:
-        return await Jobs(self._calls).events(job_id)
 
 
 class EarlierAsyncClient:

@@ -10,7 +10,7 @@ import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds, seconds
-from wheelsched.client.earlier import CallableEvents
+from wheelsched.client.earlier_calls import CallableEvents
 from wheelsched.client.encoding import decode_json, encode_object, format_instant, path_segment
 from wheelsched.client.types import Page
 from wheelsched.core.schemas.enums import EventTypeName

@@ -9,7 +9,7 @@ import msgspec
 
 from wheelsched.client.calls import Calls, given, paging
 from wheelsched.client.durations import Seconds
-from wheelsched.client.earlier import CallableDeadLetters, CallableQueues
+from wheelsched.client.earlier_calls import CallableDeadLetters, CallableQueues
 from wheelsched.client.encoding import encode_object, path_segment
 from wheelsched.client.insight import DeadLetterSummary, History
 from wheelsched.client.jobs import RetryPolicy, job_page, work_of

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import multiprocessing
 import os
 import re
@@ -28,6 +27,7 @@ from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WA
 from wheelsched.worker import handover, system
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
+from wheelsched.worker.loading import LoadableApp, load
 from wheelsched.worker.registration import Registration, check_task
 from wheelsched.worker.router import check_vacant, joined, members_of
 from wheelsched.worker.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
@@ -46,7 +46,7 @@ R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class App:
+class App(LoadableApp):
     """A worker application. Register handlers with `@app.task`, then start it with `run` or `wheelsched worker module:app`.
 
     Args:
@@ -404,15 +404,4 @@ def load_app(spec: str) -> App:
 
     Raises ImportError if the module cannot be imported, and ValueError if it has no such app.
     """
-    module_name, _, attribute = spec.partition(":")
-    if not module_name:
-        raise ValueError(f"{spec!r} does not name a module; write it as module:app")
-    found: Any = importlib.import_module(module_name)
-    for name in (attribute or "app").split("."):
-        if not hasattr(found, name):
-            raise ValueError(f"cannot load {spec!r}, because {found!r} has no {name!r}; write it as module:app")
-        found = getattr(found, name)
-    if not isinstance(found, App):
-        raise ValueError(f"{spec!r} is a {type(found).__name__}, not an App")
-    found._loaded_as = spec
-    return found
+    return load(spec, App)

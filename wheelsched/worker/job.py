@@ -12,13 +12,12 @@ from wheelsched.client import ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PROGRESS_BYTES_MAX
 from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import upstream_result
 from wheelsched.worker.schema import Schema
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
-
-    from wheelsched.worker.producer import Call, Producer
 
     P_co = TypeVar("P_co", covariant=True, default=Any)
 else:  # Before Python 3.13, a type variable cannot have a default at run time.

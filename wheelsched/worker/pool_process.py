@@ -24,6 +24,7 @@ from wheelsched.worker import logs, system
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
+from wheelsched.worker.loading import LoadableApp, load
 from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
 from wheelsched.worker.scope import contain
 
@@ -134,13 +135,11 @@ def main(connected: socket.socket) -> None:
 
 
 def _start(setup: Setup) -> Hooks:
-    from wheelsched.worker.app import load_app
-
     logs.before_import()
     registered = Hooks()
     if setup.application is not None:
         try:
-            app = load_app(setup.application)
+            app = load(setup.application, LoadableApp)
         except ValueError:
             # A script may create its app under `if __name__ == "__main__"`, which does not run here.
             if not setup.application.startswith("__main__:"):
