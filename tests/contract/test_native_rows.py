@@ -225,7 +225,7 @@ def test_what_is_usual_is_done_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     from wheelsched.engine import state_machine
 
     group = Group(one_by_one=False, keeps_cache=True)
-    monkeypatch.setattr(state_machine, "_HANDLERS", {Fire: state_machine._HANDLERS[Fire], Claim: state_machine._HANDLERS[Claim]})
+    monkeypatch.setattr(state_machine, "RULES", {Fire: state_machine.RULES[Fire], Claim: state_machine.RULES[Claim]})
     monkeypatch.setattr("wheelsched.engine.attempts._claim_one", None)
     made = [a_create(number) for number in range(5)]
     keyed = [a_create(number, b"f") for number in range(9, 12)]

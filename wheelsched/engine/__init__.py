@@ -5,8 +5,8 @@ The package is pure, so the same log entries produce the same bytes on every rep
 `never_early` and `one_job_per_occurrence`. A command that no longer applies changes nothing and says so in its reply. Only an unknown kind
 of command is an error.
 
-Read `state_machine.py` first, which maps each command to its handler. Then read `context.py`, which has the operations that change a job
-and the one rule for when a job is due (`settle_due`). The handlers are grouped by noun:
+Read `state_machine.py` first, which passes each command to its `@rule`. Then read `context.py`, which has the operations that change a job
+and the one definition of when a job is due (`settle_due`). The rules are grouped by noun:
 
 - `jobs.py`, `attempts.py`: what clients request, and what workers report.
 - `schedules/`, `flows.py`, `job_keys.py`: recurring jobs, jobs that consist of tasks, and jobs that have a key.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext
 from wheelsched.engine.fast_path import claim_batch
+from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, ExpireAttempt, ExtendLease, ReleaseLease, Reply
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
@@ -54,6 +55,7 @@ class _LeaseTokenFields(Protocol):
     def fencing(self) -> int: ...
 
 
+@rule(Claim)
 def claim(context: ApplyContext, command: Claim) -> Reply:
     """Lease each listed job to the command's worker, provided that the job is QUEUED and still has the listed version.
 
@@ -98,6 +100,7 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int
     return after
 
 
+@rule(Complete)
 def complete(context: ApplyContext, command: Complete) -> Reply:
     """End an attempt with the outcome that its worker reports. Reporting the same outcome again returns the same reply."""
     outcome = command.outcome
@@ -127,6 +130,7 @@ def _complete_again(context: ApplyContext, command: Complete) -> Reply:
     return _stale(command)
 
 
+@rule(ExtendLease)
 def extend(context: ApplyContext, command: ExtendLease) -> Reply:
     """Renew a job's lease with a new length, counted from the log entry's timestamp.
 
@@ -140,6 +144,7 @@ def extend(context: ApplyContext, command: ExtendLease) -> Reply:
     return Reply(state=after)
 
 
+@rule(ExpireAttempt)
 def expire(context: ApplyContext, command: ExpireAttempt) -> Reply:
     """End an attempt whose lease or timeout has expired.
 
@@ -164,6 +169,7 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
     return Reply(state=_skip(context, before))
 
 
+@rule(ReleaseLease)
 def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     """Return a leased job to its queue without counting the attempt, or make it CANCELLED if cancellation was requested.
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from wheelsched.engine import attempts, jobs
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.model.commands import Claim, ClaimJobsOnCreate, Fire, Reply
 from wheelsched.model.effects import JobsChanged
 
 
+@rule(ClaimJobsOnCreate)
 def claim_created(context: ApplyContext, command: ClaimJobsOnCreate) -> Reply:
     """Lease newly created jobs to a worker, in the same log entry that created them.
 

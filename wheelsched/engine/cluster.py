@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.model import cluster, keys
 from wheelsched.model.cluster import ClusterIdentityRow, GroupPlacementRow, MemberRow, MemberState
 from wheelsched.model.commands import ChangeMembers, Reply
@@ -19,6 +20,7 @@ from wheelsched.model.commands import ChangeMembers, Reply
 _GROUPS_MAX = 256  # 128 data groups, and the meta group
 
 
+@rule(ChangeMembers)
 def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
     """Write the command's member and group rows, all or none. The reply's `count` is the new version of the membership."""
     txn = context.txn

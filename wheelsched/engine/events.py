@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from wheelsched.core.limits import SINKS_MAX
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import DropSink, NoteSinkProgress, PutSink, Reply, ReportTrouble, SetFeedId, TrimFeed
 from wheelsched.model.effects import JobsChanged, QueueTroubleReported, SinkChanged
@@ -112,6 +113,7 @@ def _split(row: EventFeedRow, size: int) -> Iterator[EventFeedRow]:
         yield EventFeedRow(row.states[start : start + count], records)
 
 
+@rule(ReportTrouble)
 def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
     """Record that a problem detected in a queue has started or ended, and add an event to the feed if `command.is_event` is set.
 
@@ -132,6 +134,7 @@ def tell_trouble(context: ApplyContext, command: ReportTrouble) -> Reply:
     return Reply()
 
 
+@rule(TrimFeed)
 def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
     """Delete old events with one range deletion per tenant.
 
@@ -147,6 +150,7 @@ def trim_feed(context: ApplyContext, command: TrimFeed) -> Reply:
     return Reply()
 
 
+@rule(SetFeedId)
 def name_feed(context: ApplyContext, command: SetFeedId) -> Reply:
     """Store the event feed's random id, unless it already has one. Cursors contain the id, to show which feed they belong to."""
     if context.txn.get(keys.META, FEED_ID_KEY) is None:
@@ -169,6 +173,7 @@ def wipe_feed(context: ApplyContext, tenant: str, _limit: int) -> int:
     return 0
 
 
+@rule(PutSink)
 def put_sink(context: ApplyContext, command: PutSink) -> Reply:
     """Create or replace an event sink, a destination to which a tenant's events are delivered.
 
@@ -189,6 +194,7 @@ def put_sink(context: ApplyContext, command: PutSink) -> Reply:
     return Reply(count=int(row is None))
 
 
+@rule(DropSink)
 def drop_sink(context: ApplyContext, command: DropSink) -> Reply:
     key = key_of(context.group, SINKS, command.tenant, command.name)
     if context.txn.get(keys.META, key) is None:
@@ -199,6 +205,7 @@ def drop_sink(context: ApplyContext, command: DropSink) -> Reply:
     return Reply()
 
 
+@rule(NoteSinkProgress)
 def note_sink_progress(context: ApplyContext, command: NoteSinkProgress) -> Reply:
     """Store how far a sink has delivered this group's events, or delete that row if the command has no progress."""
     key = key_of(context.group, PROGRESS, command.tenant, command.name)

@@ -11,6 +11,7 @@ from wheelsched.engine import schedules
 from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_found
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.flows import FlowUpdater, flow_of, next_status
+from wheelsched.engine.rules import rule
 from wheelsched.model.commands import ClearTasks, Reply
 from wheelsched.model.flows import (
     BLOCKED,
@@ -28,6 +29,7 @@ from wheelsched.model.schedules import FLOW_PARKED, FLOW_RUNS
 from wheelsched.model.states import Status
 
 
+@rule(ClearTasks)
 def clear(context: ApplyContext, command: ClearTasks) -> Reply:
     """Run chosen tasks of a flow again. They are reset to BLOCKED (waiting for their dependencies), and start by the usual rules."""
     before = context.find(command.job_id, command.tenant)

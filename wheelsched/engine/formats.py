@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.model import cluster, keys
 from wheelsched.model.commands import RaiseFormat, Reply
 from wheelsched.model.effects import FormatRaised
 
 
+@rule(RaiseFormat)
 def raise_format(context: ApplyContext, command: RaiseFormat) -> Reply:
     """Switch the group to a newer format of stored data, whose rules apply to all later commands.
 

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from wheelsched.core import limits
 from wheelsched.engine.context import DISCARDED, ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import PutIdempotentBulkResponse, Reply
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_done, done_key_of, encode_row
 
 
+@rule(PutIdempotentBulkResponse)
 def keep_answer(context: ApplyContext, command: PutIdempotentBulkResponse) -> Reply:
     """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.
 

@@ -14,6 +14,7 @@ from wheelsched.engine import jobs
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import DISCARDED, ApplyContext, created_again
 from wheelsched.engine.idempotency import keep_answer
+from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request
@@ -25,6 +26,7 @@ from wheelsched.model.states import Status
 _WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
 
 
+@rule(CreateWithKey)
 def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     """Create a job that has a job key, and apply `command.on_conflict` if unfinished jobs already have that key.
 

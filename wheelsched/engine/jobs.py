@@ -25,6 +25,7 @@ from wheelsched.engine.context import (
 )
 from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
+from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, ClearTasks, Create, CreateFlow, DiscardJob, Fire, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
@@ -49,6 +50,7 @@ _CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "t
 _WAITING: Final = (SCHEDULED, RETRYING)
 
 
+@rule(Create)
 def create(context: ApplyContext, command: Create) -> Reply:
     """Create a job. If its idempotency key was used before, return the existing job, or reject the command if the body differs."""
     existing = context.txn.state(command.job_id) if command.fingerprint else None
@@ -95,6 +97,7 @@ def insert(context: ApplyContext, command: Create, state: JobState, tombstone: J
     return state
 
 
+@rule(CreateFlow)
 def create_flow(context: ApplyContext, command: CreateFlow) -> Reply:
     """Create a flow, and start it if it is due."""
     reply = create(context, command)
@@ -110,6 +113,7 @@ def begin_new_flow(context: ApplyContext, state: JobState) -> Reply:
     )
 
 
+@rule(UpdateJob)
 def update(context: ApplyContext, command: UpdateJob) -> Reply:
     """Change a job that clients see as SCHEDULED. Its rows move to new keys if its time or lane (precise or flexible) changes."""
     before = context.find(command.job_id, command.tenant)
@@ -214,6 +218,7 @@ def _changed_state(context: ApplyContext, before: JobState, spec: JobSpec, new_s
     return replace(after, lane=lane, fire_at_ms=fire_at_ms, held=held, run_at_ms=run_at_ms)
 
 
+@rule(Cancel)
 def cancel(context: ApplyContext, command: Cancel) -> Reply:
     """Make a waiting job CANCELLED, or a running job CANCEL_REQUESTED.
 
@@ -237,6 +242,7 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
     return Reply(state=schedules.cancel_job(context, before, actor=command.actor))
 
 
+@rule(Fire)
 def fire(context: ApplyContext, command: Fire) -> Reply:
     """Advance the watermark to `command.up_to_ms`, but never past the log entry's timestamp.
 
@@ -273,6 +279,7 @@ def _fire_held(context: ApplyContext, before: JobState) -> None:
     context.effects.append(JobsChanged("fire", [before], [after]))
 
 
+@rule(RunNow)
 def run_now(context: ApplyContext, command: RunNow) -> Reply:
     """Make a waiting job due immediately. A job that is already due or running is left unchanged."""
     before = context.find(command.job_id, command.tenant)
@@ -302,6 +309,7 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
     return Reply(state=flows.begin_if_due(context, after))
 
 
+@rule(Redrive)
 def redrive(context: ApplyContext, command: Redrive) -> Reply:
     """Schedule a DEAD job to run again. For a flow, run the tasks that did not succeed again."""
     before = context.find(command.job_id, command.tenant)
@@ -324,6 +332,7 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     return Reply(state=after)
 
 
+@rule(DiscardJob)
 def discard(context: ApplyContext, command: DiscardJob) -> Reply:
     """Delete a DEAD job, or any finished job if `command.finished` is set.
 

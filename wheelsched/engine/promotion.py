@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
+from wheelsched.engine.rules import rule
 from wheelsched.model import cluster, keys, promotion
 from wheelsched.model.cluster import MemberState
 from wheelsched.model.commands import RecordForcedPromotion, Reply
@@ -18,6 +19,7 @@ _MEMBERS_MAX: Final = 100_000
 _HOLD_ROW: Final = b"\x01promotion"
 
 
+@rule(RecordForcedPromotion)
 def promote(context: ApplyContext, command: RecordForcedPromotion) -> Reply:
     """Record in this group that the standby nodes have taken over the cluster by force.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import PurgeFinishedJobs, Reply
 from wheelsched.model.flows import is_flow
@@ -17,6 +18,7 @@ _VERSION_PLAIN: Final = 3
 _RANGE_ROWS_MIN: Final = 8
 
 
+@rule(PurgeFinishedJobs)
 def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     """Examine up to `command.limit` finished jobs, and delete those that ended before `command.before_ms`.
 

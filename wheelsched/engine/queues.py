@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.engine.context import DISCARDED, ApplyContext
 from wheelsched.engine.purge import forget_finished
+from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.audit import PauseAuditInfo
 from wheelsched.model.commands import DropQueue, PauseQueue, PurgeQueueRemnants, PutQueue, RecordAudit, Reply, ResumeDispatchAfterRestore
@@ -18,6 +19,7 @@ from wheelsched.model.rows import QueueSettings, decode_done, decode_queue, enco
 _NEEDS_FORMAT_2: Final = Reply("unavailable", "deleting a queue needs data format 2; retry once the cluster has switched")
 
 
+@rule(PutQueue)
 def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
     """Replace a queue's settings, or just register the queue if the command has none. The paused state is preserved."""
     existing = _read(context, command.tenant, command.queue)
@@ -28,6 +30,7 @@ def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
     return _write(context, command, existing, wanted)
 
 
+@rule(PauseQueue)
 def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
     """Pause or resume claims from a queue. Pausing also registers the queue, so it can be paused before its first job."""
     existing = _read(context, command.tenant, command.queue)
@@ -36,6 +39,7 @@ def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
     return _write(context, command, existing, replace(settings, pause=pause))
 
 
+@rule(DropQueue)
 def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
     """Delete a queue's settings row.
 
@@ -52,6 +56,7 @@ def drop_queue(context: ApplyContext, command: DropQueue) -> Reply:
     return Reply()
 
 
+@rule(PurgeQueueRemnants)
 def wipe_queue(context: ApplyContext, command: PurgeQueueRemnants) -> Reply:
     """Delete the rows that a queue's former jobs have left in this group. There are two kinds:
 
@@ -71,6 +76,7 @@ def wipe_queue(context: ApplyContext, command: PurgeQueueRemnants) -> Reply:
     return Reply(count=len(rows))
 
 
+@rule(ResumeDispatchAfterRestore)
 def release_hold(context: ApplyContext, command: ResumeDispatchAfterRestore) -> Reply:
     """Let a cluster that is on hold (dispatching no jobs, as after a restore) start dispatching.
 
@@ -98,6 +104,7 @@ def _write(context: ApplyContext, command: PutQueue | PauseQueue, existing: Queu
     return Reply()
 
 
+@rule(RecordAudit)
 def record_change(context: ApplyContext, command: RecordAudit) -> Reply:
     context.record_audit(command.author, command.tenant, command.thing)
     return Reply()

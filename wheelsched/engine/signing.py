@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.engine.tenants import has_tenant
 from wheelsched.model import keys
 from wheelsched.model.commands import PutSigningKey, Reply
 from wheelsched.model.signing import SigningKey, TenantSigningKeysRow, decode_signing, encode_signing, live_keys, signing_row_key
 
 
+@rule(PutSigningKey)
 def put_signing_key(context: ApplyContext, command: PutSigningKey) -> Reply:
     """Install a new signing key. The previous key keeps signing as well for `overlap_ms`.
 

@@ -1,12 +1,12 @@
-"""The entry point of the state machine: applies a log entry by passing each command to its handler."""
+"""The entry point of the state machine: applies a log entry by passing each command to its rule."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
-from typing import Any, Final
+from collections.abc import Container, Sequence
+from typing import Any
 
 from wheelsched.core.invariants import invariant
-from wheelsched.engine import (
+from wheelsched.engine import (  # noqa: F401 (importing a module registers its rules)
     attempts,
     claim_on_create,
     cluster,
@@ -27,6 +27,7 @@ from wheelsched.engine import (
 )
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock
+from wheelsched.engine.rules import RULES, require_all_rules
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
 from wheelsched.model.command_traits import ONE_JOB
@@ -35,57 +36,7 @@ from wheelsched.model.effects import Effect
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.rows import GroupState, JobState
 
-_HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], Reply]]] = {
-    c.Create: jobs.create,
-    c.CreateFlow: jobs.create_flow,
-    c.CreateWithKey: job_keys.create_with_key,
-    c.ClearTasks: flow_rerun.clear,
-    c.UpdateJob: jobs.update,
-    c.Cancel: jobs.cancel,
-    c.Fire: jobs.fire,
-    c.Claim: attempts.claim,
-    c.ClaimJobsOnCreate: claim_on_create.claim_created,
-    c.Complete: attempts.complete,
-    c.ExtendLease: attempts.extend,
-    c.ExpireAttempt: attempts.expire,
-    c.ReleaseLease: attempts.release,
-    c.Redrive: jobs.redrive,
-    c.DiscardJob: jobs.discard,
-    c.RunNow: jobs.run_now,
-    c.PutIdempotentBulkResponse: idempotency.keep_answer,
-    c.PurgeFinishedJobs: purge.purge,
-    c.PutQueue: queues.put_queue,
-    c.PauseQueue: queues.pause_queue,
-    c.DropQueue: queues.drop_queue,
-    c.PurgeQueueRemnants: queues.wipe_queue,
-    c.PutSchedule: schedules.put_schedule,
-    c.DropSchedule: schedules.drop_schedule,
-    c.PauseSchedule: schedules.pause_schedule,
-    c.ProcessOccurrence: schedules.occur,
-    c.CreateOccurrenceJobEarly: schedules.decide_ahead,
-    c.ApplyTimeZoneUpdate: schedules.rezone,
-    c.StartManualRun: schedules.start_run,
-    c.BackfillSchedule: schedules.backfill,
-    c.ChangeMembers: cluster.change_members,
-    c.RecordForcedPromotion: promotion.promote,
-    c.ResumeDispatchAfterRestore: queues.release_hold,
-    c.PutSigningKey: signing.put_signing_key,
-    c.TrimFeed: events.trim_feed,
-    c.SetFeedId: events.name_feed,
-    c.ReportTrouble: events.tell_trouble,
-    c.PutSink: events.put_sink,
-    c.DropSink: events.drop_sink,
-    c.NoteSinkProgress: events.note_sink_progress,
-    c.PutTenant: tenants.put_tenant,
-    c.DropTenant: tenants.drop_tenant,
-    c.WipeTenant: tenants.wipe_tenant,
-    c.CreateToken: tenants.create_token,
-    c.RotateToken: tenants.rotate_token,
-    c.RevokeToken: tenants.revoke_token,
-    c.NoteTokensUsed: tenants.note_tokens_used,
-    c.RecordAudit: queues.record_change,
-    c.RaiseFormat: formats.raise_format,
-}
+require_all_rules()
 
 
 class GroupStateMachine:
@@ -120,7 +71,7 @@ class GroupStateMachine:
                 txn.read_ahead(_unread(commands[start:], txn.job_cache.by_id))
             else:
                 command = commands[start]
-                replies.append(_HANDLERS[type(command)](context, command))
+                replies.append(RULES[type(command)](context, command))
         if context.wants_fire and entry.may_fire:
             jobs.fire(context, c.Fire(entry.stamp_ms))
         if context.touched_keys is not None:

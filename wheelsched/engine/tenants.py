@@ -12,6 +12,7 @@ from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.events import drop_sinks_of, wipe_feed
 from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.quotas import wipe_minutes
+from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules import forget_schedule, withdraw
 from wheelsched.model import keys, tenants
 from wheelsched.model.commands import CreateToken, DropTenant, NoteTokensUsed, PutTenant, Reply, RevokeToken, RotateToken, WipeTenant
@@ -22,6 +23,7 @@ from wheelsched.model.signing import signing_row_key
 from wheelsched.model.tenants import TenantRow, TokenRow, has_expired, token_key
 
 
+@rule(PutTenant)
 def put_tenant(context: ApplyContext, command: PutTenant) -> Reply:
     """Create or change a tenant. The reply's `count` is 1 if the tenant is new, and `replayed` is set if nothing changed."""
     tenant = command.tenant
@@ -38,6 +40,7 @@ def put_tenant(context: ApplyContext, command: PutTenant) -> Reply:
     return Reply(count=int(existing is None))
 
 
+@rule(DropTenant)
 def drop_tenant(context: ApplyContext, command: DropTenant) -> Reply:
     """Mark a tenant as deleted. Repeating the command succeeds until the tenant has been wiped completely."""
     assert command.tenant != tenants.DEFAULT
@@ -56,6 +59,7 @@ def _put_tenant(context: ApplyContext, tenant: str, row: TenantRow) -> None:
     context.effects.append(TenantChanged(tenant))
 
 
+@rule(CreateToken)
 def create_token(context: ApplyContext, command: CreateToken) -> Reply:
     """Store a new API token.
 
@@ -76,6 +80,7 @@ def create_token(context: ApplyContext, command: CreateToken) -> Reply:
     return Reply()
 
 
+@rule(RotateToken)
 def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
     """Replace an API token with a new one that has the same name, scopes and queues.
 
@@ -105,6 +110,7 @@ def rotate_token(context: ApplyContext, command: RotateToken) -> Reply:
     return Reply()
 
 
+@rule(RevokeToken)
 def revoke_token(context: ApplyContext, command: RevokeToken) -> Reply:
     if _token(context, command.tenant, command.digest) is None:
         return _no_token(command.digest)
@@ -113,6 +119,7 @@ def revoke_token(context: ApplyContext, command: RevokeToken) -> Reply:
     return Reply()
 
 
+@rule(NoteTokensUsed)
 def note_tokens_used(context: ApplyContext, command: NoteTokensUsed) -> Reply:
     """Record the hour in which tokens were last used. Reports from several nodes may be repeated or arrive out of order."""
     for tenant, digest in command.tokens:
@@ -167,6 +174,7 @@ def _drop(context: ApplyContext, tenant: str, digest: bytes) -> None:
     context.effects.append(TokenChanged(tenant, digest))
 
 
+@rule(WipeTenant)
 def wipe_tenant(context: ApplyContext, command: WipeTenant) -> Reply:
     """Delete up to `limit` items of a deleted tenant from this group, whatever state they are in.
 

@@ -7,6 +7,12 @@ format (`formats.py`).
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING, Final, TypeVar
+
 import msgspec
 
 from wheelsched.model.audit import NOBODY, AuditAuthor
@@ -18,9 +24,64 @@ from wheelsched.model.tenants import TenantRow
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The base class of all commands. Each subclass has its own tag in the log."""
+    """The base class of all commands. Each subclass has its own tag in the log, and its own `@traits`."""
 
 
+_Kind = TypeVar("_Kind", bound=type[Command])
+TRAITS: Final[dict[type[Command], CommandTraits]] = {}
+
+
+class RepeatSafety(Enum):
+    """Whether a command may be proposed again when the outcome of the first proposal is unknown."""
+
+    SAFE = auto()  # applying it twice has the same result as applying it once
+    WITH_KEY = auto()  # safe only if it has a `fingerprint`, which means that the request had an idempotency key
+
+
+class MakesJobDue(Enum):
+    """Whether a command can leave a job that is due at once, so that a `Fire` should follow it in the same log entry."""
+
+    NEVER = auto()
+    ALWAYS = auto()
+    UNLESS_DELAYED = auto()  # unless its `delay_ms` is positive
+    UNLESS_LATER = auto()  # unless its `delay_ms` is positive or its `run_at_ms` is in the future
+
+
+@dataclass(frozen=True, slots=True)
+class CommandTraits:
+    """The properties of one kind of command that decide how it is routed, queued and batched. `@traits(...)` declares them.
+
+    `repeat`: whether the router may resend the command after a lost response.
+    `due`: whether the command can make a job due.
+    `one_job`: the command reads or changes one existing job, which its `job_id` names.
+    `needs_lease`: the command is based on the leader's own clock and memory, so it is accepted only while the leader lease is valid.
+    `new_work`: the command adds jobs or schedules. An overloaded node rejects such commands first.
+    `constant_work`: the command touches only a few rows, whatever the state is.
+    `since`: the data format that introduced the command. It is rejected as unavailable until its group has switched to that format. The
+        commands of format 2 leave this out and check the format themselves, because their replies differ.
+
+    `scheduler/log_entry_budget.py` estimates the work of every command without `constant_work`. It handles `one_job` commands
+    automatically, but any other must be added there.
+    """
+
+    repeat: RepeatSafety
+    due: MakesJobDue = MakesJobDue.NEVER
+    one_job: bool = False
+    needs_lease: bool = False
+    new_work: bool = False
+    constant_work: bool = False
+    since: int = 1
+
+    def __call__(self, kind: _Kind) -> _Kind:
+        """Register a command class with these traits. A subclass does not inherit them, and must declare its own."""
+        TRAITS[kind] = self
+        return kind
+
+
+traits: Final = CommandTraits
+
+
+@traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, constant_work=True)
 class Create(Command, frozen=True, tag="c"):
     """Create a job.
 
@@ -43,6 +104,7 @@ class Create(Command, frozen=True, tag="c"):
     minute_max: int = 0  # this group's share of the tenant's `max_due_per_minute`; 0 for no limit
 
 
+@traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True)
 class CreateFlow(Create, frozen=True, tag="flow"):
     """Create a flow, which is a job that consists of a graph of tasks.
 
@@ -52,6 +114,7 @@ class CreateFlow(Create, frozen=True, tag="flow"):
     width: int = 1  # the number of tasks that start immediately
 
 
+@traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True)
 class CreateWithKey(CreateFlow, frozen=True, tag="key"):
     """Create a job or a flow that has a job key. `on_conflict` says what happens if unfinished jobs already have that key.
 
@@ -63,6 +126,7 @@ class CreateWithKey(CreateFlow, frozen=True, tag="key"):
     actor: str = ""
 
 
+@traits(RepeatSafety.SAFE, one_job=True)
 class ClearTasks(Command, frozen=True, tag="clear"):
     """Run tasks of a flow again. If `tasks` is None, run all that ended without succeeding."""
 
@@ -74,6 +138,7 @@ class ClearTasks(Command, frozen=True, tag="clear"):
     dedup_id: int = 0  # see `UpdateJob.dedup_id`
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER, one_job=True)
 class UpdateJob(Command, frozen=True, tag="u"):
     """Change a SCHEDULED job. A field that is -1 or None leaves the job's value unchanged."""
 
@@ -94,6 +159,7 @@ class UpdateJob(Command, frozen=True, tag="u"):
     minute_max: int = 0  # see `Create.minute_max`
 
 
+@traits(RepeatSafety.SAFE, one_job=True)
 class Cancel(Command, frozen=True, tag="x"):
     """Cancel a waiting job, or request the cancellation of a running job."""
 
@@ -104,6 +170,7 @@ class Cancel(Command, frozen=True, tag="x"):
     if_version: int = 0  # the job's expected version; 0 for any
 
 
+@traits(RepeatSafety.SAFE, needs_lease=True)
 class Fire(Command, frozen=True, tag="f"):
     """Advance the watermark to `up_to_ms`, but not past the log entry's timestamp.
 
@@ -115,6 +182,7 @@ class Fire(Command, frozen=True, tag="f"):
     held: list[tuple[bytes, int]] = []  # (job id, version)
 
 
+@traits(RepeatSafety.SAFE, needs_lease=True)
 class Claim(Command, frozen=True, tag="l"):
     """Lease jobs to a worker. Each job is listed with its expected version, so that it is claimed only once."""
 
@@ -124,6 +192,7 @@ class Claim(Command, frozen=True, tag="l"):
     is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rate_limit_rows.py`)
 
 
+@traits(RepeatSafety.SAFE, needs_lease=True)
 class ClaimJobsOnCreate(Command, frozen=True, tag="new"):
     """Lease jobs to a worker in the same log entry that creates them. This command needs format 2.
 
@@ -137,6 +206,7 @@ class ClaimJobsOnCreate(Command, frozen=True, tag="new"):
     worker: str = ""
 
 
+@traits(RepeatSafety.SAFE, one_job=True)
 class Complete(Command, frozen=True, tag="d"):
     """Report the outcome of an attempt.
 
@@ -156,6 +226,7 @@ class Complete(Command, frozen=True, tag="d"):
     tenant: str = ""
 
 
+@traits(RepeatSafety.SAFE, one_job=True, constant_work=True)
 class ExtendLease(Command, frozen=True, tag="e"):
     """Change the length of a job's lease.
 
@@ -169,6 +240,7 @@ class ExtendLease(Command, frozen=True, tag="e"):
     tenant: str = ""
 
 
+@traits(RepeatSafety.SAFE, one_job=True, needs_lease=True)
 class ExpireAttempt(Command, frozen=True, tag="o"):
     """End an attempt whose lease expired or that timed out. `outcome` is LEASE_EXPIRED or TIMED_OUT.
 
@@ -182,6 +254,7 @@ class ExpireAttempt(Command, frozen=True, tag="o"):
     jitter: int
 
 
+@traits(RepeatSafety.SAFE, one_job=True)
 class ReleaseLease(Command, frozen=True, tag="r"):
     """Return a leased job to its queue without counting the attempt."""
 
@@ -194,6 +267,7 @@ class ReleaseLease(Command, frozen=True, tag="r"):
     delay_ms: int = 0  # a snooze: the job is RETRYING for this long (format 2)
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_DELAYED, one_job=True)
 class Redrive(Command, frozen=True, tag="v"):
     """Run a DEAD job again, `delay_ms` after the log entry's timestamp. If `queue` is set, the job must be in that queue."""
 
@@ -205,6 +279,7 @@ class Redrive(Command, frozen=True, tag="v"):
     dedup_id: int = 0  # see `UpdateJob.dedup_id`
 
 
+@traits(RepeatSafety.SAFE, one_job=True, constant_work=True)
 class DiscardJob(Command, frozen=True, tag="w"):
     """Delete a DEAD job and its history. If `finished` is set, any finished job may be deleted."""
 
@@ -215,6 +290,7 @@ class DiscardJob(Command, frozen=True, tag="w"):
     finished: bool = False  # any finished job, not only a DEAD one (format 2)
 
 
+@traits(RepeatSafety.SAFE, one_job=True, constant_work=True)
 class PutIdempotentBulkResponse(Command, frozen=True, tag="k"):
     """Store the response to a bulk request under its idempotency key, so that a retry gets the same response.
 
@@ -228,6 +304,7 @@ class PutIdempotentBulkResponse(Command, frozen=True, tag="k"):
     answer: bytes = b""
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, one_job=True)
 class RunNow(Command, frozen=True, tag="n"):
     """Make a waiting job due immediately."""
 
@@ -238,6 +315,7 @@ class RunNow(Command, frozen=True, tag="n"):
     dedup_id: int = 0  # see `UpdateJob.dedup_id`
 
 
+@traits(RepeatSafety.SAFE)
 class PurgeFinishedJobs(Command, frozen=True, tag="p"):
     """Delete a queue's finished jobs of one status that ended before `before_ms`.
 
@@ -253,6 +331,7 @@ class PurgeFinishedJobs(Command, frozen=True, tag="p"):
     only: tuple[tuple[bytes, int], ...] | None = None  # if set, delete only these (job id, version) pairs, which have been archived
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class PutQueue(Command, frozen=True, tag="q"):
     """Set a queue's settings. This command goes to the meta group.
 
@@ -265,6 +344,7 @@ class PutQueue(Command, frozen=True, tag="q"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class PauseQueue(Command, frozen=True, tag="z"):
     """Pause or resume a queue. This command goes to the meta group."""
 
@@ -275,6 +355,7 @@ class PauseQueue(Command, frozen=True, tag="z"):
     note: str = ""
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class DropQueue(Command, frozen=True, tag="-queue"):
     """Delete a queue's settings, without affecting its jobs. This command goes to the meta group, and needs format 2."""
 
@@ -283,6 +364,7 @@ class DropQueue(Command, frozen=True, tag="-queue"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE)
 class PurgeQueueRemnants(Command, frozen=True, tag="wipe-queue"):
     """Delete the rows that a queue's former jobs have left in one data group. This command needs format 2.
 
@@ -299,6 +381,7 @@ class PurgeQueueRemnants(Command, frozen=True, tag="wipe-queue"):
 # names what they were computed from (the definition's version and the next occurrence), and changes nothing if that is outdated.
 
 
+@traits(RepeatSafety.SAFE, new_work=True)
 class PutSchedule(Command, frozen=True, tag="S"):
     """Create or replace a schedule, and replace its next occurrence with `next`."""
 
@@ -311,6 +394,7 @@ class PutSchedule(Command, frozen=True, tag="S"):
     left_out: tuple[int, int, int] | None = None  # (first, last, count) of the occurrences skipped while paused
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class DropSchedule(Command, frozen=True, tag="D"):
     """Delete a schedule and withdraw its next occurrence. Its past runs stay."""
 
@@ -319,6 +403,7 @@ class DropSchedule(Command, frozen=True, tag="D"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class PauseSchedule(Command, frozen=True, tag="P"):
     """Pause or resume a schedule.
 
@@ -335,6 +420,7 @@ class PauseSchedule(Command, frozen=True, tag="P"):
     note: str = ""
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS, needs_lease=True)
 class ProcessOccurrence(Command, frozen=True, tag="O"):
     """Process a schedule's occurrence that came due at `at_ms`, along with any that were missed since.
 
@@ -356,6 +442,7 @@ class ProcessOccurrence(Command, frozen=True, tag="O"):
     decided_ms: int = 0  # all occurrences up to this time are decided by this command
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class CreateOccurrenceJobEarly(Command, frozen=True, tag="ahead"):
     """Turn a schedule's occurrence at `at_ms` into an ordinary waiting job shortly before it is due. This command needs format 2.
 
@@ -369,6 +456,7 @@ class CreateOccurrenceJobEarly(Command, frozen=True, tag="ahead"):
     next: NextOccurrence
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class ApplyTimeZoneUpdate(Command, frozen=True, tag="Z"):
     """Update a schedule for new time zone data: record the data's version, and move the next occurrence from `at_ms` to `next`."""
 
@@ -379,6 +467,7 @@ class ApplyTimeZoneUpdate(Command, frozen=True, tag="Z"):
     next: NextOccurrence
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.UNLESS_LATER)
 class StartManualRun(Command, frozen=True, tag="M"):
     """Start a manual run of a schedule at `run_at_ms` or, if that is -1, `delay_ms` after the log entry's timestamp.
 
@@ -399,6 +488,7 @@ class StartManualRun(Command, frozen=True, tag="M"):
     minute_max: int = 0  # see `Create.minute_max`; ignored before format 2
 
 
+@traits(RepeatSafety.SAFE, MakesJobDue.ALWAYS)
 class BackfillSchedule(Command, frozen=True, tag="B"):
     """Create runs of a schedule for up to 100 given occurrences. Occurrences that already have a job are left alone.
 
@@ -416,6 +506,7 @@ class BackfillSchedule(Command, frozen=True, tag="B"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE)
 class ChangeMembers(Command, frozen=True, tag="A"):
     """Atomically change the cluster's members and the nodes that hold each group's replicas. This command goes to the meta group.
 
@@ -433,6 +524,7 @@ class ChangeMembers(Command, frozen=True, tag="A"):
     era: int = 0
 
 
+@traits(RepeatSafety.SAFE)
 class RecordForcedPromotion(Command, frozen=True, tag="promote"):
     """Record in a group that the standby nodes have taken it over by force. Since format 2.
 
@@ -450,6 +542,7 @@ class RecordForcedPromotion(Command, frozen=True, tag="promote"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class RaiseFormat(Command, frozen=True, tag="format"):
     """Switch the group to a newer format of stored data.
 
@@ -461,12 +554,14 @@ class RaiseFormat(Command, frozen=True, tag="format"):
     if_version: int = 0
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class ResumeDispatchAfterRestore(Command, frozen=True, tag="H"):
     """Let a restored cluster that is on hold (dispatching no jobs) start dispatching. This command goes to the meta group."""
 
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class PutSigningKey(Command, frozen=True, tag="signing"):
     """Install a new key for signing a tenant's callbacks. This command goes to the meta group.
 
@@ -480,6 +575,7 @@ class PutSigningKey(Command, frozen=True, tag="signing"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE)
 class TrimFeed(Command, frozen=True, tag="trim"):
     """Delete these tenants' events from before `before_ms`."""
 
@@ -487,6 +583,7 @@ class TrimFeed(Command, frozen=True, tag="trim"):
     before_ms: int
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class SetFeedId(Command, frozen=True, tag="feed"):
     """Set the event feed's random id, unless it already has one. This command goes to the meta group.
 
@@ -496,6 +593,7 @@ class SetFeedId(Command, frozen=True, tag="feed"):
     identity: bytes
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class ReportTrouble(Command, frozen=True, tag="trouble"):
     """Record that a problem was detected in a queue or, if `trouble.until_ms` is set, that the problem has ended.
 
@@ -508,6 +606,7 @@ class ReportTrouble(Command, frozen=True, tag="trouble"):
     is_event: bool = True
 
 
+@traits(RepeatSafety.SAFE)
 class PutSink(Command, frozen=True, tag="sink"):
     """Create or replace an event sink. This command goes to the meta group."""
 
@@ -517,6 +616,7 @@ class PutSink(Command, frozen=True, tag="sink"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class DropSink(Command, frozen=True, tag="-sink"):
     """Delete an event sink. This command goes to the meta group."""
 
@@ -525,6 +625,7 @@ class DropSink(Command, frozen=True, tag="-sink"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class NoteSinkProgress(Command, frozen=True, tag="sent"):
     """Store how far an event sink has delivered this group's events, so that the next leader resumes there.
 
@@ -536,6 +637,7 @@ class NoteSinkProgress(Command, frozen=True, tag="sent"):
     progress: SinkCursorRow | None
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class PutTenant(Command, frozen=True, tag="tenant"):
     """Create a tenant or change its settings. This command goes to the meta group."""
 
@@ -544,6 +646,7 @@ class PutTenant(Command, frozen=True, tag="tenant"):
     settings: TenantRow = TenantRow()
 
 
+@traits(RepeatSafety.SAFE)
 class DropTenant(Command, frozen=True, tag="-tenant"):
     """Mark a tenant as deleted. This command goes to the meta group. `WipeTenant` commands then remove the tenant's data."""
 
@@ -551,6 +654,7 @@ class DropTenant(Command, frozen=True, tag="-tenant"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE)
 class WipeTenant(Command, frozen=True, tag="wipe"):
     """Delete up to `limit` items of a deleted tenant from one group. In the meta group, the last step deletes the tenant itself."""
 
@@ -558,6 +662,7 @@ class WipeTenant(Command, frozen=True, tag="wipe"):
     limit: int = 200
 
 
+@traits(RepeatSafety.SAFE)
 class CreateToken(Command, frozen=True, tag="token"):
     """Create an API token. This command goes to the meta group.
 
@@ -573,6 +678,7 @@ class CreateToken(Command, frozen=True, tag="token"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE)
 class RotateToken(Command, frozen=True, tag="rotate"):
     """Replace an API token with a new one. This command goes to the meta group.
 
@@ -588,6 +694,7 @@ class RotateToken(Command, frozen=True, tag="rotate"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class RevokeToken(Command, frozen=True, tag="revoke"):
     """Delete an API token. This command goes to the meta group."""
 
@@ -596,6 +703,7 @@ class RevokeToken(Command, frozen=True, tag="revoke"):
     author: AuditAuthor = NOBODY
 
 
+@traits(RepeatSafety.SAFE, constant_work=True)
 class RecordAudit(Command, frozen=True, tag="note"):
     """Add a row to the audit log without changing anything else. This command goes to the meta group.
 
@@ -607,6 +715,7 @@ class RecordAudit(Command, frozen=True, tag="note"):
     thing: str
 
 
+@traits(RepeatSafety.SAFE)
 class NoteTokensUsed(Command, frozen=True, tag="used"):
     """Record the hour in which these tokens were last used. This command goes to the meta group."""
 
@@ -614,57 +723,21 @@ class NoteTokensUsed(Command, frozen=True, tag="used"):
     hour_ms: int
 
 
-AnyCommand = (
-    Create
-    | UpdateJob
-    | Cancel
-    | Fire
-    | Claim
-    | ClaimJobsOnCreate
-    | Complete
-    | ExtendLease
-    | ExpireAttempt
-    | ReleaseLease
-    | Redrive
-    | DiscardJob
-    | RunNow
-    | PurgeFinishedJobs
-    | PutQueue
-    | PauseQueue
-    | DropQueue
-    | PurgeQueueRemnants
-    | PutSchedule
-    | DropSchedule
-    | PauseSchedule
-    | ProcessOccurrence
-    | CreateOccurrenceJobEarly
-    | ApplyTimeZoneUpdate
-    | StartManualRun
-    | BackfillSchedule
-    | ChangeMembers
-    | ResumeDispatchAfterRestore
-    | PutIdempotentBulkResponse
-    | PutSigningKey
-    | CreateFlow
-    | CreateWithKey
-    | ClearTasks
-    | TrimFeed
-    | SetFeedId
-    | ReportTrouble
-    | PutSink
-    | DropSink
-    | NoteSinkProgress
-    | PutTenant
-    | DropTenant
-    | WipeTenant
-    | CreateToken
-    | RotateToken
-    | RevokeToken
-    | NoteTokensUsed
-    | RecordAudit
-    | RaiseFormat
-    | RecordForcedPromotion
-)
+def _require_traits(base: type[Command]) -> None:
+    """Raise `TypeError` if a subclass lacks `@traits`. A leader could write such a command, but no replica could decode it."""
+    for kind in base.__subclasses__():
+        if kind not in TRAITS:
+            raise TypeError(f"the command {kind.__name__} has no @traits(...)")
+        _require_traits(kind)
+
+
+_require_traits(Command)
+
+# Decoders need the union of all commands, to tell them apart by their tags.
+if TYPE_CHECKING:
+    AnyCommand = Command
+else:
+    AnyCommand = reduce(or_, TRAITS)
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):

@@ -13,6 +13,7 @@ The newest format can still change until it is released. `docs/formats.md` says 
 
 from typing import Final
 
+from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import Settings
 
 # A release serves its own format and the one before it, so that nodes can be replaced one at a time.
@@ -23,3 +24,12 @@ NEWEST_FORMAT: Final = 2
 def offered_format(settings: Settings) -> int:
     """Return the newest format of stored data that this node supports, capped by the setting `cluster.format_max`."""
     return min(settings.cluster.format_max or NEWEST_FORMAT, NEWEST_FORMAT)
+
+
+def format_unavailable(feature: str, needed: int, current: int) -> Unavailable:
+    """Return the error for a feature that the cluster's current data format cannot store."""
+    return Unavailable(
+        f"{feature} needs data format {needed}, but the cluster still uses format {current}; it switches once every "
+        "node runs this release and no cluster.format_max holds it back",
+        retry_after_s=1,
+    )

@@ -21,7 +21,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.commands import RaiseFormat
 from wheelsched.model.effects import Effect, FormatRaised
-from wheelsched.model.formats import OLDEST_SERVED
+from wheelsched.model.formats import OLDEST_SERVED, format_unavailable
 from wheelsched.model.keys import META_GROUP
 from wheelsched.store import Store
 
@@ -62,11 +62,7 @@ class FormatUpgrader:
     def require(self, format_version: int, feature: str) -> None:
         """Raise `Unavailable` unless the cluster has switched to the format that can store `feature`."""
         if self.format < format_version:
-            raise Unavailable(
-                f"{feature} needs data format {format_version}, but the cluster still uses format {self.format}; it switches once every "
-                "node runs this release and no cluster.format_max holds it back",
-                retry_after_s=1,
-            )
+            raise format_unavailable(feature, format_version, self.format)
 
     async def _report_offered(self) -> int:
         return self._offered

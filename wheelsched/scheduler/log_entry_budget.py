@@ -4,7 +4,7 @@
 a leader's lease lasts 0.4 s. One command may start 200 tasks or make 100 runs, so a full entry of such commands would stop the replicas
 for seconds. An entry therefore takes commands only up to `WORK_MAX`, but always at least one; each command has its own limit.
 
-Work is counted in jobs created or cancelled. A command must be in `WEIGHED` unless `model/command_traits.py` marks it `constant_work`.
+Work is counted in jobs created or cancelled. A command must be in `WEIGHED` unless its `@traits` say `constant_work`.
 """
 
 from __future__ import annotations

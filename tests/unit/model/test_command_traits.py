@@ -1,11 +1,9 @@
-"""Every command has a row in the table of traits, and the fields that its row relies on."""
-
-from typing import get_args
+"""Every command has the fields that its traits rely on."""
 
 import pytest
 
-from wheelsched.model.command_traits import TRAITS, MakesJobDue, RepeatSafety, is_safe_to_repeat, may_be_due
-from wheelsched.model.commands import AnyCommand, Cancel, Command, Create, Redrive, RunNow
+from wheelsched.model.command_traits import is_safe_to_repeat, may_be_due
+from wheelsched.model.commands import TRAITS, Cancel, Create, MakesJobDue, Redrive, RepeatSafety, RunNow
 
 JOB_ID = bytes(16)
 NOW_MS = 1_000
@@ -13,11 +11,6 @@ NOW_MS = 1_000
 
 def create(*, run_at_ms=-1, delay_ms=0, fingerprint=b""):
     return Create(JOB_ID, "t", "q", 0, run_at_ms, delay_ms, 0, 0, b"", b"", fingerprint)
-
-
-def test_every_command_has_a_row():
-    assert set(TRAITS) == set(get_args(AnyCommand))
-    assert set(Command.__subclasses__()) <= set(TRAITS)
 
 
 def test_a_command_has_the_fields_that_its_traits_read():

@@ -44,7 +44,7 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import JobCache
-from wheelsched.model.command_traits import NEEDS_LEASE
+from wheelsched.model.command_traits import FORMAT_GATED, NEEDS_LEASE, format_error
 from wheelsched.model.commands import AnyCommand, Complete, Create
 from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP
@@ -315,8 +315,9 @@ class MultiRaft:
             the number of running jobs and of groups.
         `each`: return a failed command's error as its reply, instead of failing the whole batch.
 
-        Raise `NotLeader` if this node does not lead one of the groups, or `Unavailable` if the queue is full; nothing is proposed then. The
-        batch fails with `NotLeader` if a command was certainly lost, and with `OutcomeUnknown` if it may still be committed.
+        Raise `NotLeader` if this node does not lead one of the groups, or `Unavailable` if the queue is full or a command is newer than
+        its group's format; nothing is proposed then. The batch fails with `NotLeader` if a command was certainly lost, and with
+        `OutcomeUnknown` if it may still be committed.
         """
         grouped = by_group(commands, Create, Complete) if len(commands) >= RUN_COMMANDS_MIN else None
         sizes = []
@@ -324,6 +325,8 @@ class MultiRaft:
             for group, command in commands:
                 sizes.append(command_bytes(command))
                 self._check_leads(self._replicas[group], by_lease=type(command) in NEEDS_LEASE)
+                if type(command) in FORMAT_GATED and (error := format_error(command, self.group_state(group).format)) is not None:
+                    raise error
         else:
             for group in grouped:
                 self._check_leads(self._replicas[group], by_lease=False)

@@ -24,7 +24,7 @@ from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip
 from wheelsched.cluster.routing.rpc import Rpc, encode
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
-from wheelsched.model.command_traits import NEW_WORK, is_safe_to_repeat
+from wheelsched.model.command_traits import FORMAT_GATED, NEW_WORK, format_error, is_safe_to_repeat
 from wheelsched.model.commands import AnyCommand, BackfillSchedule, DiscardJob, PutSchedule, Reply, StartManualRun
 from wheelsched.model.keys import META_GROUP
 
@@ -412,6 +412,9 @@ class LeaderRouter:
         return answers
 
     async def _propose_all(self, pairs: Sequence[tuple[int, AnyCommand]]) -> list[CommandReplyOrError]:
+        for _, command in pairs:
+            if type(command) in FORMAT_GATED and (error := format_error(command, self._replicas.group_state(META_GROUP).format)):
+                raise error
         maybe: set[int] = set()
 
         async def ask(node: int | None, indexes: list[int]) -> list[CommandReplyOrError]:

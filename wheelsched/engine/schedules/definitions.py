@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from wheelsched.engine.blobs import free_blobs, keep_blobs, refuse_old_blobs
 from wheelsched.engine.context import ApplyContext
 from wheelsched.engine.flow_concurrency import ScheduleFlowConcurrencyLimiter
+from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.early_decisions import undo_ahead
 from wheelsched.engine.schedules.next_occurrence import insert_next, is_next_due, withdraw_next
 from wheelsched.engine.schedules.overlap import adopt_runs
@@ -31,6 +32,7 @@ from wheelsched.model.rows import decode_definition, encode_row
 from wheelsched.model.schedules import Course, Definition, NextOccurrence, SkipReason, same_definition, same_timing
 
 
+@rule(PutSchedule)
 def put_schedule(context: ApplyContext, command: PutSchedule) -> Reply:
     """Create or replace a schedule. The reply's `count` is 1 if the schedule is new."""
     wanted = decode_definition(command.definition)
@@ -130,6 +132,7 @@ def _store(context: ApplyContext, definition: Definition, course: Course, follow
     context.effects.append(ScheduleChanged(definition.tenant, definition.name))
 
 
+@rule(DropSchedule)
 def drop_schedule(context: ApplyContext, command: DropSchedule) -> Reply:
     """Delete a schedule.
 
@@ -164,6 +167,7 @@ def forget_schedule(context: ApplyContext, definition: Definition) -> None:
     context.effects.append(ScheduleChanged(tenant, name))
 
 
+@rule(PauseSchedule)
 def pause_schedule(context: ApplyContext, command: PauseSchedule) -> Reply:
     """Pause or resume a schedule. Pausing deletes the job for its next occurrence, and resuming records the occurrences skipped."""
     definition = load_definition(context, command.tenant, command.name)
@@ -204,6 +208,7 @@ def _pass_until_now(context: ApplyContext, course: Course, waiting_ms: int) -> N
     course.decided_ms = max(course.decided_ms, until_ms)
 
 
+@rule(ApplyTimeZoneUpdate)
 def rezone(context: ApplyContext, command: ApplyTimeZoneUpdate) -> Reply:
     """Move a schedule's next occurrence to its time under new time zone data.
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
 from wheelsched.engine.schedules.row_lookups import (
     ALLOW,
@@ -49,6 +50,7 @@ def may_decide_ahead(definition: Definition, state: JobState) -> bool:
     )
 
 
+@rule(CreateOccurrenceJobEarly)
 def decide_ahead(context: ApplyContext, command: CreateOccurrenceJobEarly) -> Reply:
     """Turn a schedule's next occurrence into an ordinary waiting job before it is due, and create the job for the occurrence after it.
 

@@ -8,6 +8,7 @@ from wheelsched.engine import flows
 from wheelsched.engine.blobs import refuse_old_blobs
 from wheelsched.engine.context import ApplyContext, created_again
 from wheelsched.engine.quotas import count_due
+from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.next_occurrence import insert_successor, is_valid_successor, take_next
 from wheelsched.engine.schedules.overlap import admit_manual_run, count_again, reject_manual_run, run_ended
 from wheelsched.engine.schedules.row_lookups import (
@@ -29,6 +30,7 @@ from wheelsched.model.rows import JobState, decode_spec, encode_spec
 from wheelsched.model.schedules import Run, SuccessorOccurrence
 
 
+@rule(StartManualRun)
 def start_run(context: ApplyContext, command: StartManualRun) -> Reply:
     """Start a manual run of a schedule, either now or at the requested time."""
     if (existing := context.txn.state(command.job_id)) is not None:

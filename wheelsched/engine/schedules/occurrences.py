@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.rules import rule
 from wheelsched.engine.schedules.early_decisions import undo_ahead
 from wheelsched.engine.schedules.next_occurrence import insert_successor, take_next
 from wheelsched.engine.schedules.overlap import is_too_late, offer_run
@@ -25,6 +26,7 @@ from wheelsched.model.commands import BackfillSchedule, ProcessOccurrence, Reply
 from wheelsched.model.schedules import LATE_ALLOWED_MS, Course, Definition, SkipReason
 
 
+@rule(ProcessOccurrence)
 def occur(context: ApplyContext, command: ProcessOccurrence) -> Reply:
     """Run or skip the due occurrence and any that were missed since, then insert the next occurrence."""
     definition, course = load_at_version(context, command.tenant, command.name, command.version)
@@ -54,6 +56,7 @@ def occur(context: ApplyContext, command: ProcessOccurrence) -> Reply:
     return Reply()
 
 
+@rule(BackfillSchedule)
 def backfill(context: ApplyContext, command: BackfillSchedule) -> Reply:
     """Create a run for each given time that has no job yet, subject to the overlap policy.
 
