@@ -104,6 +104,16 @@ def check_work_goes_on(api, held):
         for task in ("load", "report"):
             api.end(api.claim(task)[0], "succeeded")
         assert api.ok("GET", f"/v1/jobs/{held['flow']}")["status"] == "SUCCEEDED"
+    if "ordered" in held:
+        for job_id in held["ordered"]:
+            (job,) = api.ok("POST", "/v1/queues/ordered:claim", {"max": 5, "wait_s": 30})["jobs"]
+            assert job["job_id"] == job_id
+            api.end(job, "succeeded")
+        kept = api.ok("POST", "/v1/jobs", {"queue": "reminders", "job_key": "user-1", "on_conflict": "keep"})
+        assert (kept["job_id"], kept["payload"]) == (held["reminder"], "kept")
+        api.end(api.claim("ship")[0], "fatal_failure", error="out of stock")
+        api.end(api.claim("refund")[0], "succeeded")
+        assert api.ok("GET", f"/v1/jobs/{held['failing_flow']}")["status"] == "DEAD"
 
 
 def check_timers_fired_once(api, held):
@@ -111,6 +121,8 @@ def check_timers_fired_once(api, held):
     assert len({job["job_id"] for job in later}) == held["later"] and {job["attempt"] for job in later} == {1}
     assert api.ok("POST", "/v1/queues/later:claim", {})["jobs"] == []
     assert api.claim("retrying")[0]["attempt"] == 2
+    if "ordered" in held:
+        assert api.claim("snoozed")[0]["attempt"] == 1
     assert api.claim("hourly")[0]["payload"] == {"n": 1}
     runs = [run["scheduled_for"] for run in api.ok("GET", "/v1/schedules/hourly/runs")["jobs"]]
     assert len(runs) == len(set(runs)) >= 2

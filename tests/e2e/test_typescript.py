@@ -20,7 +20,7 @@ from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.pages import ROOT, blocks_of
 from tests.harness.process import MakeNode, NodeProcess
 from tests.harness.releases import RELEASES, release_tree
-from tests.harness.typescript import NO_NODE, SDK, has_node, install_packed, run
+from tests.harness.typescript import SDK, install_packed, need_node, run
 from wheelsched.client import Client
 from wheelsched.core.tokens import new_token
 from wheelsched.worker import App, Job
@@ -61,8 +61,7 @@ Promise.all([0, 1, 2].map((number) => client.jobs.create("trip", number))).then(
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A project with nothing but the package, and the programs from `sdk/typescript/test`."""
-    if not has_node():
-        pytest.skip(NO_NODE)
+    need_node()
     folder = tmp_path_factory.mktemp("project")
     install_packed(folder)
     run(SDK / "node_modules/.bin/tsc", "-p", "test", "--outDir", folder, cwd=SDK)

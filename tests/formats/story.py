@@ -86,6 +86,8 @@ def write_story(api: Caller, format_version: int, *, halfway: Callable[[], None]
     api.ok("POST", f"/v1/attempts/{held['leases'][1]['lease_token']}:heartbeat", {"lease_s": 3_100})
     if format_version >= 1:
         _write_format_1(api, held)
+    if format_version >= 2:
+        _write_format_2(api, held, keyed)
     return held
 
 
@@ -141,6 +143,25 @@ def _write_format_1(api: Caller, held: dict[str, Any]) -> None:
     held["jobs_cursor"] = api.ok("GET", "/v1/jobs?queue=mail&limit=5")["next_cursor"]
 
 
+def _write_format_2(api: Caller, held: dict[str, Any], keyed: Callable[[str, str, Any], Any]) -> None:
+    api.ok("PUT", "/v1/tenants/strict", {"reject_credentials": True})
+    api.ok("PUT", "/v1/queues/ordered", {"max_concurrency_per_key": 1, "retry": {"max_attempts": 7}})
+    api.ok("PUT", "/v1/queues/partner", {"rate_per_s": 0.5, "rate_burst": 2})
+    api.ok("PUT", "/v1/queues/deleted", {"max_concurrency": 1})
+    api.ok("DELETE", "/v1/queues/deleted")
+    held["ordered"] = [api.create("ordered", job_key="customer-1", payload=number) for number in range(3)]
+    reminder = {"queue": "reminders", "job_key": "user-1", "delay_s": 20_000_000}
+    api.create(**reminder, on_conflict="replace", payload="replaced")
+    held["reminder"] = api.create(**reminder, on_conflict="replace", payload="kept")
+    keyed("/v1/jobs", "kept-key", reminder | {"on_conflict": "keep", "payload": "dropped"})
+    api.create("snoozed")
+    api.ok("POST", f"/v1/attempts/{api.claim('snoozed')[0]['lease_token']}:release", {"delay_s": 3_000})
+    api.create("hooks", delay_s=30_000_000, target={"type": "http", "url": "http://127.0.0.1:9/form", "body": "a=1"})
+    held["failing_flow"] = api.create("orders", tasks={"ship": {}, "refund": {"after": ["ship"], "when": "failed"}})
+    held["puts"]["workdays"] = {"cron": "0 5 1 7 *", "skip_dates": ["2027-07-01"], "job_template": {"queue": "workdays"}}
+    api.ok("PUT", "/v1/schedules/workdays", held["puts"]["workdays"])
+
+
 def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[str, Any]:
     """Return the responses to every read that shows stored data, by path."""
     paths = ["/v1/jobs?limit=1000", "/v1/queues", "/v1/queues/dead/dead-letters", "/v1/schedules", "/v1/jobs?label=k:v"]
@@ -152,4 +173,6 @@ def read_story(api: Caller, held: dict[str, Any], format_version: int) -> dict[s
     if format_version >= 1:
         paths += ["/v1/tenants", "/v1/tokens", "/v1/sinks", "/v1/audit", "/v1/signing-secrets?host=example.org"]
         paths += [f"/v1/events?limit=30&cursor={held['events_cursor']}", f"/v1/jobs?queue=mail&limit=5&cursor={held['jobs_cursor']}"]
+    if format_version >= 2:
+        paths += ["/v1/jobs?queue=ordered&job_key=customer-1", "/v1/jobs?queue=reminders&job_key=user-1"]
     return {path: api.ok("GET", path) for path in paths}

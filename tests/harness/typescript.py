@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 SDK: Final = Path(__file__).resolve().parents[2] / "sdk/typescript"
 NO_NODE: Final = "the TypeScript SDK needs Node.js 20 or later, and npm"
+NO_PACKAGES: Final = "the TypeScript SDK's compiler is not installed; run `make test`, or `npm ci` in sdk/typescript"
 
 
 def has_node() -> bool:
     return subprocess.run(["sh", SDK / "has-node"], check=False).returncode == 0
+
+
+def need_node() -> None:
+    """Skip the test unless Node.js and the SDK's compiler are installed. In CI, fail instead. Tests cannot download them."""
+    reason = NO_NODE if not has_node() else "" if (SDK / "node_modules").exists() else NO_PACKAGES
+    if reason:
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(reason)
 
 
 def run(*command: str | Path, cwd: Path, timeout_s: float = 240) -> str:
@@ -25,7 +36,7 @@ def run(*command: str | Path, cwd: Path, timeout_s: float = 240) -> str:
 def install_packed(project: Path) -> None:
     """Pack the SDK, and install the tarball in the empty folder `project`."""
     if not (SDK / "node_modules").exists():
-        run("npm", "ci", cwd=SDK)
+        raise RuntimeError(NO_PACKAGES)
     run("npm", "pack", "--pack-destination", project, cwd=SDK)
     (tarball,) = project.glob("*.tgz")
     (project / "package.json").write_text('{"private": true}\n')

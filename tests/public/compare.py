@@ -17,12 +17,15 @@ def breaks(old: Surface, new: Surface) -> list[str]:
     """Compare the sections that `new` has."""
     found = []
     comparisons = {"names": Python(old, new).member, "commands": command, "routes": Http(old, new).route}
-    for section in ("names", "commands", "json", "settings", "metrics", "routes"):
-        for name, entry in old[section].items() if section in new else ():
+    for section in ("names", "commands", "json", "settings", "metrics", "routes", "outbox", "django", "chart", "typescript"):
+        for name, entry in old.get(section, {}).items() if section in new else ():
             if name not in new[section]:
                 found.append(f"{section}: {name} is gone")
             else:
                 found += (f"{section}: {name}{problem}" for problem in comparisons.get(section, words)(entry, new[section][name]))
+    for name, column in new.get("outbox", {}).items() if "outbox" in old else ():
+        if name not in old["outbox"] and "null" not in column.split():
+            found.append(f"outbox: the new column {name} must allow null, because producers of the release do not fill it")
     return found
 
 

@@ -1,7 +1,5 @@
 """Record the public surface of the installed wheelsched as tests/public/NAME.json: python -m tests.public.record NAME
 
-To record another installation, run this file by its path with that installation's interpreter. It imports nothing from `tests`.
-
 A Python member is written as `async (a b= * c=) -> Returned : Held`. `=` marks an optional parameter, `Returned` names the types in the
 result of a call, and `Held` names the types in the value of an attribute. Each of these types has an entry of its own.
 """
@@ -30,9 +28,11 @@ import click
 import msgspec
 
 import wheelsched
+from tests.public.deployed import describe_deployed
+from tests.public.typescript import describe_typescript
 
 FOLDER = Path(__file__).parent
-MODULES = ("client", "worker", "testing", "webhooks", "core.errors")
+MODULES = ("client", "worker", "outbox", "testing", "webhooks", "core.errors")
 PROTOCOLS = {"__call__", "__iter__", "__len__", "__getitem__", "__enter__", "__exit__", "__aenter__", "__aexit__"}
 # The SDK's own classes are described whole. Of any other class, only a record's fields are public.
 SDK = tuple(f"wheelsched.{module}" for module in MODULES)
@@ -45,8 +45,8 @@ def snapshots() -> dict[str, dict[str, Any]]:
 
 
 def describe() -> dict[str, Any]:
-    """Describe everything that a program can depend on."""
-    return {**describe_python(), "commands": describe_commands(), **describe_running_node()}
+    """Describe everything that a program can depend on, except the TypeScript SDK, which needs Node.js."""
+    return {**describe_python(), "commands": describe_commands(), **describe_running_node(), **describe_deployed()}
 
 
 # Python
@@ -448,7 +448,7 @@ def write(name: str) -> Path:
     """Write one entry per line, so that the file is short and can be searched."""
     sections = [
         f'"{title}": {{\n' + ",\n".join(f"{json.dumps(key)}: {json.dumps(value, separators=(',', ':'))}" for key, value in entries.items())
-        for title, entries in describe().items()
+        for title, entries in (describe() | {"typescript": describe_typescript()}).items()
     ]
     path = FOLDER / f"{name}.json"
     path.write_text("{" + "\n},\n".join(sections) + "\n}}\n", encoding="utf-8")

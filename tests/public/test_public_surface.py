@@ -6,8 +6,10 @@ import click
 import pytest
 
 import wheelsched.client
+from tests.harness.typescript import need_node
 from tests.public.compare import breaks, signature
 from tests.public.record import describe, describe_commands, describe_python, find_command, snapshots
+from tests.public.typescript import describe_declarations, describe_typescript
 from wheelsched.client.jobs import Jobs
 from wheelsched.core import errors
 
@@ -26,6 +28,54 @@ def today():
 def test_everything_that_a_release_offered_is_still_offered(release, today):
     found = breaks(RELEASES[release], today)
     assert not found, "\n".join([f"programs written for {release} would break; keep an alias in earlier.py:", *found])
+
+
+def test_the_typescript_sdk_still_offers_what_each_release_offered():
+    need_node()
+    today = {"types": {}, "typescript": describe_typescript()}
+    assert [found for release in RELEASES.values() for found in breaks(release, today)] == []
+
+
+@pytest.mark.parametrize(
+    ("was", "now", "expected"),
+    [
+        ("Jobs, type", "type", "typescript: Jobs is gone"),
+        ("    cancel(job: string): Promise<void>;\n", "", "typescript: Jobs.cancel is gone"),
+        ("options?: {", "options: {", "typescript: Jobs.get lacks takes:1"),
+        ("fetchBlob", "withBlob", "typescript: Jobs.get lacks .fetchBlob"),
+        ("order?:", "order:", "typescript: Filter.order lacks optional"),
+        (' | "desc"', "", 'typescript: Filter.order lacks "desc"'),
+        ("    queue?: string;\n", "", "typescript: Filter.queue is gone"),
+    ],
+)
+def test_a_break_in_the_typescript_sdk_is_found(was, now, expected):
+    files = {
+        "index": 'export { Jobs, type Filter } from "./jobs.js";',
+        "jobs": "export interface Base {\n    queue?: string;\n}\n"
+        'export interface Filter extends Omit<Base, "status"> {\n    order?: "asc" | "desc";\n}\n'
+        "export declare class Jobs {\n    get(job: string, options?: {\n        fetchBlob?: boolean;\n    }): Promise<void>;\n"
+        "    cancel(job: string): Promise<void>;\n}\n",
+    }
+    changed = {name: text.replace(was, now) for name, text in files.items()}
+    old, new = ({"types": {}, "models": {}, "typescript": dict(describe_declarations(each))} for each in (files, changed))
+    assert expected in breaks(old, new)
+
+
+@pytest.mark.parametrize(
+    ("section", "name", "value", "expected"),
+    [
+        ("outbox", "ordering_key", "varchar(32)", "outbox: ordering_key lacks null"),
+        ("outbox", "owner", "text", "outbox: the new column owner must allow null, because producers of the release do not fill it"),
+        ("django", "column wheelsched_outbox.body", None, "django: column wheelsched_outbox.body is gone"),
+        ("django", "setting OUTBOX_DATABASES", None, "django: setting OUTBOX_DATABASES is gone"),
+        ("chart", "storage.size", None, "chart: storage.size is gone"),
+        ("chart", "workers.*.queues", "str", "chart: workers.*.queues lacks list"),
+    ],
+)
+def test_a_changed_outbox_column_django_setting_or_chart_value_is_found(section, name, value, expected):
+    changed = copy.deepcopy(RELEASES["0.2.0"])
+    changed[section] = {key: entry for key, entry in (changed[section] | {name: value}).items() if entry is not None}
+    assert breaks(RELEASES["0.2.0"], changed) == [expected]
 
 
 def test_a_removed_name_is_found(monkeypatch):
