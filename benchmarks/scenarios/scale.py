@@ -4,7 +4,7 @@ The real node code runs in the simulator, in three zones, so every figure is a c
 worker with the same rates at both sizes (`tests/sim/scale_sim.py`). The run fails if an acknowledged job is lost. The parts are:
 
 `load`     An idle second, single jobs, batches, a burst of jobs that are due at one instant, and then the loss of a zone.
-`upgrade`  Under load, every node in turn is restarted without `cluster.format_max: 1`, and the cluster then switches to format 2.
+`upgrade`  Under load, every node in turn is restarted without `cluster.format_max: 1`, and the cluster then switches to the newest format.
 """
 
 from __future__ import annotations

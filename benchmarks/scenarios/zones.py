@@ -25,8 +25,9 @@ from benchmarks.harness.client import run_loop
 from benchmarks.harness.common import Figure, report, temporary_directory
 from benchmarks.harness.sites import events, steady_load, tell
 from tests.harness.regions import SiteCluster, open_sites
-from tests.harness.releases import RELEASES, release_tree
+from tests.harness.releases import release_tree
 from tests.support.placement_table import PlacementTable
+from wheelsched.model.formats import NEWEST_FORMAT
 
 NAMES: Final = tuple(f"n{number}" for number in range(1, 10))
 LED_AGAIN_S_MAX: Final = 5.0
@@ -48,7 +49,7 @@ def three_zones(arguments: argparse.Namespace) -> Iterator[SiteCluster]:
 def wait_spread(cluster: SiteCluster, part: str) -> list[Figure]:
     """Wait until the cluster has stopped moving replicas, and judge their places by where the processes really run."""
     began_s = time.monotonic()
-    cluster.wait("format 2", lambda: (cluster.ask(NAMES[0], "/v1/cluster") or {}).get("format") == 2, pause_s=0.25)
+    cluster.wait("the newest format", lambda: (cluster.ask(NAMES[0], "/v1/cluster") or {}).get("format") == NEWEST_FORMAT, pause_s=0.25)
     groups = cluster.wait_settled(NAMES[0], SPREAD_S_MAX)["groups"]
     zones = {one["group"]: [cluster.site_of[each["node"]] for each in one["replicas"] if each["role"] == "voter"] for one in groups}
     meta = zones.pop("meta")
@@ -115,7 +116,7 @@ def grown(arguments: argparse.Namespace) -> list[Figure]:
 def upgraded(arguments: argparse.Namespace) -> list[Figure]:
     with three_zones(arguments) as cluster:
         for node in cluster.nodes.values():
-            node.release = release_tree(RELEASES[-1])
+            node.release = release_tree("9f19729")  # the last release without zones
             del node.settings["node.zone"]
         cluster.found(NAMES)
         before = cluster.wait_settled(NAMES[0])

@@ -42,6 +42,7 @@ from wheelsched.api import serve
 from wheelsched.api.routes import ROUTES
 from wheelsched.client import AsyncClient
 from wheelsched.core.errors import InvalidRequest
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.testing import TestNode, open_test_node
 
 pytestmark = [
@@ -466,7 +467,7 @@ async def test_it_tells_of_a_leader_that_dies_and_is_replaced(page: Page, cluste
 
 async def test_it_shows_zones_standby_nodes_and_warnings(page: Page, cluster: SocketCluster) -> None:
     (cluster.ports["s1"], cluster.ports["s2"]), cluster.places["s1"] = free_ports(2), ("west-1", "rack-7")
-    await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
+    await cluster.wait(lambda view: all(group.format == NEWEST_FORMAT for group in view.groups))
     await cluster.add("s1", standby=True)
     await cluster.add("s2", standby=True)
     await cluster.wait(lambda view: bool(view.warnings) and member(view, "s1").state == "active")

@@ -26,6 +26,7 @@ MORE_GUIDES = (
     *("api", "archive", "blobs", "callbacks", "cluster", "console", "cron", "deploying", "events", "flows", "guarantees", "importing"),
     *("kubernetes", "metrics", "operations", "performance", "retries", "tenants", "testing", "traces", "troubleshooting"),
 )
+MORE_GUIDES_OF_0_2 = ("jobs", "workers", "schedules", "flows", "callbacks", "events", "testing", "celery", "running-workers")
 
 # The first release's pages leave some steps to the reader. These replacements take those steps, and keep all files in the test's folder.
 READER_STEPS = {
@@ -105,8 +106,8 @@ def test_a_guide_of_the_first_release_runs(reader, guide, shown):
     assert shown in reader.shown
 
 
-@pytest.mark.parametrize("release", ["9f19729"])
-def test_the_second_readme_gets_its_jobs_done(reader):
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_a_later_readme_gets_its_jobs_done(reader):
     reader.follow(pages.ROOT / "README.md")
     with Client(reader.url) as client:
         wait_until(lambda: any(job.result == "sent to eve" for job in client.jobs.iterate(queue="mail")), timeout_s=120)
@@ -115,6 +116,12 @@ def test_the_second_readme_gets_its_jobs_done(reader):
 @pytest.mark.parametrize("release", ["9f19729"])
 @pytest.mark.parametrize("guide", [*GUIDES, *(pytest.param(guide, marks=long) for guide in MORE_GUIDES)])
 def test_a_guide_of_the_second_release_runs(reader, guide):
+    reader.follow(guide_of_release(guide))
+
+
+@pytest.mark.parametrize("release", ["489d8e74"])
+@pytest.mark.parametrize("guide", ["job-keys", "tasks", *(pytest.param(guide, marks=long) for guide in MORE_GUIDES_OF_0_2)])
+def test_a_guide_of_release_0_2_runs(reader, guide):
     reader.follow(guide_of_release(guide))
 
 

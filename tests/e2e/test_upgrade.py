@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import re
 import subprocess
 import sys
 import threading
@@ -18,7 +19,7 @@ from tests.formats.fixtures import set_clock, single_node, three_nodes, unpack, 
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
 from tests.harness.process import NodeFailed
-from tests.harness.releases import ROOT, release_tree
+from tests.harness.releases import FORMAT_OF_RELEASE, ROLLING_RELEASES, ROOT, release_tree
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.formats import NEWEST_FORMAT
@@ -26,7 +27,6 @@ from wheelsched.store.data_directory import IDENTITY_KEY, DirectoryIdentity
 from wheelsched.store.raftlog import stored_groups
 from wheelsched.store.rocks import RocksStore
 
-PREVIOUS = "9f19729"
 # The same for both releases, so that checksums are compared many times within a short test.
 WINDOW = 50
 SITE = f"""
@@ -86,14 +86,14 @@ def under_load(cluster):
     wait_until(lambda: all(api.ok("GET", f"/v1/jobs/{job_id}")["status"] == "SUCCEEDED" or load.work(api) for job_id in load.created))
 
 
-@pytest.fixture
-def previous(tmp_path, monkeypatch):
-    """Three nodes of the previous release, with two data groups."""
-    tree = release_tree(PREVIOUS)
+@pytest.fixture(params=ROLLING_RELEASES)
+def previous(request, tmp_path):
+    """Three nodes of an earlier release, with two data groups."""
+    tree = release_tree(request.param)
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text(SITE)
     cluster = ClusterProcesses(tmp_path / "cluster", group_count=2)
-    cluster.site, cluster.previous = tmp_path / "site", tree
+    cluster.site, cluster.previous, cluster.previous_format = tmp_path / "site", tree, FORMAT_OF_RELEASE[request.param]
     for name in cluster.names:
         run_as(cluster, name, tree)
     try:
@@ -181,16 +181,17 @@ def refusal(node):
 
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
-    cluster, old = previous, previous.previous
+    cluster, old, old_format = previous, previous.previous, previous.previous_format
+    held = {"cluster.format_max": old_format}
     with under_load(cluster):
         # With format_max, the old and new release run side by side, and each node can go back.
-        replace(cluster, "n1", ROOT, **{"cluster.format_max": 1})
+        replace(cluster, "n1", ROOT, **held)
         pass_a_checksum_led_by(cluster, "n1")
         pass_a_checksum_led_by(cluster, "n2")
         for name in ("n2", "n3"):
-            replace(cluster, name, ROOT, **{"cluster.format_max": 1})
+            replace(cluster, name, ROOT, **held)
         pass_a_checksum_led_by(cluster, "n2")
-        assert formats(cluster, "n1") == {1}
+        assert formats(cluster, "n1") == {old_format}
         Caller(cluster.nodes["n1"].url).ok("POST", "/v1/backups", {"path": str(tmp_path / "before")})
         for name in cluster.names:
             replace(cluster, name, old)
@@ -200,11 +201,14 @@ def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
         for name in ("n1", "n2"):
             replace(cluster, name, ROOT)
         pass_a_checksum_led_by(cluster, "n1")
-        assert view(cluster, "n1")["format"] == 1
-        assert [node["format_max"] for node in view(cluster, "n1")["nodes"]] == [NEWEST_FORMAT, NEWEST_FORMAT, 1]
-        # No node offers a place yet. A placed key that is sent anyway is rejected by the old node, which would hash it.
+        assert view(cluster, "n1")["format"] == old_format
+        assert [node["format_max"] for node in view(cluster, "n1")["nodes"]] == [NEWEST_FORMAT, NEWEST_FORMAT, old_format]
         placed_id = create_placed(cluster, "n1")[1]
-        assert [create_placed(cluster, name) for name in cluster.names] == [(200, placed_id, None)] * 2 + [(400, None, None)]
+        repeated = [create_placed(cluster, name) for name in cluster.names]
+        if old_format == 1:  # no node offers a place yet, and the old node rejects a placed key, which it would hash
+            assert repeated == [(200, placed_id, None)] * 2 + [(400, None, None)]
+        else:
+            assert [response[:2] for response in repeated] == [(200, placed_id)] * 3
         replace(cluster, "n3", ROOT)
         cluster.wait("the format has risen", lambda: formats(cluster, "n3") == {NEWEST_FORMAT})
         pass_a_checksum_led_by(cluster, "n3")
@@ -225,9 +229,9 @@ def test_a_rolling_upgrade_a_rollback_and_the_switch(previous, tmp_path):
     store.close()
     before = rows_of(last.data_dir)
     run_as(cluster, "n3", old)
-    assert f"has format {NEWEST_FORMAT}, this release reads format 1" in refusal(last)
-    run_as(cluster, "n3", ROOT, **{"cluster.format_max": 1})
-    assert "but cluster.format_max is 1" in refusal(last)
+    assert re.search(rf"has format {NEWEST_FORMAT}, (but )?this release reads formats? (up to )?{old_format}", refusal(last))
+    run_as(cluster, "n3", ROOT, **held)
+    assert f"but cluster.format_max is {old_format}" in refusal(last)
     assert rows_of(last.data_dir) == before
     last.data_dir.rename(tmp_path / "n3-away")
     run_as(cluster, "n3", old)
@@ -250,7 +254,7 @@ def test_a_node_of_the_first_release_that_was_stopped_is_converted(tmp_path):
 
         # The first release refuses the converted database, and starts again on the one that was kept for it.
         use_release(node, release_tree("84557fa"), 0)
-        assert "has format 2" in refusal(node)
+        assert f"has format {NEWEST_FORMAT}" in refusal(node)
         (node.data_dir / "db").rename(tmp_path / "converted")
         (node.data_dir / "db.format-0").rename(node.data_dir / "db")
         assert Caller(node.start()).ok("GET", f"/v1/jobs/{job_id}")["payload"] == "kept"

@@ -13,7 +13,11 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-RELEASES: Final = ("84557fa", "9f19729")
+# The commit of each release, and the newest format that it writes.
+FORMAT_OF_RELEASE: Final = {"84557fa": 0, "9f19729": 1, "489d8e74": 2}
+RELEASES: Final = tuple(FORMAT_OF_RELEASE)
+# These can run beside today's code in one cluster.
+ROLLING_RELEASES: Final = tuple(commit for commit, version in FORMAT_OF_RELEASE.items() if version > 0)
 
 
 def release_tree(commit: str) -> Path:

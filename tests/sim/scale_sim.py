@@ -21,6 +21,7 @@ from tests.harness.world import ensure
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import RETRY_KEY_PREFIX
 from wheelsched.core.placed_keys import PLACE_HEADER
+from wheelsched.model.formats import NEWEST_FORMAT
 
 QUEUE: Final = "work"
 PAYLOAD: Final = "x" * 498  # 500 bytes of JSON
@@ -243,5 +244,5 @@ async def upgrade_all(cluster: VirtualZones) -> None:
     for name in cluster.names:
         ensure(2 not in cluster.formats(), "the_format_waits_for_all_nodes", next=name)
         await cluster.upgrade(name)
-    await cluster.until(lambda: cluster.formats() == {2}, "the_format_switches")
+    await cluster.until(lambda: cluster.formats() == {NEWEST_FORMAT}, "the_format_switches")
     await asyncio.sleep(1)

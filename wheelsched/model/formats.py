@@ -6,7 +6,8 @@ same entry. A rule or an encoder that differs between formats must ask the group
 
 0   Commit 84557fa. It is not served: `wheelsched.services.format0` converts it at the first start.
 1   Commit 9f19729.
-2   Version 0.2.0. `docs/upgrading.md` lists what differs.
+2   Version 0.2.0, commit 489d8e74.
+3   Version 0.3.0. `docs/upgrading.md` lists what each format changes.
 
 The newest format can still change until it is released. `docs/formats.md` says how to tell.
 """
@@ -16,9 +17,9 @@ from typing import Final
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.settings import Settings
 
-# A release serves its own format and the one before it, so that nodes can be replaced one at a time.
+# A release serves every format in this range, so that nodes can be replaced one at a time.
 OLDEST_SERVED: Final = 1
-NEWEST_FORMAT: Final = 2
+NEWEST_FORMAT: Final = 3
 
 
 def offered_format(settings: Settings) -> int:

@@ -14,6 +14,7 @@ from tests.harness.virtual_loop import LoopClock
 from wheelsched.cluster.membership.admin import ClusterStatusReport
 from wheelsched.cluster.membership.rpcs import REPORT
 from wheelsched.core.errors import InvalidRequest, NameTaken, OutcomeUnknown, Unavailable
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.node import build
 from wheelsched.services.diagnostics import overview
 
@@ -33,7 +34,7 @@ async def two_regions(monkeypatch: pytest.MonkeyPatch, standby: Sequence[str] = 
     in_memory(monkeypatch).kept = dict.fromkeys((*ACTIVE, *STANDBY))
     async with cluster_of(*ACTIVE, spare=STANDBY) as cluster:
         cluster.poll_s = 0.5
-        await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
+        await cluster.wait(lambda view: all(group.format == NEWEST_FORMAT for group in view.groups))
         for name in standby:
             await cluster.add(name, standby=True)
         await cluster.wait(lambda view: has_roles(view, ACTIVE, standby))
@@ -136,7 +137,7 @@ async def test_standby_clocks_cannot_outvote_the_active_ones_but_prevent_a_promo
     standby = (*STANDBY, "s4")
     async with cluster_of(*ACTIVE, spare=standby) as cluster:
         cluster.poll_s = 0.5
-        await cluster.wait(lambda view: all(group.format == 2 for group in view.groups))
+        await cluster.wait(lambda view: all(group.format == NEWEST_FORMAT for group in view.groups))
         monkeypatch.setattr(build, "open_real_clock", lambda _settings: Behind())
         for name in standby:
             await cluster.add(name, standby=True)

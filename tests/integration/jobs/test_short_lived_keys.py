@@ -8,6 +8,7 @@ import pytest
 
 from wheelsched.core.errors import IdempotencyKeyReused
 from wheelsched.engine import fast_path
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.testing import open_test_node
 from wheelsched.testing.node import settings_of
 
@@ -73,6 +74,6 @@ async def test_format_1_keeps_the_job_for_a_day_and_a_retry_after_the_switch_rep
         await node.advance(s=3600)
         node.settings = settings_of()
         await node.graceful_restart()
-        assert node.node.upgrade.format == 2
+        assert node.node.upgrade.format == NEWEST_FORMAT
         assert (await client.jobs.create("q", "a", idempotency_key=KEY)).job_id == first.job_id
         assert json.loads(await client.request("POST", "/v1/jobs:batch", batch))["results"][0]["status"] == 200
