@@ -26,11 +26,7 @@ def audit(session: CommandContext, limit: int, **wanted: str | None) -> None:
       wheelsched audit --actor deploy --from 2026-12-01T00:00:00Z
     """
     found = list(session.remote.listed(session.client.audit.list, key="entries", limit=limit, **wanted))
-    if session.output.as_json:
-        session.output.document({"entries": found})
-    session.output.table(("AT", "TENANT", "ACTOR", "ACTION", "OBJECT"), map(_cells, found))
-    if len(found) == limit:
-        session.output.say(f"showing the latest {limit}; raise --limit for more")
+    session.output.listing("entries", found, ("AT", "TENANT", "ACTOR", "ACTION", "OBJECT"), map(_cells, found), limit=limit, which="latest")
 
 
 def _cells(entry: dict[str, Any]) -> tuple[object, ...]:

@@ -56,9 +56,9 @@ def backup(session: CommandContext, path: str) -> int:
                 description = f"groups, {now['rows']:,} rows, {_size(now['bytes'])}"
                 bar.update(task, total=now["groups"], completed=now["groups_done"], description=description)
     done = taking.result()
-    if session.output.as_json:
-        session.output.document(done)
-    session.output.say(f"{done['path']}: backup {done['id']}, {done['rows']:,} rows of {done['groups']} groups, {_size(done['bytes'])}")
+    session.output.result(
+        done, f"{done['path']}: backup {done['id']}, {done['rows']:,} rows of {done['groups']} groups, {_size(done['bytes'])}"
+    )
     session.output.say(f"check it with `wheelsched verify {done['path']}`")
     return OK
 
@@ -143,8 +143,7 @@ def verify(output: Output, path: Path) -> int:
             manifest, faults = verify_backup(path, on_group=lambda _: advance(1))
         except BackupUnusable as error:
             faults = [str(error)]
-    if output.as_json:
-        output.document({"ok": not faults, "faults": faults} | ({} if manifest is None else _summary(manifest)))
+    output.result({"ok": not faults, "faults": faults} | ({} if manifest is None else _summary(manifest)))
     if manifest is not None:
         output.say(
             f"backup {manifest.id} of cluster {manifest.cluster}, {manifest.began_at} to {manifest.ended_at}: "

@@ -87,8 +87,7 @@ def each(
             results.append(answer or {member: name})
             succeeded.append(name)
             session.output.say(f"{name}: {describe(answer)}")
-    if session.output.as_json:
-        session.output.document({key: results} | ({done_key: succeeded} if done_key else {}))
+    session.output.result({key: results} | ({done_key: succeeded} if done_key else {}))
     if stopped is not None:
         raise stopped
     return code

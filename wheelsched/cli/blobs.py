@@ -37,9 +37,7 @@ def put(session: CommandContext, file: IO[bytes]) -> None:
     if len(data) > BLOB_BYTES_MAX:
         raise click.UsageError("FILE is larger than 64 MiB; store it elsewhere and put its URL in the payload")
     made = session.remote.call_json(session.client.put_blob, data)
-    if session.output.as_json:
-        session.output.document(made)
-    session.output.say(made["payload_ref"])
+    session.output.result(made, made["payload_ref"])
 
 
 @blobs.command()
@@ -59,5 +57,4 @@ def get(session: CommandContext, payload_ref: str, file: IO[bytes]) -> None:
         raise click.UsageError("--json writes to stdout, so the blob needs a FILE")
     blob = session.remote.call_sdk(session.client.get_blob, payload_ref)
     file.write(printable_lines(blob.decode(errors="backslashreplace")).encode() if file.isatty() else blob)
-    if session.output.as_json:
-        session.output.document({"payload_ref": payload_ref, "size": len(blob)})
+    session.output.result({"payload_ref": payload_ref, "size": len(blob)})

@@ -66,8 +66,7 @@ def change_many(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...
                     bar.update(task, completed=done.matched)
 
             result = session.remote.call_sdk(change, verb, job_ids or None, rate_per_s=rate_per_s, on_progress=on_progress, **chosen)
-    if session.output.as_json:
-        session.output.document(msgspec.to_builtins(result))
+    session.output.result(msgspec.to_builtins(result))
     if not dry_run:
         session.output.say(f"{result.matched:,} matched, {result.changed:,} changed")
     for code, refused in result.refused.items():

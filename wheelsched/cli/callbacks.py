@@ -36,11 +36,7 @@ def list_(session: CommandContext, state: TargetStateName | None, limit: int) ->
       wheelsched targets list
     """
     found = list(session.remote.listed(session.client.targets.list, key="targets", limit=limit, state=state))
-    if session.output.as_json:
-        session.output.document({"targets": found})
-    session.output.table(_COLUMNS, map(_cells, found))
-    if len(found) == limit:
-        session.output.say(f"showing the first {limit}; raise --limit for more")
+    session.output.listing("targets", found, _COLUMNS, map(_cells, found), limit=limit)
 
 
 def _cells(target: dict[str, Any]) -> tuple[object, ...]:
@@ -59,9 +55,7 @@ def reset(session: CommandContext, target: str) -> None:
       wheelsched targets reset https://api.example.com:443
     """
     found = session.remote.call_json(session.client.targets.reset, target)
-    if session.output.as_json:
-        session.output.document(found)
-    session.output.say(f"{found['target']} is {found['state']}; {found['waiting']} jobs are waiting for it")
+    session.output.result(found, f"{found['target']} is {found['state']}; {found['waiting']} jobs are waiting for it")
 
 
 @click.group("signing-secrets")
@@ -85,8 +79,7 @@ def show(session: CommandContext, host: str) -> None:
       wheelsched signing-secrets show api.example.com
     """
     found = session.remote.call_json(session.client.signing_secrets.get, host)
-    if session.output.as_json:
-        session.output.document(found)
+    session.output.result(found)
     session.output.table(
         ("SECRET", "CREATED", "EXPIRES"), ((one["secret"], one["created_at"], one["expires_at"]) for one in found["secrets"])
     )
@@ -103,6 +96,4 @@ def rotate(session: CommandContext, overlap_s: float | None) -> None:
       wheelsched signing-secrets rotate --overlap 7d
     """
     found = session.remote.call_json(session.client.signing_secrets.rotate, overlap_s=overlap_s)
-    if session.output.as_json:
-        session.output.document(found)
-    session.output.say("secrets rotated; get each receiver's new secret with `wheelsched signing-secrets show HOST`")
+    session.output.result(found, "secrets rotated; get each receiver's new secret with `wheelsched signing-secrets show HOST`")

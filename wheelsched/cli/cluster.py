@@ -248,9 +248,7 @@ def release(session: CommandContext) -> int:
       wheelsched cluster release --url http://10.0.0.1:8080
     """
     found = session.remote.post("/v1/hold:release")
-    if session.output.as_json:
-        session.output.document(found)
-    session.output.say("released: jobs will now run" if found["was_held"] else "the cluster was not on hold")
+    session.output.result(found, "released: jobs will now run" if found["was_held"] else "the cluster was not on hold")
     return OK
 
 
@@ -339,8 +337,7 @@ def _follow(session: CommandContext, node: str, watch: bool, is_done: Callable[[
                 _show_warnings(session, session.remote.get("/v1/cluster"))
         return OK
     found = _watch_until(session, lambda now: _progress(now, node), lambda now: is_done(now, node))
-    if session.output.as_json:
-        session.output.document(found)
+    session.output.result(found)
     _show_warnings(session, found)
     session.output.say("done")
     return OK

@@ -40,8 +40,7 @@ def check(output: Output, file: Path) -> None:
       wheelsched config check conf/production.yaml
     """
     settings = check_settings(file, more=_unusable_files)
-    if output.as_json:
-        output.document(msgspec.to_builtins(settings))
+    output.result(msgspec.to_builtins(settings))
     if nodes := settings.cluster.nodes:
         output.say(f"{file}: valid for " + ", ".join(f"{node.id} at {node.http}" for node in nodes))
     else:

@@ -41,11 +41,7 @@ def list_(session: CommandContext, queue: str, limit: int) -> None:
       wheelsched dead-letters list mail
     """
     found = list(session.remote.listed(session.client.dead_letters.list, queue, key="jobs", limit=limit))
-    if session.output.as_json:
-        session.output.document({"jobs": found})
-    session.output.table(COLUMNS, map(job_cells, found))
-    if len(found) == limit:
-        session.output.say(f"showing the first {limit}; raise --limit for more")
+    session.output.listing("jobs", found, COLUMNS, map(job_cells, found), limit=limit)
 
 
 @dead_letters.command()
@@ -60,8 +56,7 @@ def errors(session: CommandContext, queue: str | None) -> None:
       wheelsched jobs redrive --error-group 5f1c09ab77d2e310 --rate 5
     """
     answer = session.remote.call_json(session.client.dead_letters.errors, queue)
-    if session.output.as_json:
-        session.output.document(answer)
+    session.output.result(answer)
     rows = ([group[name] for name in ("error_group", "queue", "jobs", "last_at", "error")] for group in answer["groups"])
     session.output.table(("GROUP", "QUEUE", ">JOBS", "LAST", "~ERROR"), rows)
     if not answer["is_exact"]:
@@ -143,8 +138,7 @@ def _change(
     except (Unavailable, OutcomeUnknown) as error:
         message = f"{error.detail}\nsome jobs may already be {done}; repeat the command with --key {key} to continue"
         raise CommandFailed(message, exit_code=exit_code_of(error), code=error.code) from error
-    if session.output.as_json:
-        session.output.document({done: count})
+    session.output.result({done: count})
     others = len(named) - count
     session.output.say(f"{count} {done}" + (f"; {others} of the given jobs are not dead letters of {queue}" if others > 0 else ""))
     return NOT_FOUND if others > 0 else OK

@@ -64,8 +64,7 @@ def doctor(output: Output, file: Path | None, node_id: str | None) -> int:
     """
     settings = load_settings(file, overrides={} if node_id is None else {"node.id": node_id})
     findings = examine(settings)
-    if output.as_json:
-        output.document({"findings": [asdict(finding) for finding in findings]})
+    output.result({"findings": [asdict(finding) for finding in findings]})
     for finding in findings:
         mark = click.style(f"{finding.verdict:<9}", fg=_COLOURS[finding.verdict])
         output.say(f"{finding.check:<16}{finding.found}", mark=mark)

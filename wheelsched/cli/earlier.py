@@ -99,9 +99,7 @@ def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) ->
     root = _source_tree()
     found = [path.stem for path in sorted(root.glob("benchmarks/micro/[a-z]*.py"))]
     if list_only:
-        if output.as_json:
-            output.document({"benchmarks": found})
-        output.say(*found)
+        output.result({"benchmarks": found}, *found)
         return OK
     if unknown := [name for name in names if name not in found]:
         raise CommandFailed(f"no benchmark is called {', '.join(unknown)}; choose from {', '.join(found)}", exit_code=USAGE, code="usage")

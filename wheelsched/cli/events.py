@@ -40,9 +40,7 @@ def events(session: CommandContext, follow: bool, from_: str | None, **wanted: A
         place: dict[str, Any] = {"cursor": cursor, "wait_s": FOLLOW_WAIT_S * follow} if cursor else {"from_": from_}
         page = session.remote.call_json(session.client.events.list, limit=PAGE_MAX, **place, **wanted)
         for event in page["events"]:
-            if output.as_json:
-                output.document(event)
-            output.say(_line(event))
+            output.result(event, _line(event))
         if not follow and len(page["events"]) < PAGE_MAX and "has_more" not in page:
             return
         cursor = page["next_cursor"]
@@ -90,8 +88,7 @@ def put(session: CommandContext, name: str, to: str, headers: tuple[str, ...], s
     """
     sent: dict[str, Any] = dict(map(_pair, headers)) | {header: {"secret": secret} for header, secret in map(_pair, secrets)}
     found = session.remote.call_json(session.client.sinks.put, name, to, headers=sent, **fields)
-    if session.output.as_json:
-        session.output.document(found)
+    session.output.result(found)
     session.output.table(_COLUMNS, [_cells(found)])
 
 
@@ -125,9 +122,7 @@ def list_(session: CommandContext) -> None:
       wheelsched sinks list
     """
     found = list(session.remote.listed(session.client.sinks.list, key="sinks", limit=None))
-    if session.output.as_json:
-        session.output.document({"sinks": found})
-    session.output.table(_COLUMNS, map(_cells, found))
+    session.output.listing("sinks", found, _COLUMNS, map(_cells, found))
 
 
 def _cells(sink: dict[str, Any]) -> tuple[object, ...]:
@@ -145,6 +140,4 @@ def delete(session: CommandContext, name: str) -> None:
       wheelsched sinks delete oncall
     """
     session.remote.call_sdk(session.client.sinks.delete, name)
-    if session.output.as_json:
-        session.output.document({"deleted": name})
-    session.output.say(f"deleted sink {name}")
+    session.output.result({"deleted": name}, f"deleted sink {name}")

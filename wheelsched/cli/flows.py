@@ -117,9 +117,7 @@ def clear(session: CommandContext, job_id: str, names: tuple[str, ...], only: bo
         require_confirmation(yes, f"run {len(again)} of {len(tasks)} tasks again")
     # Send the request even if nothing would run, because the node gives the best error message.
     after = session.remote.call_json(session.client.jobs.clear, job_id, names or None, following=not only)
-    if output.as_json:
-        output.document(after)
-    output.say(f"{job_id} {after['status']}{', nothing to clear' if after['version'] == flow['version'] else ''}")
+    output.result(after, f"{job_id} {after['status']}{', nothing to clear' if after['version'] == flow['version'] else ''}")
 
 
 def _was_not_needed(task: Mapping[str, Any]) -> bool:

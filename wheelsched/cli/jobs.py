@@ -85,10 +85,7 @@ def create(session: CommandContext, queue: str | None, key: str | None, source: 
     if queue is None:
         raise click.UsageError("QUEUE is missing: wheelsched jobs create QUEUE")
     job = once(session, session.client.jobs.create, queue, key=key, **given)
-    if session.output.as_json:
-        session.output.document(job)
-    else:
-        session.output.say(f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}{_conflict_words(job)}")
+    session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}{_conflict_words(job)}")
     return OK
 
 
@@ -166,8 +163,7 @@ def why(session: CommandContext, job_id: str) -> None:
       wheelsched jobs why job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
     answer = session.remote.call_json(session.client.jobs.waiting, job_id)
-    if session.output.as_json:
-        session.output.document(answer)
+    session.output.result(answer)
     ahead = answer["ahead"] and f", behind {answer['ahead']:,}{' or more' * (answer['ahead'] >= 1_000)}"
     session.output.say(f"{answer['status']} since {answer['since']}{ahead or ''}")
     if answer["reasons"]:
@@ -193,10 +189,7 @@ def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int,
         raise click.UsageError("--recent and --newest-first are different orders; give only one")
     order = "activity" if recent else "desc" if newest_first else None
     found = list(session.remote.listed(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
-    if session.output.as_json:
-        session.output.document({"jobs": found})
-        return
-    session.output.table(COLUMNS, map(job_cells, found))
+    session.output.listing("jobs", found, COLUMNS, map(job_cells, found))
     if len(found) == limit and not everything:
         session.output.say(f"showing the first {limit}; use --all for the rest")
 
@@ -220,8 +213,7 @@ def search(session: CommandContext, text: str, queue: str | None) -> None:
     while page["next_cursor"] is not None:
         page = session.remote.call_json(session.client.jobs.search, text, queue=queue, cursor=page["next_cursor"])
         found += page["jobs"]
-    if session.output.as_json:
-        session.output.document({"jobs": found, "is_exact": first["is_exact"]})
+    session.output.result({"jobs": found, "is_exact": first["is_exact"]})
     rows = [(*job_cells(job)[:-1], short(job.get("error_summary")), short(job.get("payload_preview"))) for job in found]
     session.output.table((*COLUMNS, "~PAYLOAD"), rows)
     if not first["is_exact"]:
@@ -314,10 +306,7 @@ def set_(session: CommandContext, job_id: str, if_version: int | None, **options
     if not changes:
         raise click.UsageError("nothing to change; give at least one option, such as --delay 1h")
     job = session.remote.call_json(session.client.jobs.set, job_id, if_version=if_version, **changes)
-    if session.output.as_json:
-        session.output.document(job)
-    else:
-        session.output.say(f"{job['job_id']} {job['status']} for {job['fire_at']}, version {job['version']}")
+    session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']}, version {job['version']}")
 
 
 @jobs.command()
@@ -331,8 +320,7 @@ def events(session: CommandContext, job_id: str) -> None:
       wheelsched jobs events job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
     answer = session.remote.call_json(session.client.jobs.events, job_id)
-    if session.output.as_json:
-        session.output.document(answer)
+    session.output.result(answer)
     rows = [
         (e["at"], e.get("from"), e["to"], e.get("attempt"), e.get("version"), e.get("actor"), short(e.get("detail"), 200))
         for e in answer["events"]
@@ -351,8 +339,7 @@ def attempts(session: CommandContext, job_id: str) -> None:
       wheelsched jobs attempts job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
     answer = session.remote.call_json(session.client.jobs.attempts, job_id)
-    if session.output.as_json:
-        session.output.document(answer)
+    session.output.result(answer)
     rows = [
         (a["attempt"], a.get("worker"), a.get("started_at"), a.get("ended_at"), a["outcome"], short(a.get("error"), 200))
         for a in answer["attempts"]

@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import click
 
@@ -20,6 +20,7 @@ from wheelsched.core.durations import parse_duration
 from wheelsched.core.instants import to_rfc_3339
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import IDEMPOTENCY_KEY_LENGTH_MAX
+from wheelsched.core.schemas.enums import PriorityName
 from wheelsched.core.text_files import TextFileReadError, read_text
 from wheelsched.core.urls import DEFAULT_URL
 
@@ -168,7 +169,7 @@ def remote_options(command: F) -> F:
     return wrapped  # type: ignore[return-value]
 
 
-PRIORITIES: Final = ("critical", "default", "bulk")
+PRIORITIES: Final = get_args(PriorityName)
 _RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s")
 
 

@@ -14,9 +14,11 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import click
+import orjson
 from rich.cells import cell_len, set_cell_size
 
 from wheelsched.core import exact_json
@@ -30,6 +32,8 @@ _WIDTH_PIPED: Final = 240
 _GAP: Final = "  "
 _CUT_MIN: Final = 12
 _NOT_PLAIN_ASCII: Final = re.compile(r"[^\n -~]+")
+# Matches a very large or very small float in indented JSON. orjson and the standard library may spell it differently.
+_EXTREME_FLOAT: Final = re.compile(r"(?:e[-+]?|\.0000)\d+,?$", re.MULTILINE)
 
 _COLOURS: Final = {
     "SCHEDULED": "cyan",
@@ -70,18 +74,40 @@ class Output:
 
     def document(self, value: Any) -> None:
         """Print a JSON value in full: compact with `--json`, and otherwise indented."""
-        indent = None if self.as_json else 2
-        text = _NOT_PLAIN_ASCII.sub(lambda run: _printable_json(run[0]), exact_json.write(value, indent=indent))
+        text = _NOT_PLAIN_ASCII.sub(lambda run: _printable_json(run[0]), exact_json.write(value) if self.as_json else indented_json(value))
         try:
             text.encode(sys.stdout.encoding or "utf-8")
         except UnicodeEncodeError:  # a terminal without UTF-8
-            text = exact_json.write(value, indent=indent, ascii_only=True)
+            text = exact_json.write(value, indent=None if self.as_json else 2, ascii_only=True)
         self._print(text)
 
     def say(self, *lines: str, mark: str = "") -> None:
         """Print lines for people. They are omitted with `--json`. `mark` comes first and is not escaped, so it may have colours."""
         if not self.as_json:
             self._print(mark + "\n".join(map(printable, lines)))
+
+    def result(self, document: Any, *lines: str) -> None:
+        """Print a command's result: the document with `--json`, and otherwise the lines, if there are any."""
+        if self.as_json:
+            self.document(document)
+        elif lines:
+            self.say(*lines)
+
+    def listing(
+        self,
+        key: str,
+        items: Sequence[Any],
+        columns: Sequence[str],
+        rows: Iterable[Sequence[object]],
+        *,
+        limit: int | None = None,
+        which: str = "first",
+    ) -> None:
+        """Print `{key: items}` with `--json`, and otherwise a table of the rows, with a hint if `limit` may have cut the list short."""
+        self.result({key: items})
+        self.table(columns, rows)
+        if len(items) == limit:
+            self.say(f"showing the {which} {limit}; raise --limit for more")
 
     def table(self, columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str | None = None) -> None:
         if not self.as_json:
@@ -112,6 +138,24 @@ class Output:
             console=console(stderr=True),
             transient=True,
         )
+
+
+def indented_json(value: Any) -> str:
+    """Return the same text as `exact_json.write(value, indent=2)`, using orjson, which is much faster, whenever it can produce that text.
+
+    `--json` does not use orjson, because orjson cannot write the spaces after `:` and `,` that scripts may match.
+    """
+    try:
+        text = orjson.dumps(value, default=_exact_number, option=orjson.OPT_INDENT_2).decode()
+    except orjson.JSONEncodeError:  # an integer beyond 64 bits, a lone surrogate or very deep nesting
+        return exact_json.write(value, indent=2)
+    return exact_json.write(value, indent=2) if _EXTREME_FLOAT.search(text) else text
+
+
+def _exact_number(number: object) -> orjson.Fragment:
+    if not isinstance(number, Decimal):
+        raise TypeError(f"{number!r} is not valid JSON")
+    return orjson.Fragment(str(number))
 
 
 def table_lines(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int | None = None) -> Iterator[str]:

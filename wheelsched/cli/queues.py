@@ -38,12 +38,8 @@ def list_(session: CommandContext, prefix: str | None, limit: int) -> None:
       wheelsched queues list
     """
     found = list(session.remote.listed(session.client.queues.list, key="queues", limit=limit, prefix=prefix))
-    if session.output.as_json:
-        session.output.document({"queues": found})
     columns = ("QUEUE", *(f">{status}" for status in _SHOWN), ">OLDEST QUEUED", ">LATE P50", ">LATE P99", "PAUSED", "PROBLEMS")
-    session.output.table(columns, map(_cells, found))
-    if len(found) == limit:
-        session.output.say(f"showing the first {limit}; raise --limit for more")
+    session.output.listing("queues", found, columns, map(_cells, found), limit=limit)
 
 
 def _cells(queue: dict[str, Any]) -> tuple[object, ...]:
@@ -98,8 +94,7 @@ def history(session: CommandContext, queue: str) -> None:
       wheelsched queues history mail
     """
     found = session.remote.call_json(session.client.queues.history, queue)
-    if session.output.as_json:
-        session.output.document(found)
+    session.output.result(found)
     steps = list(zip(*(found[name] for name in ("ready", "running", "started", "failed", "dead")), strict=True))
     per_minute, rows = 60 // found["step_s"], []
     for first in range(0, len(steps), per_minute):
@@ -193,9 +188,7 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
     if not changes and not reset:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
     answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
-    if session.output.as_json:
-        session.output.document(answer)
-    session.output.say(f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
+    session.output.result(answer, f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
     return OK
 
 
@@ -243,13 +236,9 @@ def delete(session: CommandContext, queue: str) -> None:
       wheelsched queues delete old-reports
     """
     session.remote.call_sdk(session.client.queues.delete, queue)
-    if session.output.as_json:
-        session.output.document({"deleted": queue})
-    session.output.say(f"deleted queue {queue}")
+    session.output.result({"deleted": queue}, f"deleted queue {queue}")
 
 
 def _switch(session: CommandContext, queue: str, call: Callable[[str], object], message: str) -> None:
     answer = session.remote.call_json(call, queue)
-    if session.output.as_json:
-        session.output.document(answer)
-    session.output.say(f"{queue}: {message}")
+    session.output.result(answer, f"{queue}: {message}")

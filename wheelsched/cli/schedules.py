@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import IO, Any, Final
+from typing import IO, Any, Final, get_args
 
 import click
 
@@ -18,9 +18,10 @@ from wheelsched.cli.jobs import COLUMNS as JOB_COLUMNS
 from wheelsched.cli.jobs import job_cells
 from wheelsched.cli.options import DURATION, JSON, KEY, TIME, CommandContext, given_options, remote_options, work_options
 from wheelsched.core.limits import DELAY_S_MAX, EVERY_S_MIN, NEXT_RUNS, PREVIEW_MAX, RECENT_RUNS_MAX, RUN_MS_MAX
+from wheelsched.core.schemas.enums import MissedPolicy, OverlapPolicy
 
-POLICIES: Final = ("run_latest", "run_all", "skip")
-OVERLAPS: Final = ("allow", "forbid", "replace", "buffer_one")
+POLICIES: Final = get_args(MissedPolicy)
+OVERLAPS: Final = get_args(OverlapPolicy)
 COLUMNS: Final = ("SCHEDULE", "WHEN", "ZONE", "QUEUE", "NEXT RUN", "LAST RUN", "STATE")
 # The fields that `set --unset` can reset to their defaults.
 UNSETTABLE: Final = (
@@ -468,10 +469,7 @@ def run(session: CommandContext, name: str, key: str | None, **options: Any) -> 
       wheelsched schedules run report --payload '{"month": "2026-01"}'
     """
     job = once(session, session.client.schedules.run, name, key=key, **given_options(options))
-    if session.output.as_json:
-        session.output.document(job)
-    else:
-        session.output.say(f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}")
+    session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}")
 
 
 @schedules.command()

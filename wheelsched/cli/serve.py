@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import click
 
@@ -31,7 +31,7 @@ from wheelsched.cli.processes.preflight import check_no_data_left_out, prepare_m
 from wheelsched.cli.processes.supervisor import ProcessSupervisor
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.node_process_layout import own_http_port, process_names, split_process_name
-from wheelsched.core.settings import Settings, own_address
+from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, own_address
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.config import RawSettingListItem, Value, data_dir, load_settings
@@ -50,11 +50,11 @@ _STOP_S: Final = 15.0
 @click.command()
 @click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False), help="The data directory.  [default: ./wheelsched-data]")
 @click.option("--port", type=click.IntRange(0, 65535), help="Port on 127.0.0.1; 0 picks a free one.  [default: 8080]")
-@click.option("--clock", type=click.Choice(("real", "virtual")), help="A virtual clock moves only on POST /v1/clock:advance.")
+@click.option("--clock", type=click.Choice(get_args(ClockKind)), help="A virtual clock moves only on POST /v1/clock:advance.")
 @click.option("--clock-start", metavar="TIME", help="The virtual clock's initial time.")
 @click.option("--memory", is_flag=True, help="Keep all data in memory, and lose it on exit.")
-@click.option("--log-level", type=click.Choice(("debug", "info", "warning", "error")), help="The minimum level to log.")
-@click.option("--log-format", type=click.Choice(("text", "json")), help="The format of the log, which goes to stderr.")
+@click.option("--log-level", type=click.Choice(get_args(LogLevel)), help="The minimum level to log.")
+@click.option("--log-format", type=click.Choice(get_args(LogFormat)), help="The format of the log, which goes to stderr.")
 @json_option
 def dev(
     output: Output,

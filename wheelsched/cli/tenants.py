@@ -39,9 +39,7 @@ def put(session: CommandContext, name: str, reject_credentials: bool, **limits: 
       wheelsched tenants put acme --weight 3 --creates-per-s 500 --max-pending 1000000
     """
     answer = session.remote.call_json(session.client.tenants.put, name, reject_credentials=reject_credentials, **limits)
-    if session.output.as_json:
-        session.output.document(answer)
-    session.output.say(f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
+    session.output.result(answer, f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
 
 
 @tenants.command()
@@ -68,13 +66,15 @@ def list_(session: CommandContext, limit: int) -> None:
       wheelsched tenants list
     """
     found = list(session.remote.listed(session.client.tenants.list, key="tenants", limit=limit))
-    if session.output.as_json:
-        session.output.document({"tenants": found})
     settings = ("weight", "max_concurrency", "creates_per_s", "max_pending", "max_stored_bytes", "max_due_per_minute")
     rows = ((each["name"], *(each["settings"][name] for name in settings), "deleting" if each["deleting"] else None) for each in found)
-    session.output.table(("TENANT", ">WEIGHT", ">MAX RUNNING", ">CREATES/S", ">MAX PENDING", ">MAX BYTES", ">DUE/MIN", "STATE"), rows)
-    if len(found) == limit:
-        session.output.say(f"showing the first {limit}; raise --limit for more")
+    session.output.listing(
+        "tenants",
+        found,
+        ("TENANT", ">WEIGHT", ">MAX RUNNING", ">CREATES/S", ">MAX PENDING", ">MAX BYTES", ">DUE/MIN", "STATE"),
+        rows,
+        limit=limit,
+    )
 
 
 @tenants.command()
@@ -92,6 +92,4 @@ def delete(session: CommandContext, name: str, yes: bool) -> None:
     """
     require_confirmation(yes, f"delete tenant {name} and all its data")
     answer = session.remote.call_json(session.client.tenants.delete, name)
-    if session.output.as_json:
-        session.output.document(answer)
-    session.output.say(f"deleted tenant {name}; its data is being removed in the background")
+    session.output.result(answer, f"deleted tenant {name}; its data is being removed in the background")

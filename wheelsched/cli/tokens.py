@@ -107,12 +107,8 @@ def list_(session: CommandContext, limit: int) -> None:
       wheelsched tokens list --tenant acme
     """
     found = list(session.remote.listed(session.client.tokens.list, key="tokens", limit=limit))
-    if session.output.as_json:
-        session.output.document({"tokens": found})
     columns = ("TOKEN ID", "NAME", "TENANT", "SCOPES", "QUEUES", "EXPIRES", "LAST USED")
-    session.output.table(columns, map(_cells, found))
-    if len(found) == limit:
-        session.output.say(f"showing the first {limit}; raise --limit for more")
+    session.output.listing("tokens", found, columns, map(_cells, found), limit=limit)
 
 
 def _cells(token: dict[str, Any]) -> tuple[object, ...]:
@@ -131,6 +127,4 @@ def revoke(session: CommandContext, token_id: str) -> None:
       wheelsched tokens revoke tok_0123456789abcdef0123
     """
     session.remote.call_json(session.client.tokens.revoke, token_id)
-    if session.output.as_json:
-        session.output.document({"revoked": token_id})
-    session.output.say(f"revoked {token_id}; every node will reject it within a second")
+    session.output.result({"revoked": token_id}, f"revoked {token_id}; every node will reject it within a second")

@@ -48,9 +48,10 @@ def top(session: CommandContext, once: bool, prefix: str | None) -> None:
 
 def _show(session: CommandContext, overview: dict[str, Any], queues: list[dict[str, Any]]) -> None:
     output, trouble = session.output, overview["trouble"]
-    if output.as_json:
-        output.document(overview | {"queues": queues})
-    output.say(f"{overview['now']}  " + (f"{len(trouble)} problem{'s' * (len(trouble) != 1)}" if trouble else "all on time"))
+    output.result(
+        overview | {"queues": queues},
+        f"{overview['now']}  " + (f"{len(trouble)} problem{'s' * (len(trouble) != 1)}" if trouble else "all on time"),
+    )
     if trouble:
         rows = [(each["severity"], each["code"], each["queue"], each["since"], each["detail"]) for each in trouble[:_TROUBLE_LINES]]
         output.table(("SEVERITY", "PROBLEM", "QUEUE", "SINCE", "~DETAIL"), rows)

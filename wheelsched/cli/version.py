@@ -21,7 +21,6 @@ def version(output: Output) -> None:
     Example:
       wheelsched version --json
     """
-    if output.as_json:
-        output.document({"version": wheelsched.__version__, "python": platform.python_version(), "native": NATIVE})
+    output.result({"version": wheelsched.__version__, "python": platform.python_version(), "native": NATIVE})
     parts = "native wheel" if NATIVE else "pure Python wheel"
     output.say(f"wheelsched {wheelsched.__version__} (Python {platform.python_version()}, {parts})")

@@ -18,9 +18,5 @@ def workers(session: CommandContext, limit: int) -> None:
       wheelsched workers
     """
     found = list(session.remote.listed(session.client.workers.list, key="workers", limit=limit))
-    if session.output.as_json:
-        session.output.document({"workers": found})
     rows = [(each["worker"], each["running"], each["last_seen_at"], ", ".join(each["queues"])) for each in found]
-    session.output.table(("WORKER", ">RUNNING", "LAST SEEN", "~QUEUES"), rows)
-    if len(found) == limit:
-        session.output.say(f"showing the first {limit}; raise --limit for more")
+    session.output.listing("workers", found, ("WORKER", ">RUNNING", "LAST SEEN", "~QUEUES"), rows, limit=limit)

@@ -49,6 +49,11 @@ class SettingsError(ValueError):
         self.faults = faults
 
 
+ClockKind = Literal["real", "virtual"]
+LogLevel = Literal["debug", "info", "warning", "error"]
+LogFormat = Literal["text", "json"]
+
+
 def _doc(text: str) -> Meta:
     return Meta(description=text)
 
@@ -271,9 +276,7 @@ class ArchiveSettings(_Section, frozen=True):
 class ClockSettings(_Section, frozen=True):
     """The choice between the real clock and a virtual one for tests."""
 
-    kind: Annotated[Literal["real", "virtual"], _doc("A virtual clock moves only through /v1/clock:advance, and is meant for tests.")] = (
-        "real"
-    )
+    kind: Annotated[ClockKind, _doc("A virtual clock moves only through /v1/clock:advance, and is meant for tests.")] = "real"
     start: Annotated[str, _doc("Initial time of a virtual clock, in RFC 3339. Empty means now.")] = ""
     offset_file: Annotated[
         str, _doc("File with a number of milliseconds to add to the wall clock, for testing clock steps. Empty for none.")
@@ -283,8 +286,8 @@ class ClockSettings(_Section, frozen=True):
 class LoggingSettings(_Section, frozen=True):
     """The level and format of logs."""
 
-    level: Annotated[Literal["debug", "info", "warning", "error"], _doc("The lowest severity to log.")] = "info"
-    format: Annotated[Literal["text", "json"], _doc("text for people, json for log collectors.")] = "text"
+    level: Annotated[LogLevel, _doc("The lowest severity to log.")] = "info"
+    format: Annotated[LogFormat, _doc("text for people, json for log collectors.")] = "text"
 
 
 class AuthSettings(_Section, frozen=True):

@@ -228,8 +228,7 @@ def _import(session: CommandContext, wanted: _ImportOptions, read: Callable[[Imp
         report_outcome(session, plan, outcome, shadow=wanted.shadow)
     elif plan.schedules:
         session.output.say("nothing was created; use --apply to create the schedules, or --apply --shadow for a trial")
-    if session.output.as_json:
-        session.output.document(document)
+    session.output.result(document)
     if stopped is not None:
         raise stopped
     return FAILURE if failed else OK

@@ -18,7 +18,7 @@ import json
 import re
 from collections.abc import Sequence
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_args
 
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, inspect
@@ -28,6 +28,7 @@ from wheelsched.core.errors import InvalidRequest, PayloadTooLarge
 from wheelsched.core.json_depth import is_deeper
 from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.limits import BATCH_ITEMS_MAX, DEPTH_MAX, REQUEST_BYTES_MAX
+from wheelsched.core.schemas import enums
 from wheelsched.core.schemas.problem import Fault, refuse
 
 T = TypeVar("T", bound=Struct)
@@ -450,24 +451,25 @@ def _remedy(steps: Sequence[str]) -> str:
     return f"; {way}" if way else ""
 
 
-_CHOICES: Final[dict[str, str]] = {
-    "priority": "critical, default, bulk",
-    "outcome": "succeeded, retryable_failure, fatal_failure, cancelled",
-    "class": "precise, flexible",
-    "when": "succeeded, ended, failed",
-    "on_conflict": "allow, keep, replace, replace_payload",
-    "type": "task, http",
-    "method": "POST, PUT, PATCH, DELETE, GET",
-    "policy": "run_latest, run_all, skip",
-    "overlap": "allow, forbid, replace, buffer_one",
-    "scopes": "produce, work, read, operate, admin",
+# The allowed values of each field, in the order of their declaration. msgspec's own type information sorts them.
+_CHOICES: Final[dict[str, Sequence[object]]] = {
+    "priority": get_args(enums.PriorityName),
+    "outcome": get_args(enums.OutcomeName),
+    "class": ("precise", "flexible"),  # this and `type` are tags of the models in `jobs.py`, which depends on this module
+    "when": get_args(enums.WhenName),
+    "on_conflict": get_args(enums.OnConflictName),
+    "type": ("task", "http"),
+    "method": get_args(enums.MethodName),
+    "policy": get_args(enums.MissedPolicy),
+    "overlap": get_args(enums.OverlapPolicy),
+    "scopes": get_args(enums.ScopeName),
 }
 
 
 def _choices(steps: Sequence[str], value: object) -> str:
     # For an item of a list, use the choices of the list's field.
     choices = next((_CHOICES.get(step) for step in reversed(steps) if not step.isdecimal()), None)
-    return f"; expected one of {choices}" if choices else ""
+    return f"; expected one of {', '.join(map(str, choices))}" if choices else ""
 
 
 def escape_pointer(step: str) -> str:
