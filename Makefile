@@ -1,4 +1,4 @@
-# make setup | test | soak | demo | chaos | bench | conformance | lint | docs | release-record | dist | image | image-test | chart | clean.
+# make setup | test | soak | demo | chaos | bench | conformance | generate | lint | docs | release-record | dist | image | image-test | chart | clean.
 # Everything lives in .venv and sdk/typescript/node_modules; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -31,7 +31,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test soak demo chaos bench conformance cron-year lint docs release-record dist image image-test chart clean
+.PHONY: setup test soak demo chaos bench conformance cron-year generate lint docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
@@ -95,9 +95,14 @@ conformance: $(STAMP)
 cron-year: $(VENV)/.extra-test
 	@$(PYTHON) -m tests.sim.cron_year
 
+# Writes the code, types and pages that follow from declarations. `make lint` fails if one of them is out of date.
+generate: $(VENV)/.extra-dev
+	@$(PYTHON) -m codegen.generate
+
 lint: $(VENV)/.extra-test $(VENV)/.extra-dev $(NODE_STAMP)
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
+	$(PYTHON) -m codegen.generate --check
 	$(PYTHON) -m mypy
 	@$(if $(NODE_STAMP),$(NPM) run lint,$(NO_NODE))
 

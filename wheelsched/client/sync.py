@@ -22,6 +22,7 @@ from wheelsched.client.transport import Backoff, Transport, urls_of
 from wheelsched.client.workers import Workers
 
 
+# BEGIN GENERATED classes: `make generate` writes them from the async classes.
 class BlockingJobs(Blocking[Jobs]):
     create = blocking(Jobs.create)
     create_many = blocking(Jobs.create_many)
@@ -46,6 +47,18 @@ class BlockingJobs(Blocking[Jobs]):
     iterate = blocking_iterator(Jobs.iterate)
 
 
+class BlockingEvents(Blocking[Events]):
+    list = blocking(Events.list)
+    __call__ = blocking(Events.__call__)
+
+
+class BlockingSinks(Blocking[Sinks]):
+    put = blocking(Sinks.put)
+    get = blocking(Sinks.get)
+    list = blocking(Sinks.list)
+    delete = blocking(Sinks.delete)
+
+
 class BlockingQueues(Blocking[Queues]):
     list = blocking(Queues.list)
     get = blocking(Queues.get)
@@ -56,14 +69,6 @@ class BlockingQueues(Blocking[Queues]):
     history = blocking(Queues.history)
     delete = blocking(Queues.delete)
     __call__ = blocking(Queues.__call__)
-
-
-class BlockingDeadLetters(Blocking[DeadLetters]):
-    list = blocking(DeadLetters.list)
-    errors = blocking(DeadLetters.errors)
-    redrive = blocking(DeadLetters.redrive)
-    discard = blocking(DeadLetters.discard)
-    __call__ = blocking(DeadLetters.__call__)
 
 
 class BlockingSchedules(Blocking[Schedules]):
@@ -82,6 +87,14 @@ class BlockingSchedules(Blocking[Schedules]):
     runs = blocking(Schedules.runs)
 
 
+class BlockingDeadLetters(Blocking[DeadLetters]):
+    list = blocking(DeadLetters.list)
+    errors = blocking(DeadLetters.errors)
+    redrive = blocking(DeadLetters.redrive)
+    discard = blocking(DeadLetters.discard)
+    __call__ = blocking(DeadLetters.__call__)
+
+
 class BlockingTargets(Blocking[Targets]):
     list = blocking(Targets.list)
     reset = blocking(Targets.reset)
@@ -90,18 +103,6 @@ class BlockingTargets(Blocking[Targets]):
 class BlockingSigningSecrets(Blocking[SigningSecrets]):
     get = blocking(SigningSecrets.get)
     rotate = blocking(SigningSecrets.rotate)
-
-
-class BlockingEvents(Blocking[Events]):
-    list = blocking(Events.list)
-    __call__ = blocking(Events.__call__)
-
-
-class BlockingSinks(Blocking[Sinks]):
-    put = blocking(Sinks.put)
-    get = blocking(Sinks.get)
-    list = blocking(Sinks.list)
-    delete = blocking(Sinks.delete)
 
 
 class BlockingTokens(Blocking[Tokens]):
@@ -124,6 +125,9 @@ class BlockingAudit(Blocking[Audit]):
 
 class BlockingWorkers(Blocking[Workers]):
     list = blocking(Workers.list)
+
+
+# END GENERATED
 
 
 class _Options(AccessOptions, EarlierClientOptions, total=False):
@@ -164,19 +168,21 @@ class Client(EarlierClient[AsyncClient]):
         )
         client = AsyncClient(auto_idempotency=auto_idempotency, transport=transport)
         super().__init__(client)
+        # BEGIN GENERATED attributes: from `AsyncClient`.
         self.jobs = BlockingJobs(client.jobs)
-        self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
+        self.events = BlockingEvents(client.events)
+        self.sinks = BlockingSinks(client.sinks)
         self.queues = BlockingQueues(client.queues)
         self.schedules = BlockingSchedules(client.schedules)
         self.dead_letters = BlockingDeadLetters(client.dead_letters)
         self.targets = BlockingTargets(client.targets)
         self.signing_secrets = BlockingSigningSecrets(client.signing_secrets)
-        self.events = BlockingEvents(client.events)
-        self.sinks = BlockingSinks(client.sinks)
         self.tokens = BlockingTokens(client.tokens)
         self.tenants = BlockingTenants(client.tenants)
         self.audit = BlockingAudit(client.audit)
         self.workers = BlockingWorkers(client.workers)
+        # END GENERATED
+        self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
 
     @property
     def cursor(self) -> str | None:
@@ -189,7 +195,7 @@ class Client(EarlierClient[AsyncClient]):
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    # Calls under way in other threads raise RuntimeError.
+    # BEGIN GENERATED methods: from `AsyncClient`.
     close = blocking(AsyncClient.close)
     request = blocking(AsyncClient.request)
     put_blob = blocking(AsyncClient.put_blob)
@@ -210,3 +216,4 @@ class Client(EarlierClient[AsyncClient]):
     advance_clock = blocking(AsyncClient.advance_clock)
     status = blocking(AsyncClient.status)
     ready = blocking(AsyncClient.ready)
+    # END GENERATED

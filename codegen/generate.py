@@ -1,0 +1,65 @@
+"""Write every generated file, or with `--check` fail if one is out of date: `python -m codegen.generate [--check]`."""
+
+from __future__ import annotations
+
+import argparse
+import runpy
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+from codegen import blocking_client
+from codegen.regions import ROOT, GeneratedFiles
+
+
+def python_sources() -> GeneratedFiles:
+    """Yield the generated parts of the package."""
+    yield from blocking_client.files()
+
+
+def derived_files() -> GeneratedFiles:
+    """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
+    from wheelsched.runtime.config import reference_yaml
+
+    yield ROOT / "conf/reference.yaml", reference_yaml()
+    for script, target in (("draw_python", "PAGE"), ("draw_metrics", "PAGE"), ("draw_dashboard", "FILE")):
+        names = runpy.run_path(str(ROOT / f"docs/{script}.py"))
+        yield names[target], names["drawn"]()
+    states = runpy.run_path(str(ROOT / "docs/draw_states.py"))
+    yield states["PAGE"], states["with_diagram"](states["PAGE"].read_text(encoding="utf-8"))
+    types = runpy.run_path(str(ROOT / "sdk/typescript/generate_types.py"))
+    yield from ((types["FOLDER"] / name, text) for name, text in types["files"]().items())
+
+
+def update(stage: Callable[[], GeneratedFiles], *, write: bool) -> list[Path]:
+    """Return the stage's files that are out of date, and rewrite them if `write` is set."""
+    stale = []
+    for path, text in stage():
+        if not path.exists() or path.read_text(encoding="utf-8") != text:
+            stale.append(path)
+            if write:
+                path.write_text(text, encoding="utf-8")
+    return stale
+
+
+def update_all(*, write: bool) -> Iterator[Path]:
+    """Run each stage in a new process, so that it imports what the stage before it wrote. Yield the files that were out of date."""
+    with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
+        for stage in (python_sources, derived_files):
+            yield from pool.submit(update, stage, write=write).result()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Write every generated file.")
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if a file is out of date")
+    check = parser.parse_args().check
+    stale = [path.relative_to(ROOT) for path in update_all(write=not check)]
+    if check and stale:
+        sys.exit("\n".join(f"{path} is out of date, or a generated part of it was edited; run `make generate`" for path in stale))
+    for path in stale:
+        print(f"wrote {path}")
+
+
+if __name__ == "__main__":
+    main()
