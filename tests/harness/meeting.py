@@ -10,6 +10,7 @@ from typing import Any
 
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentityStore
+from wheelsched.cluster.routing.rpc import RpcServer
 from wheelsched.cluster.transport import PeerAddress, Transport, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.handshake import HandshakeIdentity
 from wheelsched.core.settings import ClusterSettings, NodeAddress, NodeSettings, Settings, raft_ids
@@ -58,6 +59,8 @@ class MeetingNode:
         self.store = store or MemoryStore()
         self.identity = LocalIdentityStore.open(self.store, self.settings, random.Random(f"{name} {life}"))
         self.answers = BootstrapHandler(self.identity, self.settings)
+        self.rpcs = RpcServer()
+        self.answers.register(self.rpcs)
         self.transport = Transport(
             HandshakeIdentity(
                 cluster_name="wheelsched",
@@ -71,7 +74,7 @@ class MeetingNode:
             ("127.0.0.1", 0),
             {},
             TransportCallbacks(
-                on_raft=lambda *_: None, on_request=self._on_request, on_snapshot_chunk=self._no_chunks, admit=self.identity.admit
+                on_raft=lambda *_: None, on_request=self.rpcs.answer, on_snapshot_chunk=self._no_chunks, admit=self.identity.admit
             ),
             clock=RealClock(),
             rng=random.Random(f"transport {name} {life}"),
@@ -80,9 +83,6 @@ class MeetingNode:
 
     async def _no_chunks(self, *_: object) -> bool:
         return False
-
-    async def _on_request(self, _sender: int, method: str, body: bytes) -> bytes:
-        return await self.answers.answer(method, body)
 
     def bootstrap(self, **arguments: Any) -> asyncio.Task[None]:
         arguments = {"patience_ms": 0, **arguments}

@@ -26,16 +26,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-import msgspec
 import pytest
 
 from tests.harness.virtual_cluster import Down, Gone
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.virtual_regions import VirtualRegions, open_regions
 from tests.harness.world import ensure
-from wheelsched.cluster.promotion.participant import APPEND, INSPECT, PromoteReplicasRequest, PromotionParticipant
+from wheelsched.cluster.promotion.participant import APPEND, SEAL, PromotionParticipant
 from wheelsched.cluster.replication.apply_queue import ApplyQueue
 from wheelsched.cluster.replication.replica import Replica
+from wheelsched.cluster.routing.rpc import Rpc, RpcServer
 from wheelsched.core.errors import NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.core.instants import parse_instant
@@ -144,7 +144,7 @@ class LogWatcher:
         self._applied: dict[str, dict[tuple[int, int], int]] = {name: {} for name in regions.number}  # (group, index) -> checksum
         self._request: dict[str, str] = {}  # the request that each node is handling
         self.kill_at, self.victim, self.has_killed = "", "", False
-        lead, add, answer, sync = Raft._lead, ApplyQueue.add, PromotionParticipant.answer, PromotionParticipant._make_durable
+        lead, add, call, sync = Raft._lead, ApplyQueue.add, RpcServer.call, PromotionParticipant._make_durable
 
         def leading(raft: Raft) -> None:
             first = self._leaders.setdefault((raft.config.group, raft.term), raft.node_id)
@@ -158,17 +158,15 @@ class LogWatcher:
             ensure(first == entry.crc, "applied_is_kept", group=replica.group, index=entry.index)
             add(queue, replica, entry)
 
-        async def answering(participant: PromotionParticipant, method: str, body: bytes) -> bytes:
-            if method == INSPECT:
-                return await answer(participant, method, body)
+        async def answering(server: RpcServer, sender: int, rpc: Rpc[Any], arguments: tuple[Any, ...]) -> Any:
+            if rpc not in (SEAL, APPEND):
+                return await call(server, sender, rpc, arguments)
             request = "seal"
-            if method == APPEND:
-                request = (
-                    "meta" if msgspec.msgpack.decode(body, type=PromoteReplicasRequest).groups[0][0].group == keys.META_GROUP else "data"
-                )
+            if rpc is APPEND:
+                request = "meta" if arguments[0].groups[0][0].group == keys.META_GROUP else "data"
             self._request[regions.name_of_running()] = request
             await self._pass(f"{request} asked")
-            response = await answer(participant, method, body)
+            response = await call(server, sender, rpc, arguments)
             await self._pass(f"{request} done")
             return response
 
@@ -178,7 +176,7 @@ class LogWatcher:
 
         patch.setattr(Raft, "_lead", leading)
         patch.setattr(ApplyQueue, "add", applying)
-        patch.setattr(PromotionParticipant, "answer", answering)
+        patch.setattr(RpcServer, "call", answering)
         patch.setattr(PromotionParticipant, "_make_durable", syncing)
 
     async def _pass(self, step: str) -> None:

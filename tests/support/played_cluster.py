@@ -162,9 +162,9 @@ class PlayedNode:
         other = self.world.up.get(node)
         if other is None:
             raise PeerNotConnected("it is down")
-        if method == REPORT:
+        if method == REPORT.name:
             return msgspec.msgpack.encode(other.local.report())
-        assert method == ORDER
+        assert method == ORDER.name
         other.local.start_step(msgspec.msgpack.decode(body, type=MembershipStep))
         return b""
 

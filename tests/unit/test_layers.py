@@ -26,7 +26,7 @@ SUBLAYERS = {
     "api": (".", "handlers", "codec", "context console"),
     "services": ("backup diagnostics events", ". blobs callbacks format0 tenants"),
     "scheduler": ("remote", ".", "structures"),
-    "cluster": ("promotion", "membership routing", "replication transport"),
+    "cluster": ("promotion", "membership", "routing", "replication transport"),
     "cron": ("importers", "."),
     "core": ("schemas", "."),
     "django": ("management migrations", "."),

@@ -30,7 +30,6 @@ from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_shares import LimitShareClient
-from wheelsched.scheduler.remote.offers import CLAIM_NOW
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
 from wheelsched.services.blobs.job_archive import ArchivingPurger
@@ -235,10 +234,8 @@ class NodeComponents:
         if network is not None:
             claims = self.remote_claims = RemoteClaims(dispatcher, attempts.claim, request, peers, clock, rng, attempts.release_later)
             self.claim = claims.claim
-            self.allowances = LimitShareClient(dispatcher, replicas, request, peers, clock, rng, group_count=self.group_count)
-            leaders.serve(CLAIM_NOW, claims.claim_now)
-            leaders.serve_raw(claims.METHODS, claims.answer)
-            leaders.serve_raw(self.allowances.METHODS, self.allowances.answer)
+            claims.register(leaders)
+            self.allowances = LimitShareClient(dispatcher, replicas, leaders, request, clock, rng)
             self.background_tasks["format upgrade"] = self.upgrade.run
             self.background_tasks |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
 

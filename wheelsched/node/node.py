@@ -81,11 +81,11 @@ class Node(NodeComponents):
         """Attach the cluster's membership and promotion services, and serve their RPCs. Call this before `run`."""
         self.membership = membership
         self.background_tasks["standby lag"] = membership.standby_lag.run
-        self.leaders.serve_raw(membership.METHODS, lambda _sender, method, body: membership.answer(method, body))
+        membership.local.register(self.leaders)
         self.promotion = promotion
         if promotion is not None:
             self.background_tasks["standby saves"] = promotion.local.run
-            self.leaders.serve_raw(promotion.local.METHODS, lambda _sender, method, body: promotion.local.answer(method, body))
+            promotion.local.register(self.leaders)
 
     @property
     def cluster(self) -> ClusterAdmin | SingleNodeAdmin:

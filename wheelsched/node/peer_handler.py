@@ -8,6 +8,7 @@ from typing import Final
 
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
 from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.routing.rpc import RpcServer
 from wheelsched.core.errors import Unavailable
 from wheelsched.node.node import Node
 from wheelsched.raft import AnyMessage
@@ -25,6 +26,8 @@ class PeerMessageHandler:
 
     def __init__(self, bootstrap: BootstrapHandler) -> None:
         self.bootstrap = bootstrap
+        self._early = RpcServer()  # the RPCs that are served even before the node exists
+        bootstrap.register(self._early, self._catch_up)
         self.node: Node | None = None
         self._incoming: dict[tuple[int, int, int], _IncomingSnapshot] = {}
 
@@ -37,11 +40,15 @@ class PeerMessageHandler:
             self.node.replicas.report_unreachable(node)
 
     async def on_request(self, sender: int, method: str, body: bytes) -> bytes:
-        if method in BootstrapHandler.METHODS:
-            return await self.bootstrap.answer(method, body, None if self.node is None else self.node.leaders.catch_up)
+        if method in self._early:
+            return await self._early.answer(sender, method, body)
         if self.node is None:
             raise Unavailable("the node is starting; retry shortly", retry_after_s=1)
         return await self.node.leaders.answer(sender, method, body)
+
+    async def _catch_up(self) -> None:
+        if self.node is not None:
+            await self.node.leaders.catch_up()
 
     async def on_chunk(self, sender: int, group: int, snapshot_id: int, sequence: int, data: bytes, last: bool) -> bool:
         if self.node is None:

@@ -30,7 +30,7 @@ from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.scheduler.remote.claims import INTEREST_MS, PROMISE_MS, RemoteClaims
-from wheelsched.scheduler.remote.offers import CLAIM_NOW, DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
+from wheelsched.scheduler.remote.offers import DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
 
 pytestmark = pytest.mark.virtual_time
 
@@ -143,8 +143,7 @@ async def open_world(seed: int = 0) -> AsyncIterator[World]:
                 random.Random(number),
                 world.give_back,
             )
-            node.leaders.serve(CLAIM_NOW, claims.claim_now)
-            node.leaders.serve_raw(claims.METHODS, claims.answer)
+            claims.register(node.leaders)
         for number, claims in world.claims.items():
             claims._peers = lambda number=number: [other for other in world.nodes if other != number]
         async with asyncio.TaskGroup() as tasks:

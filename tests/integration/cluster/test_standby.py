@@ -227,7 +227,7 @@ async def test_an_unsafe_planned_promotion_is_refused_and_changes_nothing(monkey
             ask = reconciler._ask
 
             async def ask_far(node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
-                await asyncio.sleep(0.3 * (method == REPORT))
+                await asyncio.sleep(0.3 * (method == REPORT.name))
                 return await ask(node, method, body, timeout_ms)
 
             patch.setattr(reconciler, "_ask", ask_far)

@@ -275,12 +275,12 @@ async def test_who_was_met_first_is_durable_before_anybody_relies_on_it() -> Non
 async def test_the_answer_names_what_a_blank_node_would_make() -> None:
     node = MeetingNode("n1")
     question = msgspec.msgpack.encode(BootstrapRequest("n2", raft_ids(NAMES)["n2"], b"a" * 16))
-    answer = msgspec.msgpack.decode(await node.answers.answer("bootstrap", question), type=BootstrapResponse)
+    answer = msgspec.msgpack.decode(await node.rpcs.answer(2, "bootstrap", question), type=BootstrapResponse)
     assert answer == BootstrapResponse("n1", b"", b"", InitialCluster.of(node.settings))
     with pytest.raises(InvalidRequest, match="cannot be decoded"):
-        await node.answers.answer("bootstrap", b"\x01")
+        await node.rpcs.answer(2, "bootstrap", b"\x01")
     with pytest.raises(Unavailable):
-        await node.answers.answer("join", question)
+        await node.rpcs.answer(2, "join", question)
 
 
 def test_the_identity_row_is_read_by_the_store_as_well() -> None:

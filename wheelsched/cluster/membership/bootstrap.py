@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
@@ -22,10 +23,11 @@ import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentityStore, lost_data
 from wheelsched.cluster.membership.initial_placement import InitialCluster
+from wheelsched.cluster.routing.rpc import BareRpc, Result, Rpc, RpcServer
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable
+from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.settings import Settings, split_address
 from wheelsched.model.cluster import MemberRow
 from wheelsched.runtime.system_calls import notify_systemd
@@ -33,7 +35,6 @@ from wheelsched.store import DataDirectoryUnusable
 
 log = structlog.get_logger(__name__)
 
-ASK, JOIN = "bootstrap", "join"
 REQUEST_TIMEOUT_MS, RETRY_MS, REPORT_MS = 2_000, 100, 5_000
 # How long a rejection is retried. A row that an operator has just added reaches every node within one pass of its reconciler.
 RETRY_FOR_MS: Final = 3_000
@@ -103,6 +104,10 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
     era: int = 0
 
 
+ASK: Final[Rpc[BootstrapResponse]] = BareRpc("bootstrap", BootstrapRequest, BootstrapResponse)
+JOIN: Final[Rpc[JoinResponse]] = BareRpc("join", BootstrapRequest, JoinResponse)
+
+
 class MemberJoinOperations(Protocol):
     """The operations on the member table that are needed to let a node join."""
 
@@ -125,25 +130,21 @@ class MemberJoinOperations(Protocol):
 class BootstrapHandler:
     """Serves the bootstrap and join requests of nodes that do not belong to a cluster yet."""
 
-    METHODS: Final = frozenset((ASK, JOIN))
-
     def __init__(self, identity: LocalIdentityStore, settings: Settings, *, table: MemberJoinOperations | None = None) -> None:
         self._identity = identity
         self._wanted = identity.wanted_founding(settings)
         self.table = table  # set once the member table exists
 
-    async def answer(self, method: str, body: bytes, catch_up: Callable[[], Awaitable[None]] | None = None) -> bytes:
-        """Handle a bootstrap or join request and return the encoded response. Raise `InvalidRequest` if it cannot be decoded.
+    def register(self, server: RpcServer, catch_up: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Serve the bootstrap and join requests that reach `server`.
 
         `catch_up()` must wait until this node's member table is current, or raise `Unavailable`. It is called before a requester is told
         that it is not a member, because an operator may have only just added that node.
         """
-        try:
-            request = msgspec.msgpack.decode(body, type=BootstrapRequest)
-        except msgspec.DecodeError as error:
-            raise InvalidRequest(f"the request {method} cannot be decoded: {error}") from error
-        if method == JOIN:
-            return msgspec.msgpack.encode(await self._join(request))
+        server.serve(ASK, partial(self._describe, catch_up))
+        server.serve(JOIN, self._join)
+
+    async def _describe(self, catch_up: Callable[[], Awaitable[None]] | None, request: BootstrapRequest) -> BootstrapResponse:
         identity, table = self._identity, self.table
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
         if not identity.is_blank and request.raft_id not in founders:
@@ -152,14 +153,12 @@ class BootstrapHandler:
                 raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
             if catch_up is not None and not table.awaits(request.name, request.raft_id, request.incarnation):
                 await catch_up()
-        return msgspec.msgpack.encode(
-            BootstrapResponse(
-                identity.name,
-                identity.cluster_id,
-                identity.known(request.raft_id),
-                self._wanted if identity.is_blank else identity.founding,
-                table is not None and table.awaits(request.name, request.raft_id, request.incarnation),
-            )
+        return BootstrapResponse(
+            identity.name,
+            identity.cluster_id,
+            identity.known(request.raft_id),
+            self._wanted if identity.is_blank else identity.founding,
+            table is not None and table.awaits(request.name, request.raft_id, request.incarnation),
         )
 
     async def _join(self, request: BootstrapRequest) -> JoinResponse:
@@ -246,7 +245,7 @@ class _Bootstrap:
         while True:
             try:
                 await self._transport.wait_connected(node)
-                response = await self._ask(node)
+                response = await self._call(node, ASK)
                 if not self._is_founder_with(response) and not await self._join(node, response):
                     return  # joined an existing cluster, possibly through another peer
             except BootstrapRefused:
@@ -265,16 +264,10 @@ class _Bootstrap:
                 self._done.set()
             return
 
-    async def _ask(self, node: int) -> BootstrapResponse:
-        body = await self._transport.request(node, ASK, self._request_body(), REQUEST_TIMEOUT_MS)
-        try:
-            return msgspec.msgpack.decode(body, type=BootstrapResponse)
-        except msgspec.DecodeError as error:
-            raise Unavailable(f"the response cannot be decoded: {error}") from error
-
-    def _request_body(self) -> bytes:
+    async def _call(self, node: int, call: Rpc[Result]) -> Result:
         identity = self._identity
-        return msgspec.msgpack.encode(BootstrapRequest(identity.name, identity.raft_id, identity.incarnation))
+        body = call.encode((BootstrapRequest(identity.name, identity.raft_id, identity.incarnation),))
+        return call.decode_result(await self._transport.request(node, call.name, body, REQUEST_TIMEOUT_MS))
 
     def _is_founder_with(self, response: BootstrapResponse) -> bool:
         """Return whether this node and the responder are initial members of the same cluster. If not, this node may have to join instead.
@@ -318,8 +311,7 @@ class _Bootstrap:
                 f"{response.name} belongs to a cluster that does not include this copy of {identity.name}; add it with `wheelsched "
                 f"cluster add {identity.name}`, or run `wheelsched cluster replace` if it lost its data"
             )
-        body = await self._transport.request(node, JOIN, self._request_body(), REQUEST_TIMEOUT_MS)
-        joined = msgspec.msgpack.decode(body, type=JoinResponse)
+        joined = await self._call(node, JOIN)
         if joined.refusal:
             raise BootstrapRefused(joined.refusal)
         if identity.is_blank:

@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
-import msgspec
 import structlog
 
 from wheelsched.cluster.membership.identity import LocalIdentityStore
@@ -188,8 +187,8 @@ class MembershipReconciler:
     async def _fetch_report(self, node: int) -> NodeStatusReport | None:
         asked_ms = self._clock.mono_ms()
         try:
-            report = msgspec.msgpack.decode(await self._ask(node, REPORT, b"", REQUEST_TIMEOUT_MS), type=NodeStatusReport)
-        except (WheelschedError, msgspec.DecodeError):
+            report = REPORT.decode_result(await self._ask(node, REPORT.name, REPORT.encode(()), REQUEST_TIMEOUT_MS))
+        except WheelschedError:
             return None
         self._round_trips_ms[node] = self._clock.mono_ms() - asked_ms
         return report if report.node == node else None
@@ -312,7 +311,7 @@ class MembershipReconciler:
         if leader == self._identity.raft_id:
             self._local.start_step(step)
         else:
-            await self._ask(leader, ORDER, msgspec.msgpack.encode(step), REQUEST_TIMEOUT_MS)
+            await self._ask(leader, ORDER.name, ORDER.encode((step,)), REQUEST_TIMEOUT_MS)
 
 
 def first_rows(founding: InitialCluster, incarnations: Mapping[int, bytes]) -> tuple[list[MemberRow], list[GroupPlacementRow]]:

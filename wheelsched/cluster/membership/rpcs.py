@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.routing.rpc import BareRpc, Rpc, RpcServer
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest
@@ -156,14 +157,12 @@ class MembershipStep(msgspec.Struct, array_like=True, frozen=True, gc=False):
                 return []
 
 
-REPORT: Final = "member-report"
-ORDER: Final = "member-change"
+REPORT: Final[Rpc[NodeStatusReport]] = BareRpc("member-report", None, NodeStatusReport)
+ORDER: Final[Rpc[None]] = BareRpc("member-change", MembershipStep, None)
 
 
 class MembershipRpcHandler:
     """Serves the membership RPCs: reports on the groups that this node leads, and starts their configuration changes and transfers."""
-
-    METHODS: Final = frozenset((REPORT, ORDER))
 
     def __init__(
         self,
@@ -192,16 +191,9 @@ class MembershipRpcHandler:
         self._started_mono_ms = clock.mono_ms()
         self.faults: dict[int, str] = {}  # group -> the error that blocks its change; written by the reconciler
 
-    async def answer(self, method: str, body: bytes) -> bytes:
-        """Handle a report request or a step request, and return the encoded response. Errors from `start_step` propagate."""
-        if method == REPORT:
-            return msgspec.msgpack.encode(self.report())
-        try:
-            step = msgspec.msgpack.decode(body, type=MembershipStep)
-        except msgspec.DecodeError as error:
-            raise InvalidRequest(f"the request cannot be decoded: {error}") from error
-        self.start_step(step)
-        return b""
+    def register(self, server: RpcServer) -> None:
+        server.serve(REPORT, self.report)
+        server.serve(ORDER, self.start_step)
 
     def report(self) -> NodeStatusReport:
         replicas, network = self._replicas, self._statistics()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from wheelsched.cluster.membership.admin import ClusterAdmin
 from wheelsched.cluster.membership.bootstrap import BootstrapHandler
@@ -26,10 +25,8 @@ from wheelsched.store import Store
 class MembershipService:
     """The membership components of one node in a multi-node cluster.
 
-    The HTTP API uses `admin`, and `answer` handles the RPCs listed in `METHODS`.
+    The HTTP API uses `admin`, and `local` handles the RPCs of other nodes.
     """
-
-    METHODS: Final = MembershipRpcHandler.METHODS
 
     def __init__(
         self,
@@ -128,9 +125,6 @@ class MembershipService:
         self.standby_lag_max_ms = settings.cluster.standby_lag_max_s * 1_000
         self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.other_side)
         self._transport.set_shared_settings(shared_settings(settings))
-
-    async def answer(self, method: str, body: bytes) -> bytes:
-        return await self.local.answer(method, body)
 
     async def run(self) -> None:
         """Run the reconciler until cancelled. Raise `NodeRemovedError` if this node is removed from the cluster."""

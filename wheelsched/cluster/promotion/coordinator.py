@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import msgspec
 import structlog
 
 from wheelsched.cluster.membership.member_table import MemberTable, MemberTableEditor
@@ -28,6 +27,7 @@ from wheelsched.cluster.promotion.participant import (
     PromotionParticipantReport,
 )
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, group_rows, plan_group
+from wheelsched.cluster.routing.rpc import Result, Rpc, RpcServer
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown, Unavailable, VersionMismatch
 from wheelsched.model.audit import NOBODY, AuditAuthor
@@ -75,6 +75,8 @@ class ForcedPromotionCoordinator:
     ) -> None:
         self._own_id = own_id
         self.local = local
+        self._own_rpcs = RpcServer()
+        local.register(self._own_rpcs)
         self._table = table
         self._changes = changes
         self._ask = ask
@@ -237,11 +239,11 @@ class ForcedPromotionCoordinator:
                 orders.setdefault(plan.node, PromoteReplicasRequest(seal, [])).groups.append(
                     (plan, RecordForcedPromotion(seal.era, plan.complete_until_ms))
                 )
-        await asyncio.gather(*(self._send(node, APPEND, order) for node, order in orders.items()))
+        await asyncio.gather(*(self._call(node, APPEND, order) for node, order in orders.items()))
         meta = next(plan for plan in plans if plan.group == META_GROUP)
         if not meta.is_promoted:
             command = RecordForcedPromotion(seal.era, meta.complete_until_ms, seal.nodes, group_rows(plans), seal.hold, author)
-            await self._send(meta.node, APPEND, PromoteReplicasRequest(seal, [(meta, command)]))
+            await self._call(meta.node, APPEND, PromoteReplicasRequest(seal, [(meta, command)]))
 
     async def _give_up_late_failures(self, era: int) -> None:
         """Remove by force any node that the promotion left out but that the member table still lists.
@@ -260,15 +262,11 @@ class ForcedPromotionCoordinator:
 
     # ---- requests
 
-    async def _call(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> PromotionParticipantReport:
-        return msgspec.msgpack.decode(await self._send(node, method, request, timeout_ms=timeout_ms), type=PromotionParticipantReport)
-
-    async def _send(self, node: int, method: str, request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> bytes:
-        body = msgspec.msgpack.encode(request)
+    async def _call(self, node: int, call: Rpc[Result], request: object, *, timeout_ms: int = STEP_TIMEOUT_MS) -> Result:
         if node == self._own_id:
-            return await self.local.answer(method, body)
+            return await self._own_rpcs.call(node, call, (request,))
         try:
-            return await self._ask(node, method, body, timeout_ms)
+            return call.decode_result(await self._ask(node, call.name, call.encode((request,)), timeout_ms))
         except Unavailable as error:
             raise OutcomeUnknown(error.detail) from error  # other nodes may have carried out the same step
 

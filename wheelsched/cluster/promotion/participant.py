@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import structlog
@@ -13,8 +13,9 @@ from wheelsched.cluster.membership.member_table import MemberTable, group_name
 from wheelsched.cluster.promotion.plan import GroupPromotionPlan, StandbyReplicaReport, promotion_entries
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.replica import Replica
+from wheelsched.cluster.routing.rpc import BareRpc, Rpc, RpcServer
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import InvalidRequest, VersionMismatch
+from wheelsched.core.errors import VersionMismatch
 from wheelsched.model.cluster import MemberRow
 from wheelsched.model.commands import RecordForcedPromotion
 from wheelsched.model.promotion import ForcedPromotionSeal
@@ -22,15 +23,12 @@ from wheelsched.store import Store
 
 log = structlog.get_logger(__name__)
 
-INSPECT, SEAL, APPEND = "promotion-inspect", "promotion-seal", "promotion-append"
 # A leader of the other side counts as alive until it has been silent for this many election timeouts.
 SILENT_TIMEOUTS: Final = 2
 # A node that has just started cannot tell whether the other side is alive until that side has had time to dial it again.
 LISTEN_MS: Final = 3_000
 SAVE_MS: Final = 1_000
 _POLL_MS: Final = 10
-
-Body = TypeVar("Body")
 
 
 class PromotionParticipantReport(msgspec.Struct, array_like=True, frozen=True):
@@ -65,6 +63,11 @@ class PromoteReplicasRequest(msgspec.Struct, array_like=True, frozen=True):
     groups: list[tuple[GroupPromotionPlan, RecordForcedPromotion]]
 
 
+INSPECT: Final[Rpc[PromotionParticipantReport]] = BareRpc("promotion-inspect", int, PromotionParticipantReport)
+SEAL: Final[Rpc[PromotionParticipantReport]] = BareRpc("promotion-seal", ForcedPromotionSeal, PromotionParticipantReport)
+APPEND: Final[Rpc[None]] = BareRpc("promotion-append", PromoteReplicasRequest, None)
+
+
 class PromotionParticipant:
     """Serves this node's RPCs in a forced promotion, in which the standby nodes take over the cluster. Each RPC is safe to repeat.
 
@@ -73,8 +76,6 @@ class PromotionParticipant:
     `on_sealed()`: called when this node joins a promotion. It must make the transport reject the nodes that take no part.
     `lag_max_ms()`: returns `cluster.standby_lag_max_s` in milliseconds.
     """
-
-    METHODS: Final = frozenset((INSPECT, SEAL, APPEND))
 
     def __init__(
         self,
@@ -111,13 +112,10 @@ class PromotionParticipant:
             if self._lag_max_ms() and own is not None and own.standby:
                 await self._make_durable()
 
-    async def answer(self, method: str, body: bytes) -> bytes:
-        if method == APPEND:
-            await self._append(_decode(body, PromoteReplicasRequest))
-            return b""
-        return msgspec.msgpack.encode(
-            await self._seal(_decode(body, ForcedPromotionSeal)) if method == SEAL else self._report(_decode(body, int))
-        )
+    def register(self, server: RpcServer) -> None:
+        server.serve(INSPECT, self._report)
+        server.serve(SEAL, self._seal)
+        server.serve(APPEND, self._append)
 
     async def _seal(self, seal: ForcedPromotionSeal) -> PromotionParticipantReport:
         """Durably promise to accept nothing more from the nodes that `seal` excludes, and freeze this node's logs.
@@ -224,10 +222,3 @@ class PromotionParticipant:
                 if own is None or leader is None or leader.standby != own.standby:
                     return self._table.name_of(raft.leader)
         return ""
-
-
-def _decode(body: bytes, kind: type[Body]) -> Body:
-    try:
-        return msgspec.msgpack.decode(body, type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidRequest(f"the request cannot be decoded: {error}") from error

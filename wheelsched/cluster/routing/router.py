@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from itertools import islice
@@ -21,7 +21,7 @@ import msgspec
 from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector, propose_each
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.reachability import SILENT_AFTER_S, LeaderGossip, LeaderReachabilityTracker
-from wheelsched.cluster.routing.rpc import Rpc, encode
+from wheelsched.cluster.routing.rpc import Rpc, RpcServer
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, NotFound, NotLeader, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.model.command_traits import FORMAT_GATED, NEW_WORK, format_error, is_safe_to_repeat
@@ -55,7 +55,6 @@ NOT_LEADER: Final = "not-leader"
 ON_WAIT_FOR_LEADER: Final[ContextVar[Callable[[], None] | None]] = ContextVar("on_wait_for_leader", default=None)
 
 Request = Callable[[int, str, bytes, int], Awaitable[bytes]]
-RpcHandler = Callable[[int, str, bytes], Awaitable[bytes]]
 
 
 class CommandReplyOrError(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -68,6 +67,8 @@ class CommandReplyOrError(msgspec.Struct, array_like=True, frozen=True, gc=False
 
 LEADS: Final[Rpc[None]] = Rpc("leads", tuple[LeaderGossip], None, is_safe=True)
 META_INDEX: Final[Rpc[int]] = Rpc("meta_index", tuple[()], int, is_safe=True)
+# Nodes up to release 0.2.0 use this name for `META_INDEX` while they start.
+META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
 PROPOSE: Final[Rpc[list[CommandReplyOrError]]] = Rpc("propose", tuple[list[tuple[int, AnyCommand]]], list[CommandReplyOrError])
 
 
@@ -76,8 +77,8 @@ async def nobody(node: int, method: str, _body: bytes, _timeout_ms: int) -> byte
     raise AssertionError(f"cannot send {method} to node {node}: this is a single node")
 
 
-class LeaderRouter:
-    """Finds the leader of each group and sends it commands and RPCs, retrying across elections.
+class LeaderRouter(RpcServer):
+    """Finds the leader of each group and sends it commands and RPCs, retrying across elections. It also serves the RPCs of other nodes.
 
     `led()`: returns the groups that this node leads.
     `request(node, method, body, timeout_ms)`: sends an RPC to another node; see `Transport.request`.
@@ -94,6 +95,7 @@ class LeaderRouter:
         peers: Callable[[], Sequence[int]],
         is_standby: Callable[[], bool] = bool,
     ) -> None:
+        super().__init__()
         self._replicas = replicas
         self.group_count = group_count
         self._clock = clock
@@ -104,13 +106,13 @@ class LeaderRouter:
         self.reach = LeaderReachabilityTracker(replicas, group_count, led, peers, is_standby)
         self._gossiped: dict[int, tuple[int, int | None]] = {}  # group -> (term, node); None once that node is silent or gives the group up
         self._pending_rpcs: dict[asyncio.Timeout, int] = {}  # RPCs in flight, and the node that each was sent to
-        self._local_handlers: dict[str, Callable[..., Awaitable[Any]]] = {}
-        self._handlers: dict[str, RpcHandler] = {}
         self._deferred: dict[int, deque[AnyCommand]] = {}  # commands from `propose_later`, by group
         self._deferred_wake = asyncio.Event()
         self._gossip_wake = asyncio.Event()
+        self.serve(LEADS, self._on_gossip, with_sender=True)
         self.serve(PROPOSE, self._propose_here)
         self.serve(META_INDEX, self._meta_index)
+        self.serve(META_POSITION, self._meta_index)
 
     # Tracking leaders.
 
@@ -196,35 +198,6 @@ class LeaderRouter:
                 await self._request(node, LEADS.name, LEADS.encode((leads,)), 1_000)
                 self.reach.on_response(node, _now_s())
 
-    # Handling RPCs.
-
-    def serve(self, call: Rpc[Result], here: Callable[..., Awaitable[Result]]) -> None:
-        """Register `here(*arguments)` as the handler of an RPC, for both local and remote callers.
-
-        The handler must raise `NotLeader` for groups that this node does not lead.
-        """
-
-        async def answer(_sender: int, _method: str, body: bytes) -> bytes:
-            return encode(await here(*call.decode(body)))
-
-        self._local_handlers[call.name] = here
-        self._handlers[call.name] = answer
-
-    def serve_raw(self, methods: Iterable[str], answer: RpcHandler) -> None:
-        """Register `answer(sender, method, body)` as the handler of these methods. It takes and returns encoded bytes."""
-        self._handlers.update(dict.fromkeys(methods, answer))
-
-    async def answer(self, sender: int, method: str, body: bytes) -> bytes:
-        """Handle an RPC from another node. Raise a `WheelschedError` if it fails or the method is unknown."""
-        if method == LEADS.name:
-            self._on_gossip(sender, *LEADS.decode(body))
-            return encode(None)
-        handler = self._handlers.get(method)
-        if handler is None:
-            # This also happens before the API has registered its handlers. The caller retries.
-            raise Unavailable(f"the node does not support {method}; it is still starting or runs another release", retry_after_s=1)
-        return await handler(sender, method, body)
-
     # Sending RPCs.
 
     async def at_leader(
@@ -259,10 +232,7 @@ class LeaderRouter:
     async def ask(self, group: int, call: Rpc[Result], *arguments: Any) -> Result:
         """Send a typed RPC to the group's leader and return its result, with the retries of `at_leader`."""
         return await self.at_leader(
-            group,
-            lambda: self._local_handlers[call.name](*arguments),
-            lambda node: self.ask_node(node, call, *arguments),
-            is_safe=call.is_safe,
+            group, lambda: self.call(self.own_id, call, arguments), lambda node: self.ask_node(node, call, *arguments), is_safe=call.is_safe
         )
 
     def _should_give_up(self, until_s: float) -> bool:
@@ -272,8 +242,7 @@ class LeaderRouter:
     async def ask_node(self, node: int, call: Rpc[Result], *arguments: Any, timeout_ms: int = CALL_MS) -> Result:
         """Send a typed RPC to one node, which may be this one, without retries."""
         if node == self.own_id:
-            result: Result = await self._local_handlers[call.name](*arguments)
-            return result
+            return await self.call(node, call, arguments)
         return call.decode_result(await self.request(node, call.name, call.encode(arguments), timeout_ms))
 
     async def request(self, node: int, method: str, body: bytes, timeout_ms: int) -> bytes:

@@ -30,12 +30,11 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 
 from wheelsched.cluster.routing.router import Request
-from wheelsched.cluster.routing.rpc import split_to_fit
+from wheelsched.cluster.routing.rpc import RpcServer, split_to_fit
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.rows import ClaimedJob
@@ -88,9 +87,6 @@ SHARE_ROUND_TRIPS: Final = 10
 SILENT_MS: Final = 3_000
 
 log = structlog.get_logger()
-
-_encode = msgspec.msgpack.Encoder().encode
-
 
 # Stands for this node among the ids of the others.
 _LOCAL: Final = -1
@@ -173,8 +169,6 @@ class RemoteClaims:
         peers: Lists the other nodes.
         give_back: Releases leased jobs, whichever nodes lead their groups.
     """
-
-    METHODS: Final = frozenset({DEMAND.name, OFFER.name, WITHDRAW.name, DELIVER.name})
 
     def __init__(
         self,
@@ -261,18 +255,12 @@ class RemoteClaims:
             queues_wanted=offers.wanted_count,
         )
 
-    async def answer(self, sender: int, method: str, body: bytes) -> bytes:
-        """Handle one of the RPCs in `METHODS` from another node, and return the encoded response."""
-        match method:
-            case DEMAND.name:
-                return _encode(self.offers.on_demand(sender, *DEMAND.decode(body)))
-            case OFFER.name:
-                return _encode(self.on_offer(sender, *OFFER.decode(body)))
-            case WITHDRAW.name:
-                self.on_withdraw(sender, *WITHDRAW.decode(body))
-                return _encode(None)
-            case _:
-                return _encode(self.on_deliver(*DELIVER.decode(body)))
+    def register(self, server: RpcServer) -> None:
+        server.serve(CLAIM_NOW, self.claim_now)
+        server.serve(DEMAND, self.offers.on_demand, with_sender=True)
+        server.serve(OFFER, self.on_offer, with_sender=True)
+        server.serve(WITHDRAW, self.on_withdraw, with_sender=True)
+        server.serve(DELIVER, self.on_deliver)
 
     def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any] | None:
         if self._tasks is None:

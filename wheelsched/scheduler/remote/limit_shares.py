@@ -16,16 +16,15 @@ seconds.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
 import structlog
 
 from wheelsched.cluster.replication.multi_raft import MultiRaft
-from wheelsched.cluster.routing.router import Request
+from wheelsched.cluster.routing.router import LeaderRouter, Request
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
@@ -52,7 +51,6 @@ REQUEST_TIMEOUT_MS: Final = 500
 RETRY_MS: Final = 50
 # Jobs that finish while the node is over its allowance are batched for this long into one report.
 FREED_MS: Final = 5
-CATCH_UP_RETRY_MS: Final = 20
 READY_MAX: Final = 1 << 20
 # This is somewhat longer than an election. If the meta group has no majority for longer, the node uses the queue settings that it has.
 CATCH_UP_MS: Final = 5_000
@@ -62,10 +60,7 @@ ENTRIES_MAX: Final = 5_000
 log = structlog.get_logger()
 
 REPORT_USE: Final[Rpc[QueueLimitSharesResponse]] = Rpc("report_use", tuple[LimitUsageReport], QueueLimitSharesResponse, is_safe=True)
-META_POSITION: Final[Rpc[int]] = Rpc("meta_position", tuple[()], int, is_safe=True)
 ASK_REPORT: Final[Rpc[None]] = Rpc("ask_report", tuple[list[tuple[str, str]]], None, is_safe=True)
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(slots=True)
@@ -106,30 +101,19 @@ class LimitShareClient:
     jobs this node may run at once, and rate tokens.
 
     It implements `scheduler.queues.LimitSharingHook`, and hosts the `LimitCoordinator` while this node leads the meta group. `request`
-    sends an RPC and `peers` lists the other nodes, as in `LeaderRouter`.
+    sends an RPC, as in `LeaderRouter`.
     """
 
-    METHODS: Final = frozenset({REPORT_USE.name, ASK_REPORT.name, META_POSITION.name})
-
     def __init__(
-        self,
-        dispatcher: Dispatcher,
-        replicas: MultiRaft,
-        request: Request,
-        peers: Callable[[], Sequence[int]],
-        clock: Clock,
-        rng: Rng,
-        *,
-        group_count: int,
+        self, dispatcher: Dispatcher, replicas: MultiRaft, leaders: LeaderRouter, request: Request, clock: Clock, rng: Rng
     ) -> None:
         self._dispatcher = dispatcher
         self._replicas = replicas
         self._request = request
-        self._peers = peers
+        self._leaders = leaders
         self._clock = clock
         self._rng = rng
         self._own_id = replicas.node_id
-        self._group_count = group_count
         self._run_id = rng.getrandbits(62)
         self._number = 0
         self._epoch = 0
@@ -145,6 +129,8 @@ class LimitShareClient:
         self._reports = self._unanswered = 0
         self._dispatcher.queues.share(self)
         self._dispatcher.claims.withhold()
+        leaders.serve(REPORT_USE, self.on_report, with_sender=True)
+        leaders.serve(ASK_REPORT, self.on_ask)
 
     def statistics(self) -> LimitShareStatistics:
         return LimitShareStatistics(len(self._uses), self._reports, self._unanswered, self._coordinator is not None)
@@ -204,7 +190,7 @@ class LimitShareClient:
         is_coordinator = self._replicas.leads(META_GROUP)
         if is_coordinator and self._coordinator is None:
             self._begin_coordinating()  # even with no limited queue, so that a later rate need not wait for old tokens to expire
-            for node in self._peers() if self._uses else ():
+            for node in self._leaders.peers() if self._uses else ():
                 self._spawn(self._ask(node, ()))  # prompts a full report
         elif not is_coordinator:
             self._coordinator = None
@@ -212,7 +198,7 @@ class LimitShareClient:
 
     def _begin_coordinating(self) -> LimitCoordinator:
         self._coordinator = LimitCoordinator(
-            self._rng.getrandbits(62) | 1, self._group_count, self._limits, self._clock.mono_ms(), self._burst
+            self._rng.getrandbits(62) | 1, self._leaders.group_count, self._limits, self._clock.mono_ms(), self._burst
         )
         return self._coordinator
 
@@ -225,15 +211,6 @@ class LimitShareClient:
             self._wake.set()
 
     # RPCs from other nodes.
-
-    async def answer(self, sender: int, method: str, body: bytes) -> bytes:
-        """Handle one of the RPCs in `METHODS` from another node, and return the encoded response."""
-        if method == REPORT_USE.name:
-            return _encode(self.on_report(sender, *REPORT_USE.decode(body)))
-        if method == META_POSITION.name:
-            return _encode(await self._position())
-        self.on_ask(*ASK_REPORT.decode(body))
-        return _encode(None)
 
     def on_report(self, sender: int, report: LimitUsageReport) -> QueueLimitSharesResponse:
         """Process a node's report of its usage of queue limits, and return its new shares of them.
@@ -280,30 +257,17 @@ class LimitShareClient:
 
     # Catching up with settings that changed while this node was down.
 
-    async def _position(self) -> int:
-        """Return the meta group's applied index after a read barrier. This node must be its leader."""
-        await self._replicas.read_barrier(META_GROUP)
-        return self._replicas.status(META_GROUP).applied
-
-    async def _catch_up(self) -> None:
+    async def _admit_claims(self) -> None:
         """Wait up to `CATCH_UP_MS` for this node's queue settings to be current, then start serving claims."""
-        until_ms = self._clock.mono_ms() + CATCH_UP_MS
-        position = 1 << 62
-        while self._replicas.status(META_GROUP).applied < position:
-            if self._clock.mono_ms() >= until_ms:
-                log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader is unreachable")
-                break
-            with suppress(*RPC_ERRORS):
-                leader = self._replicas.leader_of(META_GROUP)
-                if leader and position == 1 << 62:
-                    body = META_POSITION.encode(())
-                    position = (
-                        await self._position()
-                        if leader == self._own_id
-                        else META_POSITION.decode_result(await self._request(leader, META_POSITION.name, body, REQUEST_TIMEOUT_MS))
-                    )
-                    continue
-            await self._clock.sleep_until(self._clock.mono_ms() + CATCH_UP_RETRY_MS)
+        try:
+            async with asyncio.timeout(CATCH_UP_MS / 1000):
+                while True:
+                    with suppress(*RPC_ERRORS):
+                        await self._leaders.catch_up()
+                        break
+                    await asyncio.sleep(RETRY_MS / 1000)
+        except TimeoutError:
+            log.warning("settings_may_be_old", waited_ms=CATCH_UP_MS, reason="the meta group's leader is unreachable")
         self._dispatcher.claims.admit(self._dispatcher.queues)
 
     # Reporting to the coordinator.
@@ -311,7 +275,7 @@ class LimitShareClient:
     async def run(self) -> None:
         """Report this node's usage of queue limits to the node that divides them, whenever a report is due, until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
-            self._tasks.create_task(self._catch_up(), name="catch up with settings")
+            self._tasks.create_task(self._admit_claims(), name="catch up with settings")
             try:
                 renew_at_ms = 0
                 while True:
