@@ -222,10 +222,9 @@ class VirtualNode(Machine):
         self.offsets = ClockOffsets(len(cluster.nodes))
         settings: Settings = with_fields(cluster.settings, node=with_fields(cluster.settings.node, id=f"n{self.node_id}"))
         others = [node for node in cluster.nodes if node != self.node_id]
-        network = PeerNetworkHooks(
-            partial(cluster.network.request, self.node_id), lambda: others, clock_guard=ClockSkewMonitor(clock, self.offsets)
-        )
-        make_replicas = partial(self._make_replicas, clock, rng)
+        guard = ClockSkewMonitor(clock, self.offsets)
+        network = PeerNetworkHooks(partial(cluster.network.request, self.node_id), lambda: others, clock_guard=guard)
+        make_replicas = partial(self._make_replicas, clock, rng, guard)
         node = Node(
             settings,
             self.store,
@@ -247,7 +246,7 @@ class VirtualNode(Machine):
             await node.run()
             pinging.cancel()
 
-    def _make_replicas(self, clock: SeenClock, rng: random.Random, node: NodeComponents) -> MultiRaft:
+    def _make_replicas(self, clock: SeenClock, rng: random.Random, guard: ClockSkewMonitor, node: NodeComponents) -> MultiRaft:
         groups = self.cluster.groups
         return self.cluster.replicas_type(
             self.store,
@@ -262,6 +261,7 @@ class VirtualNode(Machine):
             on_lead=partial(self._on_lead, node),
             on_follow=partial(self._on_follow, node),
             on_replaced=node.on_replaced,
+            accepts_vote=guard.accepts_vote,
             settings=self.cluster.replica_settings,
         )
 
@@ -317,6 +317,8 @@ class VirtualNode(Machine):
         node.on_follow(group)
 
     async def _ping(self, others: Sequence[int]) -> None:
+        for other in others:  # the transport pings a peer as soon as it has connected
+            self.cluster.network.ping(self.cluster.nodes[other], self.node_id)
         while True:
             for other in others:
                 self.cluster.network.ping(self, other)

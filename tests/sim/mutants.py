@@ -208,7 +208,7 @@ def keeps_timers(self: Timers, group: int) -> None:
         self.loaded_ms[lane][group] = 0
 
 
-def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes, *, is_fired: bool = False) -> None:
+def wakes_nobody(self: Dispatcher, group: int, lane: int, records: bytes, **_: object) -> None:
     for key, batch in split_by_queue(records):
         self.queues.by_number(key >> 2).make_ready(group, lane, key & 3, batch, len(batch) // TIMER_BYTES)
 

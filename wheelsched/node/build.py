@@ -261,6 +261,7 @@ def _build_member(
             on_replaced=node.on_replaced,
             on_commit_ms=lambda ms: metrics.commit_latency.observe(ms / 1000),
             commands_max=lambda group, inbox: node.dispatcher.entry_budget.commands_max(group, inbox),
+            accepts_vote=guard.accepts_vote,
             settings=RaftReplicaSettings(
                 voters_min=settings.cluster.replication_factor,
                 log_bytes_max=settings.store.log_bytes_max,

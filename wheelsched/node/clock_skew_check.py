@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import structlog
@@ -24,21 +25,24 @@ class ClockSkewMonitor:
 
     `is_off` is True while this clock is more than 250 ms away from a majority of the cluster's clocks. The node should not lead any group
     during that time.
+
+    A clock may already be ahead when the node starts. Until the node has measured a majority of the clocks, it therefore uses the slowest
+    one that it knows, and counts votes only from peers whose clocks it has measured.
     """
 
     clock: JumpGuardedClock
     offsets: ClockOffsets
     is_off: bool = False
+    has_measured_majority: bool = False
 
     def check(self) -> None:
         """Update `is_off`, and accept a forward jump of the clock if the majority confirms it. Call this several times a second."""
         clock = self.clock
+        self._compare_first_clocks()
         mono_ms = clock.mono_ms()
-        if doubted_ms := clock.doubted_ms:
-            offset_ms = self.offsets.majority_offset_ms(wall_ms=clock.wall_ms() + doubted_ms, mono_ms=mono_ms)
-            if offset_ms is not None and abs(offset_ms) <= clock.LEAP_MS:
-                log.info("clock_leap_confirmed", ms=doubted_ms)
-                clock.believe()
+        if (doubted_ms := clock.doubted_ms) and self.offsets.is_confirmed(wall_ms=clock.machine_wall_ms(), mono_ms=mono_ms):
+            log.info("clock_leap_confirmed", ms=doubted_ms)
+            clock.believe()
         is_off = self.offsets.is_off(wall_ms=clock.wall_ms(), mono_ms=mono_ms)
         if is_off != self.is_off:
             self.is_off = is_off
@@ -46,34 +50,45 @@ class ClockSkewMonitor:
             event = "clock_off" if is_off else "clock_agrees"
             log.warning(event, majority_is_ahead_ms=offset_ms, remedy="synchronise this machine's clock with NTP")
 
+    def accepts_vote(self, peer: int) -> bool:
+        """Return whether a peer's vote may help to elect this node, which it may once this node's clock cannot be ahead of the peer's."""
+        compared = self._compare_first_clocks()
+        return self.has_measured_majority or peer in compared
+
     async def settle(self) -> None:
-        """Compare clocks with the peers at start-up, and adopt the majority's time if this clock is ahead.
+        """Wait briefly at start-up for the peers' clocks, and adopt the majority's time if this clock is ahead.
 
-        Call this before the node may lead: with a clock that is ahead, it would fire jobs early as soon as it was elected.
-
-        Give up after `SETTLE_MS` if no peer is reachable. That is safe, because a node that reaches no peer cannot be elected.
+        Give up after `SETTLE_MS` if no peer is reachable. `check` and `accepts_vote` then make the comparison when a peer appears.
         """
         clock = self.clock
         started_ms = clock.mono_ms()
         while (waited_ms := clock.mono_ms() - started_ms) < SETTLE_MS:
-            offsets = self.offsets.offsets_ms(wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms())
+            offsets = self.offsets.rough_offsets_ms(wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms())
             if len(offsets) == self.offsets.clock_count - 1 or (offsets and waited_ms >= HEARD_MS):
-                self._adopt_majority_time(list(offsets.values()))
+                self._compare_first_clocks()
                 return
             await clock.sleep_until(clock.mono_ms() + POLL_MS)
         log.warning("clocks_unknown", waited_ms=SETTLE_MS, reason="no other node is reachable")
 
-    def _adopt_majority_time(self, offsets: list[int]) -> None:
-        # With only two clocks there is no majority. Use the one that is behind, because it cannot fire anything early.
-        known = sorted([0, *offsets])
-        offset_ms = known[0] if len(known) == 2 else known[(len(known) - 1) // 2]
-        if offset_ms < -self.clock.LEAP_MS:
+    def _compare_first_clocks(self) -> Collection[int]:
+        """Set this clock back to the latest time that a majority of the clocks has reached. Return the peers that it was compared with.
+
+        If fewer clocks are known, use the slowest, because it cannot fire anything early. Do nothing once a majority has been measured.
+        """
+        if self.has_measured_majority:
+            return ()
+        clock, majority = self.clock, self.offsets.clock_count // 2 + 1
+        offsets = self.offsets.rough_offsets_ms(wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms())
+        fastest = sorted([0, *offsets.values()], reverse=True)[:majority]
+        self.has_measured_majority = len(fastest) == majority
+        if (offset_ms := fastest[-1]) < -clock.LEAP_MS:
             log.warning(
                 "clock_ahead",
                 by_ms=-offset_ms,
                 remedy="synchronise this machine's clock with NTP; the other nodes' time is used until then",
             )
-            self.clock.follow(offset_ms)
+            clock.follow(offset_ms)
+        return offsets
 
     def reasons(self) -> tuple[str, ...]:
         """Return the reasons, for `/readyz`, why the clock makes this node unready. The result is empty if the clock is fine."""

@@ -105,8 +105,7 @@ class JumpGuardedClock:
     def follow(self, ahead_ms: int) -> None:
         """Set this clock back to match the other nodes' clocks.
 
-        `ahead_ms` is the other nodes' time minus this clock's time, so it must be negative. Call this only before the node has used this
-        clock to fire any job.
+        `ahead_ms` is the other nodes' time minus this clock's time, so it must be negative.
         """
         assert ahead_ms < 0
         self._ahead_ms += ahead_ms

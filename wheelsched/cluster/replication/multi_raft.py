@@ -58,7 +58,9 @@ from wheelsched.raft import (
     MemberChange,
     MemberChangeKind,
     PreVoteRequest,
+    PreVoteResponse,
     RaftRequestVerdict,
+    VoteResponse,
     is_sound,
 )
 from wheelsched.store import Store
@@ -79,6 +81,7 @@ INBOUND_MESSAGES_MAX = 20_000
 # A group with this many committed but unapplied entries gets no new proposals.
 APPLY_BACKLOG_MAX = 20_000
 STOP_WAIT_MS = 2_000
+_VOTES = frozenset((PreVoteResponse, VoteResponse))
 
 
 def _ignore(_group: int) -> None:
@@ -96,6 +99,7 @@ class MultiRaft:
     `on_replaced(group)`: called when a snapshot has replaced the group's rows, or they were deleted because this node left the group.
     `on_commit_ms(ms)`: called with the duration of each fsync.
     `commands_max(group, inbox)`: returns how many of the waiting commands the group's next entry may take.
+    `accepts_vote(node)`: returns whether that node's vote may count. If not, the vote is dropped as if the network had lost it.
     `first_configuration(group)`: returns the group's members at bootstrap, and is used if none are stored. If the result has no voters, the
         replica waits for a snapshot.
     """
@@ -117,6 +121,7 @@ class MultiRaft:
         on_replaced: Callable[[int], None] = _ignore,
         on_commit_ms: Callable[[float], None] = lambda _ms: None,
         commands_max: Callable[[int, Sequence[Proposal | BatchedProposal]], int] = lambda _group, _inbox: ENTRY_COMMANDS_MAX,
+        accepts_vote: Callable[[int], bool] = lambda _node: True,
         settings: RaftReplicaSettings | None = None,
     ) -> None:
         """Load every group from disk, and finish any snapshot installation that a crash interrupted."""
@@ -129,6 +134,7 @@ class MultiRaft:
         self._on_effects = on_effects
         self._on_replaced = on_replaced
         self._commands_max = commands_max
+        self._accepts_vote = accepts_vote
         self._replicas = {group: load_replica(store, raft_log, group, node_id, self.settings, rng, first_configuration) for group in groups}
         self._is_alone = all(replica.is_alone() for replica in self._replicas.values())
         self._applier = LogEntryApplier(
@@ -378,7 +384,7 @@ class MultiRaft:
                 if self.sealed is None or self.sealed.admits(replica, message):
                     self._removal.on_notice(replica, message)
                 self._touch(replica)
-            else:
+            elif type(message) not in _VOTES or self._accepts_vote(node):
                 self._enqueue_message(replica, message)
 
     def _enqueue_message(self, replica: Replica, message: AnyMessage) -> None:

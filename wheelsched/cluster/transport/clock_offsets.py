@@ -18,6 +18,8 @@ from typing import Final
 SAMPLES_MAX: Final = 8
 # A sample's error is half its round trip, so a slower one could not distinguish an offset of `OFF_MS` from zero.
 ROUND_TRIP_MS_MAX: Final = 250
+# A slower sample, up to this, still proves that a clock is more than `OFF_MS` ahead. No leader could keep its lease over a slower link.
+ROUGH_ROUND_TRIP_MS_MAX: Final = 500
 # Clocks drift apart by 20 to 100 microseconds a second, so by at most 6 ms in this time.
 AGE_MS_MAX: Final = 60_000
 OFF_MS: Final = 250
@@ -43,13 +45,14 @@ class ClockOffsets:
     `left_out`: the standby nodes. Their clocks are measured, but do not count towards the cluster's median time.
     """
 
-    __slots__ = ("_samples", "left_out", "node_count")
+    __slots__ = ("_rough_samples", "_samples", "left_out", "node_count")
 
     def __init__(self, node_count: int) -> None:
         assert node_count >= 1
         self.node_count = node_count
         self.left_out: frozenset[int] = frozenset()
         self._samples: dict[int, deque[_ClockOffsetSample]] = {}
+        self._rough_samples: dict[int, _ClockOffsetSample] = {}  # each peer's latest sample, even if it is too slow for `_samples`
 
     @property
     def clock_count(self) -> int:
@@ -64,10 +67,12 @@ class ClockOffsets:
         """
         round_trip_ms = (back_mono_ms - sent_mono_ms) - (answered_at_ms - received_at_ms)
         # A negative duration means that the peer's clock stepped between receiving the ping and replying.
-        if not 0 <= round_trip_ms <= ROUND_TRIP_MS_MAX or answered_at_ms < received_at_ms:
+        if not 0 <= round_trip_ms <= ROUGH_ROUND_TRIP_MS_MAX or answered_at_ms < received_at_ms:
             return
         ahead_ms = (received_at_ms + answered_at_ms - sent_mono_ms - back_mono_ms) // 2
-        sample = _ClockOffsetSample(ahead_ms, round_trip_ms, back_mono_ms)
+        sample = self._rough_samples[peer] = _ClockOffsetSample(ahead_ms, round_trip_ms, back_mono_ms)
+        if round_trip_ms > ROUND_TRIP_MS_MAX:
+            return
         samples = self._samples.setdefault(peer, deque(maxlen=SAMPLES_MAX))
         if any(not sample.agrees(other) for other in samples):
             # The samples contradict each other, so the peer's clock has stepped and the older ones are obsolete.
@@ -77,6 +82,7 @@ class ClockOffsets:
     def forget(self, peer: int) -> None:
         """Discard the samples of a peer that has left or restarted."""
         self._samples.pop(peer, None)
+        self._rough_samples.pop(peer, None)
 
     def round_trip_ms(self, peer: int) -> int | None:
         """Return the round-trip time of the latest usable ping to the peer, or None if there is none."""
@@ -98,6 +104,22 @@ class ClockOffsets:
         """
         found = {peer: self.offset_ms(peer, wall_ms=wall_ms, mono_ms=mono_ms) for peer in sorted(self._samples.keys() - self.left_out)}
         return {peer: offset for peer, offset in found.items() if offset is not None}
+
+    def rough_offsets_ms(self, *, wall_ms: int, mono_ms: int) -> dict[int, int]:
+        """Return how far each peer's wall clock is ahead of this node's according to its latest sample, to within `OFF_MS`.
+
+        Unlike `offsets_ms`, this includes peers behind a slow link.
+        """
+        return {
+            peer: sample.ahead_ms + mono_ms - wall_ms
+            for peer, sample in self._rough_samples.items()
+            if peer not in self.left_out and mono_ms - sample.at_mono_ms <= AGE_MS_MAX
+        }
+
+    def is_confirmed(self, *, wall_ms: int, mono_ms: int) -> bool:
+        """Return whether more than half of the cluster's clocks, including this node's, are known to be within `OFF_MS` of `wall_ms`."""
+        offsets = self.offsets_ms(wall_ms=wall_ms, mono_ms=mono_ms).values()
+        return 2 * (1 + sum(abs(offset) <= OFF_MS for offset in offsets)) > self.clock_count
 
     def majority_offset_ms(self, *, wall_ms: int, mono_ms: int) -> int | None:
         """Return how far the cluster's median clock is ahead of this node's, or None unless a majority of the clocks has been measured.
