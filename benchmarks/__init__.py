@@ -5,4 +5,10 @@ micro/      short measurements of one layer each, beside a baseline
 scenarios/  long runs on whole nodes, with bounds that `--check` enforces
 baselines/  the systems that wheelsched is compared with
 harness/    the load generator, node processes and result tables that all of them share
+
+Importing this package confines the process to loopback.
 """
+
+from tests.harness.isolation import isolate_network
+
+isolate_network()

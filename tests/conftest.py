@@ -1,4 +1,4 @@
-"""What all tests share: Hypothesis profiles, twins as parameters, a clock that stands still, and a guard of the event loop."""
+"""Set-up for all tests: network isolation, Hypothesis profiles, compiled and plain modules as parameters, and common fixtures."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+from tests.harness.isolation import isolate_network
 from tests.harness.virtual_loop import VirtualLoop
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.system_calls import allow_open_files
@@ -42,6 +43,7 @@ TWINS = {
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    isolate_network(fresh=True)  # each xdist worker too, so that workers do not compete for ports
     config.addinivalue_line(
         "markers", "virtual_time: on a loop that jumps to the next timer instead of waiting for it; (False): not this test of the file"
     )

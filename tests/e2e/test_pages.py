@@ -14,7 +14,7 @@ from http_calls import wait_until
 
 from tests.harness.browser import CHROMIUM, User, open_browser, open_page
 from tests.harness.certificates import need_openssl
-from tests.harness.pages import OWN_NETWORK, ROOT, Block, Reader, blocks_of, check_addresses, reading
+from tests.harness.pages import OWN_NETWORK, ROOT, Reader, blocks_of, reading
 from wheelsched.client import Client
 
 pytestmark = [pytest.mark.blocking_allowed, pytest.mark.timeout(300)]
@@ -52,12 +52,9 @@ def test_every_block_works_where_it_stands(reader: Reader, page: Path) -> None:
     reader.follow(page)
 
 
-def test_a_block_is_not_run_if_it_is_marked_or_names_another_machine(tmp_path: Path) -> None:
+def test_a_block_is_not_run_if_it_is_marked(tmp_path: Path) -> None:
     (page := tmp_path / "page").write_text("1. A step.\n\n   <!-- not run: a reason -->\n   ```sh\n   true\n   ```\n")
     assert list(blocks_of(page)) == []
-    check_addresses(Block("page:1", "sh", "curl http://127.0.0.1:8080/", ""))
-    with pytest.raises(AssertionError, match=r"outside loopback \(192\.0\.2\.1\)"):
-        check_addresses(Block("page:1", "sh", "curl http://192.0.2.1:8080/", ""))
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
+from tests.harness.isolation import is_unguarded
 from tests.harness.links import free_ports
 from tests.harness.process import NodeProcess
 from wheelsched.cli.serve import DEV_GROUP_COUNT
@@ -48,7 +49,6 @@ _GOES_ON: Final = re.compile(r"^wheelsched (dev|serve|worker)\b[^&\n]*\n\Z", re.
 _IS_UP: Final = "listens on http|worker_started"
 _STRICT: Final = """set -o pipefail; trap 'echo "the page fails at: $BASH_COMMAND" >&2; exit 1' ERR\n"""
 _PATIENCE_S: Final = 120
-_OTHER_MACHINE: Final = re.compile(r"://(?!127\.)\d+\.\d+\.\d+\.\d+")
 
 
 class Block(NamedTuple):
@@ -68,15 +68,11 @@ def blocks_of(page: Path) -> Iterator[Block]:
             yield Block(f"{page.name}:{line}", language, code, remark)
 
 
-def check_addresses(block: Block) -> None:
-    """Raise AssertionError if running the block could send a request to the IP address of another machine."""
-    if block.language in ("sh", "python") and (found := _OTHER_MACHINE.search(block.text)):
-        raise AssertionError(f"{block.place} has a URL outside loopback ({found[0][3:]}); use 10.0.0.x, or mark the block as not run")
-
-
 @contextmanager
 def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
     """A reader in `folder`, which looks like a clone after `make setup`."""
+    if is_unguarded():
+        pytest.skip("the manual's examples run only in a network namespace, which this system does not allow")
     (folder / ".venv/bin").mkdir(parents=True)
     (folder / ".venv/bin/activate").touch()
     (folder / ".curlrc").write_text("fail\nshow-error\n")
@@ -137,7 +133,6 @@ class Reader:
         return text.replace("10.0.0.", OWN_NETWORK)
 
     def _do(self, block: Block) -> None:
-        check_addresses(block)
         if block.language == "sh" and (command := _GOES_ON.search(block.text)):
             port = f"export WHEELSCHED_HTTP__PORT={self._ports['8080']}\n" if command[1] == "dev" else ""
             self._open_terminal().paste(port + block.text)
