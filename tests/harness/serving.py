@@ -7,6 +7,7 @@ fail proposals (`before_propose`), refuse admission, or have the node say that i
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import inspect
 import json
@@ -27,6 +28,7 @@ from wheelsched.model.commands import AnyCommand, Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.node.status import node_status
+from wheelsched.services.claims import ClaimService
 from wheelsched.services.result_types import Readiness
 
 NOW_MS = 1_800_000_000_000
@@ -91,6 +93,13 @@ class ServedNode:
     async def complete_many(self, completions: Any, **options: Any) -> list[Reply]:
         await self._on_propose(())
         return await self.direct.node.complete_many(completions, **options)
+
+    @property
+    def claims(self) -> ClaimService:
+        """The node's claim service, changed to take its jobs through `self.claim`."""
+        service = copy.copy(self.direct.node.claims)
+        service.take = self.claim
+        return service
 
     async def claim(self, *args: Any, **options: Any) -> list[ClaimedJob]:
         watching = asyncio.create_task(self._watch_waiters())

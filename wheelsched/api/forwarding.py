@@ -67,7 +67,7 @@ class RequestForwarder:
     def serve(self, shared: SharedHttpHandlerState) -> None:
         """Start to handle the requests that other nodes forward to this one."""
         self._node.leaders.serve(REQUEST, partial(self._on_forwarded, shared))
-        self._node.leaders.serve(COMPLETE_AND_CLAIM, partial(claims.serve_forwarded, self._node))
+        self._node.leaders.serve(COMPLETE_AND_CLAIM, partial(self._node.claims.serve_forwarded, claims.RENDERER))
 
     def dispatch(self, route: Route, request: Request) -> Awaitable[Response]:
         """Run the route's handler here or at its group's leader. Errors from either are raised as `WheelschedError`."""

@@ -37,6 +37,7 @@ from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
+from wheelsched.services.claims import ClaimService
 from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
 from wheelsched.services.diagnostics.job_search import JobSearchService
 from wheelsched.services.diagnostics.overview import OverviewService
@@ -164,7 +165,6 @@ class NodeComponents:
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
         self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)
-        self.claim = attempts.claim
         self.give_back = attempts.give_back
         self.heartbeat_many = attempts.heartbeat_many
         self.complete_many = attempts.complete_many
@@ -233,11 +233,12 @@ class NodeComponents:
         self.allowances: LimitShareClient | None = None
         if network is not None:
             claims = self.remote_claims = RemoteClaims(dispatcher, attempts.claim, request, peers, clock, rng, attempts.release_later)
-            self.claim = claims.claim
             claims.register(leaders)
             self.allowances = LimitShareClient(dispatcher, replicas, leaders, request, clock, rng)
             self.background_tasks["format upgrade"] = self.upgrade.run
             self.background_tasks |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
+        self.claims = ClaimService(attempts, queues, dispatcher.leases, leaders, self.remote_claims)
+        self.claim = self.claims.take
 
     def _name_of(self, node: int) -> str:
         if self.network is None or node == self.leaders.own_id:

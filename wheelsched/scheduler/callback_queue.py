@@ -213,7 +213,7 @@ class CallbackJobDispatcher:
             for tenant, choices in by_tenant.items():
                 count = sum(min(choice.capacity[0], sum(_ready_in(choice.queue, lane))) for choice in choices)
                 if (cap := choices[0].queue.tenant_cap) is not None:
-                    count = min(count, cap.own_capacity())  # each queue's capacity included the whole of the tenant's
+                    count = min(count, cap.capacity())  # each queue's capacity included the whole of the tenant's
                 if count := min(count, self.targets.tenant_capacity(tenant)):
                     available[tenant] = count
                     fair_queue.add(tenant, self._weight_of(tenant))
@@ -253,8 +253,10 @@ class CallbackJobDispatcher:
                 continue
             capacity = queue.callback_capacity()
             if capacity > 0:
-                by_tenant.setdefault(queue.tenant, []).append(_QueueCandidate(queue, [capacity], CallbackReservation.under(queue.epoch)))
-            elif not queue.own_capacity():  # if only the tenant's cap is full, stay listed: the next slot goes to its oldest job
+                by_tenant.setdefault(queue.tenant, []).append(
+                    _QueueCandidate(queue, [capacity], CallbackReservation.under(queue.limits.epoch))
+                )
+            elif not queue.limits.capacity():  # if only the tenant's cap is full, stay listed: the next slot goes to its oldest job
                 self._forget(queue)  # `on_capacity` lists it again
                 self._claims.arm_rate(queue)
         return by_tenant

@@ -21,8 +21,9 @@ from wheelsched.model.commands import ClaimJobsOnCreate, Complete, Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec
 from wheelsched.scheduler.claims import ClaimBroker
+from wheelsched.scheduler.limits import UNLIMITED
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import UNLIMITED, ClaimWaiter, QueueState
+from wheelsched.scheduler.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.timer_loader import TimerLoader
 
 # With more commands than this waiting for the log, jobs take the usual path, whose compiled code costs less per job. The limit also leaves

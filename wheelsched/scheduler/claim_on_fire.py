@@ -12,8 +12,9 @@ from typing import Final
 
 from wheelsched.engine import JobCache
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, ready_index_of
+from wheelsched.scheduler.limits import UNLIMITED
 from wheelsched.scheduler.queue_registry import QueueRegistry
-from wheelsched.scheduler.queues import UNLIMITED, QueueState
+from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.timers import DueTimers
 
 # Early claims handle records one by one, so they are skipped for larger batches, for which the second wait is a minor part of the delay.

@@ -22,7 +22,8 @@ from wheelsched.model.commands import AnyCommand, Claim, ReleaseLease, Reply
 from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.fast_path import find, hand_over
-from wheelsched.scheduler.queues import ClaimWaiter, QueueState, ReadyJobReservation, TenantConcurrencyLimit
+from wheelsched.scheduler.limits import QueueLimits, StartLimits, TenantConcurrencyLimit
+from wheelsched.scheduler.queues import ClaimWaiter, QueueState, ReadyJobReservation
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.store import Store
 
@@ -248,29 +249,42 @@ class ClaimBroker:
         elif self._open:
             self._serve(queue)
 
-    def _serve_in_turn(self, cap: TenantConcurrencyLimit, queue: QueueState) -> None:
-        """Hand out the jobs of a queue whose tenant has a concurrency limit (`cap`).
+    def serve_limited(self, limits: StartLimits) -> None:
+        """Hand out the jobs that were waiting for these limits, because this node's share of them has grown."""
+        if isinstance(limits, QueueLimits):
+            self.serve(limits.queue)
+        elif isinstance(limits, TenantConcurrencyLimit):
+            self._serve_in_turn(limits, None)
+
+    def _serve_in_turn(self, cap: TenantConcurrencyLimit, queue: QueueState | None) -> None:
+        """Hand out the jobs of a tenant that has a concurrency limit (`cap`), ending with those of `queue`.
 
         The tenant's queues that were already waiting for that limit are served first. Otherwise one busy queue could keep all the capacity.
         """
-        cap.recount(queue)
+        if queue is not None:
+            cap.recount(queue)
         if not self._open:
             return
         for _ in range(len(cap.held_back)):
-            if not cap.held_back or not cap.own_capacity():
+            if not cap.held_back or not cap.capacity():
                 break
             first = next(iter(cap.held_back))
             del cap.held_back[first]
             self._serve(first)
             if first.callback_count and first not in cap.held_back:
-                self.serve_soon(queue)  # let the executor claim those callbacks first
+                # Let the executor claim those callbacks first.
+                if queue is None:
+                    self._loop.call_soon(self._serve_in_turn, cap, None)
+                else:
+                    self.serve_soon(queue)
                 return
-        self._serve(queue)
-        self._serve(cap)  # other nodes may be waiting for the remaining capacity
+        if queue is not None:
+            self._serve(queue)
+        cap.offer_freed()
 
     def _serve(self, queue: QueueState) -> None:
-        if queue.is_recalled and queue.sharing is not None:
-            queue.sharing.on_freed(queue)
+        if queue.limits.is_recalled:
+            queue.limits.offer_freed()
         if queue.has_callbacks and self.callback_hook is not None:
             self.callback_hook.on_capacity(queue)
         if queue.remote_demand and queue.waiters and self.remote is not None and queue.ready_count:
@@ -309,7 +323,7 @@ class ClaimBroker:
     def take_for_offer(self, queue: QueueState, jobs_max: int) -> ReadyJobReservation:
         """Reserve ready jobs to offer to another node. Follow this with `claim_reserved` or `put_back`."""
         if not self._open:
-            return ReadyJobReservation.under(queue.epoch)
+            return ReadyJobReservation.under(queue.limits.epoch)
         reservation = queue.take(jobs_max)
         if not reservation:
             self.arm_rate(queue)
@@ -357,7 +371,7 @@ class ClaimBroker:
 
     def arm_rate(self, queue: QueueState) -> None:
         """If the rate limit is holding back ready jobs, set a timer to serve the queue when the next one may start."""
-        wait_ms = queue.rate_wait_ms()
+        wait_ms = queue.limits.rate_wait_ms()
         if wait_ms is None or queue in self._rate_timers or not (queue.ready_count or queue.callback_count):
             return
         self._rate_timers[queue] = self._loop.call_later(wait_ms / 1000, self._rate_allows, queue)
@@ -386,7 +400,7 @@ class ClaimBroker:
         commands: list[tuple[int, AnyCommand]] = []
         parts: list[_ClaimPart] = []
         for queue, reservation in reserved:
-            if reservation.epoch != queue.epoch:
+            if reservation.epoch != queue.limits.epoch:
                 # The reservation was made under a share of the limit that this node has since lost. `_serve_all` serves the queue below.
                 self._put_back(queue, reservation)
                 continue

@@ -13,8 +13,9 @@ from collections.abc import Callable, Hashable
 
 from wheelsched.core.ids import group_of
 from wheelsched.model.rows import JobState, ready_index_of
+from wheelsched.scheduler.limits import UNLIMITED
 from wheelsched.scheduler.parked_jobs import LimitBlockedJobs, ReadyQueueRef
-from wheelsched.scheduler.queues import UNLIMITED, QueueState
+from wheelsched.scheduler.queues import QueueState
 
 
 class JobConcurrencyLimit(ABC):

@@ -32,8 +32,8 @@ class JobMetrics:
         """Record attempts that were just handed out. Only a job's first attempt counts towards lateness."""
         if not states:
             return
-        if queue.settings.rate_burst >= 0 and queue.settings.strict_burst:
-            queue.note_started(len(states))
+        if queue.limits.strict_burst:
+            queue.limits.note_started(len(states))
         hour = self._queues.hours[queue.tenant]
         hour.add("started", states[0].started_at_ms, len(states))
         queue.activity.starts.add(states[0].started_at_ms, len(states))

@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 
 from wheelsched.core.clock import Clock
-from wheelsched.model.rows import QueueSettings
+from wheelsched.scheduler.limits import LimitSharingHook, StartLimits, TenantConcurrencyLimit
 from wheelsched.scheduler.queue_stats import TenantActivityHistory
-from wheelsched.scheduler.queues import LimitSharingHook, QueueState, TenantConcurrencyLimit
+from wheelsched.scheduler.queues import QueueState
 
 
 class QueueRegistry:
@@ -40,40 +40,34 @@ class QueueRegistry:
         From now on, this node may use only the part of each queue's limits that `sharing` obtains for it.
         """
         self._sharing = sharing
-        for queue in (*self, *self._tenant_caps.values()):
-            self._begin_sharing(queue, sharing)
-
-    @staticmethod
-    def _begin_sharing(queue: QueueState, sharing: LimitSharingHook) -> None:
-        queue.sharing, queue.allowance = sharing, 0
-        queue.drop_tokens()
-        sharing.on_settings(queue)
+        for limits in (*(queue.limits for queue in self), *self._tenant_caps.values()):
+            limits.share(sharing)
 
     def get(self, tenant: str, name: str) -> QueueState | None:
         return self._by_name.get((tenant, name))
 
-    def get_capped(self, tenant: str, name: str) -> QueueState | None:
-        """Return the named queue, or the tenant's concurrency limit if `name` is empty. Return None if it does not exist.
-
-        A tenant's limit is represented by a pseudo-queue, `TenantConcurrencyLimit`.
-        """
-        return self.get(tenant, name) if name else self._tenant_caps.get(tenant)
+    def limits(self, tenant: str, name: str = "") -> StartLimits | None:
+        """Return the limits of the named queue, or of the whole tenant if `name` is empty. Return None if there are none."""
+        if not name:
+            return self._tenant_caps.get(tenant)
+        queue = self.get(tenant, name)
+        return None if queue is None else queue.limits
 
     def cap_tenant(self, tenant: str, max_concurrency: int) -> list[QueueState]:
         """Set a tenant's concurrency limit, or remove it with -1. Return the queues that the previous limit held back."""
         cap = self._tenant_caps.get(tenant)
-        if max_concurrency == (-1 if cap is None else cap.settings.max_concurrency):
+        if max_concurrency == (-1 if cap is None else cap.max_concurrency):
             return []
         if cap is None:
             cap = self._tenant_caps[tenant] = TenantConcurrencyLimit(tenant, self._clock, self.of_tenant)
             if self._sharing is not None:
-                self._begin_sharing(cap, self._sharing)
+                cap.share(self._sharing)
         elif max_concurrency < 0:
             del self._tenant_caps[tenant]
         for queue in self.of_tenant(tenant):
             queue.tenant_cap = self._tenant_caps.get(tenant)
             cap.recount(queue)
-        cap.set_settings(QueueSettings(max_concurrency=max_concurrency))
+        cap.set_max_concurrency(max_concurrency)
         return list(cap.held_back)
 
     def ensure(self, tenant: str, name: str) -> QueueState:
@@ -89,7 +83,7 @@ class QueueRegistry:
             if tenant not in self.hours:
                 self.hours[tenant] = TenantActivityHistory()
             if self._sharing is not None:
-                self._begin_sharing(queue, self._sharing)
+                queue.limits.share(self._sharing)
         return queue
 
     def forget(self, tenant: str, name: str) -> None:

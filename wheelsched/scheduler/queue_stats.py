@@ -134,11 +134,10 @@ class QueueActivityTimeSeries:
 class QueueActivityTracker:
     """The recent activity of one queue. A time of 0 means never."""
 
-    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "no_capacity_at_ms", "starts")
+    __slots__ = ("deaths", "history", "last_claim_at_ms", "last_dead_id", "last_error", "lateness", "starts")
 
     def __init__(self) -> None:
         self.last_claim_at_ms = 0  # when a worker last claimed or stopped waiting
-        self.no_capacity_at_ms = 0  # when this node's share of `max_concurrency` was last found exhausted
         self.history = QueueActivityTimeSeries()
         self.lateness = LatenessSamples()
         self.starts = SlidingWindowCounter(STARTS_WINDOW_MS)

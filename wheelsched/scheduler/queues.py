@@ -1,38 +1,34 @@
-"""The leader's state of one queue: its ready jobs in claim order, its limits (pause, concurrency, rate) and its waiting claims.
+"""The leader's state of one queue: its job counts, its ready jobs in claim order and its waiting claims.
 
 A *record* is the packed entry that stands for a job in a ready queue. A *lane* is a job's timing class, precise or flexible.
 
 A queue may hold tasks, which workers claim, and callbacks, which the cluster delivers over HTTP. Each lane has one ready queue for every
-priority of each kind, selected by `ready_index`. The limits apply to both kinds together.
+priority of each kind, selected by `ready_index`. The limits (`limits.py`) apply to both kinds together.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Final, Protocol, Self
+from collections.abc import Callable, Iterator, Sequence
+from typing import Self
 
 from wheelsched.core.clock import Clock
 from wheelsched.model import keys
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER_BYTES, ClaimedJob, QueueSettings
 from wheelsched.model.states import LANES, Status
+from wheelsched.scheduler.limits import UNLIMITED, QueueLimits, TenantConcurrencyLimit
 from wheelsched.scheduler.queue_stats import QueueActivityTracker
-from wheelsched.scheduler.strict_rate import NEVER_STARTED, StrictTokenBucket
 from wheelsched.scheduler.structures import PriorityRoundRobin, ReadyQueue, without_partitions
 
 PRIORITY_COUNT = 3
 CELL_COUNT = 30  # statuses x priorities, as in QueueCounts
-UNLIMITED: Final = 1 << 30
-# A tenant's demand is summed over at most this many of its queues, which takes half a millisecond.
-_HELD_BACK_COUNTED: Final = 256
 
 
 class ReadyJobReservation(list[tuple[int, bytes]]):
     """The jobs that a claim has taken from ready queues but not yet leased, as a list of (lane, packed records).
 
-    `epoch` is the value of `QueueState.epoch` when they were taken. The queue's epoch changes when this node loses its share of the queue's
-    cluster-wide limits. The jobs may then no longer be claimed, and must be put back.
+    `epoch` is the queue's `StartLimits.epoch` when they were taken. If that changes, the jobs must be put back instead of claimed.
     """
 
     __slots__ = ("epoch",)
@@ -42,10 +38,7 @@ class ReadyJobReservation(list[tuple[int, bytes]]):
     # There is no `__init__`, because it would cost each claim a microsecond.
     @classmethod
     def under(cls, epoch: int) -> Self:
-        """Return an empty reservation that is valid while the queue's `QueueState.epoch` equals `epoch`.
-
-        The queue's epoch changes when this node loses its share of the queue's cluster-wide limits.
-        """
+        """Return an empty reservation that is valid while the queue's `StartLimits.epoch` equals `epoch`."""
         reservation = cls()
         reservation.epoch = epoch
         return reservation
@@ -56,30 +49,6 @@ class CallbackReservation(ReadyJobReservation):
 
     __slots__ = ()
     are_callbacks = True
-
-
-class LimitSharingHook(Protocol):
-    """The interface through which a queue notifies the component that obtains this node's share of its cluster-wide limits."""
-
-    def on_settings(self, queue: QueueState) -> None:
-        """Handle a change of the queue's settings."""
-        ...
-
-    def on_no_capacity(self, queue: QueueState) -> None:
-        """Note that workers are waiting for a queue's ready jobs, but this node has used up its share of the queue's cluster-wide limit."""
-        ...
-
-    def on_freed(self, queue: QueueState) -> None:
-        """Check whether this node can give up part of its share of a queue's concurrency limit, which other nodes are waiting for."""
-        ...
-
-    def on_started(self, queue: QueueState) -> None:
-        """Note that jobs have started in a queue with a strict rate limit, and so have used up rate tokens.
-
-        One node hands out the tokens for the whole cluster. Under a strict limit it replaces a token only once it knows that the token was
-        used, so the starts must be reported to it.
-        """
-        ...
 
 
 def _no_callbacks_wanted(_tenant: str) -> bool:
@@ -94,7 +63,6 @@ class QueueState:
     """The leader's in-memory state of one tenant's queue: job counts, ready queues, limits and waiting claims."""
 
     __slots__ = (
-        "_bucket",
         "_callbacks",
         "_clock",
         "_index_prefixes",
@@ -104,18 +72,12 @@ class QueueState:
         "_ready_max",
         "_shares",
         "_spilling",
-        "_stale_tokens",
-        "_tokens",
-        "_tokens_at_ms",
         "_wants_callbacks",
         "activity",
-        "allowance",
         "cells",
-        "epoch",
         "flows",
         "has_callbacks",
-        "is_recalled",
-        "last_start_ms",
+        "limits",
         "name",
         "number",
         "queued",
@@ -123,11 +85,9 @@ class QueueState:
         "reserved",
         "retrying",
         "settings",
-        "sharing",
         "stored_bytes",
         "tenant",
         "tenant_cap",
-        "tokens_until_ms",
         "waiters",
         "wanted_jobs",
     )
@@ -149,8 +109,7 @@ class QueueState:
             number: Identifies the queue in timer records. It is valid only within this process.
             ready_max: How many jobs each ready queue holds in memory. If more are ready, it overflows and leaves them on disk.
             spilling: A set that all queues share. The queue adds itself when one of its ready queues overflows.
-            last_start_ms: Returns when one of a queue's jobs last started under a strict rate limit, or 0 if none has. It reads the rows
-                of the groups that this node leads.
+            last_start_ms: Passed on to `QueueLimits`.
             wants_callbacks: Returns whether another HTTP callback of the given tenant would be accepted now.
         """
         self.tenant = tenant
@@ -180,21 +139,7 @@ class QueueState:
         self._shares = PriorityRoundRobin(self.settings.weights)
         self._index_prefixes: dict[int, bytes] = {}
         self._clock = clock
-        self._tokens = 0.0
-        self._tokens_at_ms = clock.mono_ms()
-        # Under a strict rate, a single node uses `_bucket`. A cluster node counts its expired tokens and returns them to the coordinator,
-        # because they may be a whole day's worth.
-        self._bucket: StrictTokenBucket | None = None
-        self._stale_tokens = 0
-        self.last_start_ms = last_start_ms
-        # In a cluster the limits are divided among the nodes. This node may use `allowance` of `max_concurrency`, and the rate tokens that
-        # it was granted. A grant is valid only for the groups that the node led when it got it. Each change of those groups starts a new
-        # `epoch`, and reservations from an earlier epoch are no longer claimed.
-        self.sharing: LimitSharingHook | None = None  # None on a single node, which has the whole of every limit
-        self.allowance = UNLIMITED
-        self.epoch = 0
-        self.is_recalled = False  # other nodes are waiting for the capacity that jobs free here
-        self.tokens_until_ms = 0
+        self.limits = QueueLimits(self, clock, last_start_ms)
         self.tenant_cap: TenantConcurrencyLimit | None = None
 
     def index_prefix(self, group: int) -> bytes:
@@ -205,42 +150,15 @@ class QueueState:
         return prefix
 
     def set_settings(self, settings: QueueSettings) -> None:
-        self.activity.no_capacity_at_ms = 0
         if settings.weights != self.settings.weights:
             self._shares = PriorityRoundRobin(settings.weights)
-        if settings.strict_burst and self.settings.strict_burst:
-            self._change_strict_rate(settings)
-        elif settings.rate_per_s != self.settings.rate_per_s or settings.strict_burst or self.settings.strict_burst:
-            self._bucket, self._stale_tokens = None, 0
-            # Start with a full bucket, so the first second may use a whole second's tokens.
-            self._tokens, self._tokens_at_ms = max(settings.rate_per_s, 1.0), self._clock.mono_ms()
-            if self.sharing is not None:
-                self._tokens = 0.0
         self.settings = settings
-        if self.sharing is not None:
-            self.sharing.on_settings(self)
-
-    def _change_strict_rate(self, settings: QueueSettings) -> None:
-        """Switch to another strict rate but keep the bucket's tokens, so that the change cannot allow an extra start."""
-        if self._bucket is not None:
-            self._bucket.fill(self._clock.mono_ms(), self.reserved)
-            self._bucket.rate_per_s, self._bucket.burst = settings.rate_per_s, settings.strict_burst
-        self.tokens_until_ms = 0
-
-    def begin_epoch(self) -> None:
-        """Give up this node's share of the queue's cluster-wide limits, and invalidate the reservations made under that share.
-
-        Call this when the node gains or loses a group. A share is granted for a particular set of groups, and is not valid for any other.
-        """
-        self.epoch += 1
-        self.allowance, self.is_recalled = 0, False
-        if self.settings.strict_burst:
-            self.tokens_until_ms = 0
+        self.limits.set_settings(settings)
 
     @property
     def shares_a_cap(self) -> bool:
         """Whether the queue's or its tenant's `max_concurrency` is divided among the nodes of a cluster."""
-        return self.sharing is not None and (self.settings.max_concurrency >= 0 or self.tenant_cap is not None)
+        return self.limits.sharing is not None and (self.settings.max_concurrency >= 0 or self.tenant_cap is not None)
 
     @property
     def needs_share(self) -> bool:
@@ -249,10 +167,10 @@ class QueueState:
         False if the queue is paused or its limit is 0, since no share could then be granted.
         """
         settings = self.settings
-        if self.sharing is None or settings.paused or settings.max_concurrency == 0:
+        if self.limits.sharing is None or settings.paused or settings.max_concurrency == 0:
             return False
         if self.tenant_cap is not None:
-            return self.tenant_cap.settings.max_concurrency > 0
+            return self.tenant_cap.max_concurrency > 0
         return settings.max_concurrency > 0 or settings.rate_per_s > 0
 
     @property
@@ -362,111 +280,8 @@ class QueueState:
 
     def may_take(self) -> int:
         """Return how many jobs may start now under both the queue's limits and its tenant's."""
-        capacity = self.own_capacity()
-        return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.own_capacity())
-
-    def own_capacity(self) -> int:
-        """Return how many jobs may start now under the queue's pause, concurrency and rate settings, ignoring the tenant's limit.
-
-        This is O(1), so a queue that is at its limit is cheap to skip.
-        """
-        settings = self.settings
-        if settings.paused:
-            return 0
-        capacity = UNLIMITED
-        if settings.max_concurrency >= 0:
-            capacity = min(settings.max_concurrency, self.allowance) - self.running - self.reserved
-            if capacity <= 0 < self.running:
-                self.activity.no_capacity_at_ms = self._clock.wall_ms()
-        if settings.rate_per_s >= 0:
-            self._refill()
-            capacity = min(capacity, int(self._tokens))
-        return max(capacity, 0)
-
-    def rate_wait_ms(self) -> int | None:
-        """Return the time until the rate limit allows another job, or None if the caller need not set a timer for it."""
-        rate = self.settings.rate_per_s
-        if rate <= 0 or self.settings.paused or self.sharing is not None:
-            return None  # under a shared rate, the coordinator sends the next tokens
-        self._refill()
-        if self._bucket is not None:
-            return None if self._tokens >= 1 else self._bucket.wait_ms()
-        return None if self._tokens >= 1 else max(1, int((1 - self._tokens) * 1000 / rate) + 1)
-
-    def _refill(self) -> None:
-        """Bring the number of available rate limit tokens up to date.
-
-        A single node adds the tokens that have accrued. A cluster node is granted its tokens instead, so it only drops expired ones.
-        """
-        now_ms = self._clock.mono_ms()
-        if self.sharing is not None:
-            if now_ms >= self.tokens_until_ms:
-                if self._tokens > 0 and self.settings.strict_burst:
-                    self._stale_tokens += int(self._tokens)
-                self._tokens = 0.0
-            return
-        rate = self.settings.rate_per_s
-        if self.settings.rate_burst >= 0 and (burst := self.settings.strict_burst):
-            if self._bucket is None:  # created lazily, because the settings are read before the log is replayed
-                self._bucket = StrictTokenBucket(rate, burst, now_ms, self.idle_ms())
-            self._bucket.fill(now_ms, self.reserved)
-            self._tokens = self._bucket.whole_tokens
-            return
-        # The bucket holds one second's tokens, but at least one, so that rates below one job per second work.
-        self._tokens = min(max(rate, 1.0), self._tokens + rate * (now_ms - self._tokens_at_ms) / 1000)
-        self._tokens_at_ms = now_ms
-
-    def _add_to_tokens(self, count: int) -> None:
-        """Add `count` tokens to the rate limit's bucket.
-
-        A negative `count` takes tokens for jobs that are being reserved. A positive one refunds the tokens of jobs that did not start.
-        """
-        self._tokens += count
-        if self._bucket is not None:
-            self._bucket.tokens += count
-
-    def idle_ms(self) -> int:
-        """Return the time since a job of this queue last started in this node's groups, or `NEVER_STARTED`.
-
-        Starts are recorded only while the queue has a strict rate limit.
-        """
-        at_ms = self.last_start_ms(self)
-        return max(self._clock.wall_ms() - at_ms, 0) if at_ms else NEVER_STARTED
-
-    def note_started(self, count: int) -> None:
-        """Tell the queue's strict rate limit that `count` reserved jobs have started. The caller must first subtract them from `reserved`.
-
-        A job takes a rate token when it is reserved. Under a strict limit, the bucket begins to refill that token only once the job starts.
-        """
-        if self._bucket is not None:
-            self._bucket.fill(self._clock.mono_ms(), self.reserved + count)
-        elif self.sharing is not None:
-            self.sharing.on_started(self)
-
-    # This node's share of a cluster-wide rate, in whole tokens.
-
-    @property
-    def tokens(self) -> int:
-        self._refill()
-        return int(self._tokens)
-
-    def add_tokens(self, count: int, until_ms: int) -> None:
-        """Add `count` rate tokens that the cluster granted to this node. All its tokens then expire at the monotonic time `until_ms`."""
-        self._refill()
-        self._tokens += count
-        self.tokens_until_ms = until_ms
-
-    def drop_tokens(self) -> int:
-        """Give up this node's unused tokens of a cluster-wide rate limit, and return how many there were."""
-        left = self.tokens
-        self._tokens = 0.0
-        return left
-
-    def take_stale_tokens(self) -> int:
-        """Return how many rate tokens granted to this node have expired unused since the last call. Only strict limits count them."""
-        self._refill()
-        count, self._stale_tokens = self._stale_tokens, 0
-        return count
+        capacity = self.limits.capacity()
+        return capacity if self.tenant_cap is None else min(capacity, self.tenant_cap.capacity())
 
     def _part_of(self, capacity: int, *, callbacks: bool) -> int:
         """Return how much of `capacity` one kind of job may use: HTTP callbacks if `callbacks` is True, or else jobs for workers.
@@ -488,9 +303,9 @@ class QueueState:
 
     def callback_capacity(self) -> int:
         """Return how many callbacks may start now under the limits of the queue and its tenant."""
-        capacity = self.own_capacity()
-        if not capacity and self.sharing is not None:
-            self.sharing.on_no_capacity(self)
+        capacity = self.limits.capacity()
+        if not capacity and self.limits.sharing is not None:
+            self.limits.sharing.on_no_capacity(self.limits)
         if self.tenant_cap is not None:
             capacity = min(capacity, self.tenant_cap.capacity_for(self, min(capacity, 1)))
         return self._part_of(capacity, callbacks=True)
@@ -511,16 +326,16 @@ class QueueState:
         Precise jobs come before flexible ones. Within each of those lanes, priorities are served by their weights, each in order of
         `fire_at`. The caller must later end each job's reservation, by claiming the job or by calling `put_back` or `drop_reserved`.
         """
-        capacity = self.own_capacity()
-        if capacity < jobs_max and self.sharing is not None and self.ready_count > capacity:
-            self.sharing.on_no_capacity(self)
+        capacity = self.limits.capacity()
+        if capacity < jobs_max and self.limits.sharing is not None and self.ready_count > capacity:
+            self.limits.sharing.on_no_capacity(self.limits)
         if self.tenant_cap is not None:
             capacity = min(capacity, self.tenant_cap.capacity_for(self, min(capacity, jobs_max, self.ready_count)))
         if self.has_callbacks:
             capacity = self._part_of(capacity, callbacks=False)
         wanted = min(jobs_max, capacity)
         reservation = ReadyJobReservation()
-        reservation.epoch = self.epoch
+        reservation.epoch = self.limits.epoch
         for lane in LANES:
             if wanted <= 0:
                 break
@@ -546,16 +361,16 @@ class QueueState:
         self.reserved += count
         if self.tenant_cap is not None:
             self.tenant_cap.recount(self)
-        if self.settings.rate_per_s >= 0:
-            self._add_to_tokens(-count)
+        if self.limits.rate is not None:
+            self.limits.rate.add(-count)
 
     def put_back(self, lane: int, ready_index: int, records: bytes) -> None:
         """Return reserved jobs that were not claimed to their ready queue, and refund their rate limit tokens."""
         count = len(records) // TIMER_BYTES
         self.reserved -= count
         self.requeue(lane, ready_index, records)
-        if self.settings.rate_per_s >= 0:
-            self._add_to_tokens(count)
+        if self.limits.rate is not None:
+            self.limits.rate.add(count)
 
     def requeue(self, lane: int, ready_index: int, records: bytes) -> None:
         """Add jobs to a ready queue without counting them as QUEUED again. Any that do not fit are read back from disk later."""
@@ -570,9 +385,9 @@ class QueueState:
         """
         self.reserved -= 1
         if may_have_started and self.settings.strict_burst:
-            self.note_started(1)
-        elif self.settings.rate_per_s >= 0:
-            self._add_to_tokens(1)  # nothing started, so refund the token
+            self.limits.note_started(1)
+        elif self.limits.rate is not None:
+            self.limits.rate.add(1)  # nothing started, so refund the token
 
     def make_ready(self, group: int, lane: int, ready_index: int, records: bytes, count: int) -> None:
         """Count `count` jobs of a group as QUEUED, and add their packed `records` to a ready queue.
@@ -628,65 +443,6 @@ class QueueState:
     def note_claim(self) -> None:
         """Record the current time as the last time that a worker asked for jobs of this queue."""
         self.activity.last_claim_at_ms = self._clock.wall_ms()
-
-
-class TenantConcurrencyLimit(QueueState):
-    """A tenant's `max_concurrency`, modelled as a queue with no name and no jobs.
-
-    This lets a cluster divide the limit among its nodes in the same way as a queue's limit. `running` and `reserved` are sums over the
-    tenant's queues.
-
-    The sums are updated when a queue reserves jobs, when its jobs are offered to workers, and when this node gains or loses a group.
-    Anything that frees capacity is followed by such an offer.
-    """
-
-    __slots__ = ("_counted", "_queues", "_running", "held_back")
-
-    def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[QueueState]]) -> None:
-        super().__init__(tenant, "", -1, clock, 0, {})
-        self.tenant_cap = self
-        self.held_back: dict[QueueState, None] = {}  # queues that are waiting for the tenant's capacity, in the order of service
-        self._queues = queues
-        self._counted: dict[QueueState, tuple[int, int]] = {}
-        self._running = 0
-
-    @property
-    def running(self) -> int:
-        return self._running
-
-    @property
-    def has_demand(self) -> bool:
-        return bool(self.held_back)
-
-    @property
-    def wanting_count(self) -> int:
-        return sum(min(queue.wanting_count, queue.own_capacity()) for queue in itertools.islice(self.held_back, _HELD_BACK_COUNTED))
-
-    def capacity_for(self, queue: QueueState, wanted: int) -> int:
-        """Return how many more jobs the tenant's concurrency limit lets start.
-
-        `wanted` is how many jobs `queue` could start without that limit. If the result is lower, the queue joins a wait list and is served
-        when there is room.
-        """
-        capacity = self.own_capacity()
-        if capacity < wanted:
-            self.held_back[queue] = None
-            if self.sharing is not None:
-                self.sharing.on_no_capacity(self)
-        return capacity
-
-    def recount(self, queue: QueueState) -> None:
-        """Update the tenant's totals with the queue's current numbers of running and reserved jobs."""
-        if queue is not self:
-            running, reserved = self._counted.get(queue, (0, 0))
-            now = self._counted[queue] = queue.running, queue.reserved
-            self._running += now[0] - running
-            self.reserved += now[1] - reserved
-
-    def begin_epoch(self) -> None:
-        super().begin_epoch()
-        for queue in self._queues(self.tenant):
-            queue.epoch += 1
 
 
 class ClaimWaiter:

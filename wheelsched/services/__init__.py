@@ -7,7 +7,7 @@ Read `result_types.py` (the result types) and `jobs.py` first.
 
 - Jobs: `job_listing.py` finds them, `bulk_selection.py` selects them for bulk changes, `result_waiter.py` waits for them to finish, and
   `error_summary.py` summarises their errors.
-- Workers: `attempts.py` handles claims, heartbeats and completions, and `workers.py` lists the workers.
+- Workers: `claims.py` serves claims, `attempts.py` handles leases and completions, and `workers.py` lists the workers.
 - Queues: `queues.py` reads and configures them, and `queue_problems.py` diagnoses them.
 - Schedules: `schedules.py` manages them, `time_zones.py` applies new time-zone data, and `forecast.py` counts upcoming jobs.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from wheelsched.cluster.replication import MultiRaft, propose_each
@@ -18,7 +18,12 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.leases import Beat, HeartbeatReply, Lease
+from wheelsched.scheduler.remote.forwarded_claims import ParsedCompletion
 from wheelsched.services.queues import QueueService
+
+# A parsed completion, or the error that rejected it.
+End = ParsedCompletion | WheelschedError
+Results = Sequence[Reply | WheelschedError]  # one for each completion
 
 HEARTBEAT: Final[Rpc[list[HeartbeatReply]]] = Rpc("heartbeat", tuple[list[Beat], str], list[HeartbeatReply], is_safe=True)
 
@@ -125,9 +130,7 @@ class AttemptService:
             return None
         return lease if tenant in ("", lease.state.tenant) else None
 
-    async def complete_many(
-        self, completions: Sequence[tuple[bytes, int, int, int, bytes, bytes, int]], *, tenant: str = ""
-    ) -> list[Reply]:
+    async def complete_many(self, completions: Sequence[ParsedCompletion], *, tenant: str = "") -> list[Reply]:
         """Complete attempts and return the replies in order.
 
         Each completion is (job id, attempt, fencing token, outcome, error, result, retry_after_ms).
@@ -140,3 +143,16 @@ class AttemptService:
         replies = await self._leaders.propose(with_groups(commands, self._group_count))
         self._metrics.stale_completions += [reply.refusal for reply in replies].count(StaleLease.code)
         return replies
+
+
+async def complete_all(complete_many: Callable[..., Awaitable[list[Reply]]], tenant: str, ends: Sequence[End]) -> Results:
+    """Apply a batch of completions through `AttemptService.complete_many`, and return a reply or an error for every item.
+
+    Each item of `ends` is a parsed completion, or the error that made it invalid.
+    """
+    good = [end for end in ends if type(end) is tuple]
+    replies: Results = await complete_many(good, tenant=tenant) if good else []
+    if len(good) < len(ends):
+        given = iter(replies)
+        replies = [end if isinstance(end, WheelschedError) else next(given) for end in ends]
+    return replies

@@ -182,9 +182,9 @@ class QueueService:
         if queue.settings.rate_per_s >= 0:
             load.starts_peak = activity.starts.peak(now_ms - LIMIT_GRACE_MS)
         if load.ready and queue.settings.strict_burst:
-            load.last_start_at_ms = max(load.last_start_at_ms, queue.last_start_ms(queue))  # the last start may predate a restart
+            load.last_start_at_ms = max(load.last_start_at_ms, queue.limits.last_start_ms())  # the last start may predate a restart
         if load.ready:
-            load.no_capacity_at_ms = activity.no_capacity_at_ms
+            load.no_capacity_at_ms = queue.limits.no_capacity_at_ms
             load.is_at_tenant_cap = queue.tenant_cap is not None and queue in queue.tenant_cap.held_back
             for due_at_ms, lane, is_callback in await self._dispatcher.backlog.heads(queue):
                 load.note_due(due_at_ms, is_task=not is_callback, is_precise=not lane)

@@ -29,7 +29,9 @@ from wheelsched.model.commands import AnyCommand, Claim, Create
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.runtime.clock import VirtualClock
-from wheelsched.scheduler.remote.claims import INTEREST_MS, PROMISE_MS, RemoteClaims
+from wheelsched.scheduler.remote.acceptance import PROMISE_MS
+from wheelsched.scheduler.remote.claims import RemoteClaims
+from wheelsched.scheduler.remote.demand import INTEREST_MS
 from wheelsched.scheduler.remote.offers import DELIVER_TRIES_MS, DEMAND_MS, OFFER_MS, RENEW_MS, STARVED_MS
 
 pytestmark = pytest.mark.virtual_time
@@ -578,7 +580,7 @@ async def test_a_delivery_to_another_life_of_the_process_is_released_where_it_ca
     await world.settle()
     making = asyncio.ensure_future(world.nodes[2].create())
     await until(lambda: world.claims[1].statistics().promises > 0)
-    world.claims[1]._epoch += 1
+    world.claims[1].acceptor._epoch += 1
     await making
     await world.settle()
     (claimed,) = await world.claim(3)
@@ -620,7 +622,7 @@ async def test_a_queue_that_nobody_claims_from_any_more_is_not_talked_of(world: 
     assert told > 2
     await world.advance(ms=10 * RENEW_MS)
     assert world.count("demand") == told
-    assert all(not claims.offers._demand and not claims._hints for claims in world.claims.values())
+    assert all(not claims.offers._demand and not claims.demand.hints for claims in world.claims.values())
 
 
 @pytest.mark.parametrize("seed", range(10))

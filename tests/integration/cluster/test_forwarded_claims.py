@@ -11,12 +11,12 @@ from multidict import CIMultiDict
 
 from tests.harness.cluster import GROUP_COUNT, open_test_cluster
 from tests.harness.http import Body, _apis
-from wheelsched.api.handlers import claims
 from wheelsched.cluster.routing.router import PROPOSE
 from wheelsched.core.errors import OutcomeUnknown, Unauthenticated, Unavailable
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.scheduler.remote.forwarded_claims import COMPLETE_AND_CLAIM
 from wheelsched.scheduler.remote.offers import CLAIM_NOW
+from wheelsched.services import claims
 
 pytestmark = pytest.mark.virtual_time
 

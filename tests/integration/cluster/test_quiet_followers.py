@@ -50,8 +50,7 @@ async def test_a_claim_that_reports_a_success_does_not_ask_nodes_that_just_had_n
         (job,) = (await cluster.call(here, "POST", "/v1/queues/q:claim", {"max": 2}))["jobs"]
         assert (await cluster.call(here, "POST", "/v1/queues/q:claim", {}))["jobs"] == []
         await asyncio.sleep(0.01)
-        claims, methods = cluster.face(here).remote_claims, []
-        assert claims is not None
+        claims, methods = cluster.face(here).remote_claims.demand, []
         request = claims._request
         monkeypatch.setattr(claims, "_request", lambda node, method, *rest: methods.append(method) or request(node, method, *rest))
         body = {"completions": [{"token": job["lease_token"], "outcome": outcome}]}

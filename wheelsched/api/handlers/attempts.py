@@ -39,10 +39,9 @@ from wheelsched.model.commands import ReleaseLease, Reply
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
+from wheelsched.services.attempts import End, complete_all
 
 Token = tuple[bytes, int, int]
-# A parsed completion (job id, attempt, fencing token, outcome, error, result, retry delay in ms), or the error that rejected it.
-End = tuple[bytes, int, int, int, bytes, bytes, int] | WheelschedError
 Envelope = TypeVar("Envelope", bound=CompletionBatch | ClaimRequest)
 
 _OUTCOMES: Final = {
@@ -157,20 +156,7 @@ def _ended(reply: Reply) -> CompletionInfo:
 
 async def complete_batch(node: Node, request: Request) -> Response:
     _, ends = await read_ends(node, request.body, CompletionBatch)
-    return Response(200, ended_json(await complete_all(node, request.tenant, ends), request.request_id))
-
-
-async def complete_all(node: Node, tenant: str, ends: Sequence[End]) -> Sequence[Reply | WheelschedError]:
-    """Apply a batch of completions, and return a reply or an error for every item.
-
-    Each item of `ends` is a parsed completion, or the error that made it invalid.
-    """
-    good = [end for end in ends if type(end) is tuple]
-    replies: Sequence[Reply | WheelschedError] = await node.complete_many(good, tenant=tenant) if good else []
-    if len(good) < len(ends):
-        given = iter(replies)
-        replies = [end if isinstance(end, WheelschedError) else next(given) for end in ends]
-    return replies
+    return Response(200, ended_json(await complete_all(node.complete_many, request.tenant, ends), request.request_id))
 
 
 def ended_json(replies: Sequence[Reply | WheelschedError], request_id: str) -> bytes:

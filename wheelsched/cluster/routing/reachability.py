@@ -9,7 +9,7 @@ it can reach, and either
 
 A group that has no leader anywhere cuts nobody off: every node misses it alike, and the other groups go on.
 
-A node that is cut off is not ready (`node/node.py`) and never answers a claim with "no jobs" (`api/handlers/claims.py`). If it is behind,
+A node that is cut off is not ready (`node/node.py`) and never answers a claim with "no jobs" (`services/claims.py`). If it is behind,
 it also hands its groups over (`node/health_checks.py`), because the node at the other end of a broken link cannot reach them. The SDK
 leaves a node that responds with 503 or stays silent (`client/transport.py`).
 

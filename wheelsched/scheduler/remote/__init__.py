@@ -4,6 +4,7 @@ A worker connected to any node can receive jobs from the leader of any group, an
 cluster as a whole. All state here is in memory, and a single node does not use this package. A lease is still created only by an entry in
 the log of the job's group.
 
-Read `claims.py` first: it describes the protocol and implements the worker's side, and `offers.py` implements the side of the job's leader.
+There are two protocols. In `claims.py`, a claim pulls jobs from the nodes that have reported some. In `offers.py` and `acceptance.py`, a
+leader offers its jobs to the long polls on other nodes. Both rely on the demand that `demand.py` sends.
 `limit_coordinator.py` divides caps and rates among the nodes, and `limit_shares.py` is each node's client of it.
 """

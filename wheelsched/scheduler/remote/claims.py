@@ -1,23 +1,10 @@
-"""Lets a worker that is connected to one node claim jobs from all nodes. This is the worker's side; `offers.py` is the leader's.
+"""Lets a worker that is connected to one node claim jobs from all nodes, by pulling them from the nodes that have some.
 
-A long poll (a *waiter*) is served in four steps:
+A long poll is served by offers instead (`acceptance.py`).
 
-- *Demand*: the worker's node tells its peers how many jobs its waiters can take from each queue.
-- *Offer*: a leader with ready jobs and no local waiter for them reserves some in memory and offers them to one such node.
-- *Acceptance*: that node *promises* the jobs to specific waiters, takes those waiters off their queues in the same loop iteration, and
-  responds with one `OfferAcceptance` (a *grant*) for each.
-- *Delivery*: the leader claims only the accepted jobs through its log, and sends them.
-
-So no job is claimed without a waiter, and no waiter is promised jobs twice. Every lost message is covered by a timeout: demand expires
-after three seconds, an offer after 250 ms and a promise after two seconds. If the outcome of a delivery is unknown, the attempt ends when
-its lease expires.
-
-No wake-up is lost: a leader checks its ready jobs as soon as demand arrives, and checks the demand whenever jobs become ready. All demand
-is resent every second in case a message was lost.
-
-A claim that does not wait uses *hints* instead: each node responds to a demand with what it has ready. The claim takes jobs from the nodes
-that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims share
-one request per node. Only a claim that reports plain successes skips the nodes that have recently had no jobs. Busy workers make such
+A claim that does not wait uses *hints*: each node responds to a demand (`demand.py`) with what it has ready. The claim takes jobs from the
+nodes that have some, and returns empty only after it has asked all nodes for fresh hints. It asks them in parallel, and concurrent claims
+share one request per node. Only a claim that reports plain successes skips the nodes that have recently had no jobs. Busy workers make such
 claims all the time, so their cost must not grow with the number of nodes.
 
 If all of a claim's completions belong to one other node, they are *forwarded* to it together with the claim (`forwarded_claims.py`).
@@ -30,7 +17,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
-import structlog
 from msgspec.structs import replace
 
 from wheelsched.cluster.routing.router import Request
@@ -40,53 +26,27 @@ from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import ClaimWaiter, QueueState
+from wheelsched.scheduler.remote.acceptance import OfferAcceptor
+from wheelsched.scheduler.remote.demand import FILL_MS, CachedReadyJobsSummary, DemandSender
 from wheelsched.scheduler.remote.forwarded_claims import (
     COMPLETE_AND_CLAIM,
     ForwardedClaimRequest,
     ForwardedClaimResponse,
     RemotelyClaimedJobs,
 )
-from wheelsched.scheduler.remote.offers import (
-    CLAIM_NOW,
-    DELIVER,
-    DEMAND,
-    OFFER,
-    RENEW_MS,
-    RPC_ERRORS,
-    WITHDRAW,
-    JobOffer,
-    JobOfferResponse,
-    JobOfferSender,
-    LeasedJobsMessage,
-    OfferAcceptance,
-    ReadyJobsSummary,
-)
+from wheelsched.scheduler.remote.offers import CLAIM_NOW, DELIVER, DEMAND, OFFER, RENEW_MS, RPC_ERRORS, WITHDRAW, JobOfferSender
 
 TICK_MS: Final = 250
-# Hints for a queue are refreshed for this long after a claim, so that the next claim knows which node has the oldest jobs.
-INTEREST_MS: Final = 5_000
-# A worker that claimed this recently is expected to poll again.
-POLL_GAP_MS: Final = 250
-# This is longer than an election, so that a promise survives a leader change in one of the groups that serve it.
-PROMISE_MS: Final = 2_000
-# The outcome of a delivery is remembered for longer than the sender retries it.
-OUTCOMES_KEPT_MS: Final = 30_000
 # The timeout of a claim on another node. Such a claim waits only for that node's log, never for jobs to become ready.
 CLAIM_MS: Final = 2_000
-HINT_MS: Final = 1_500
 # A peer's jobs take precedence only if they are older by this much, because claiming them costs a round trip.
 AHEAD_MS: Final = 250
-# A claim that has jobs to return waits this long, plus a few round trips, for more from other nodes.
-FILL_MS: Final = 100
+# A claim that has jobs to return waits for `FILL_MS` plus this many round trips.
 FILL_ROUND_TRIPS: Final = 3
 # A claim waits this long, plus a few round trips, for a share of a cap or rate. In the worst case, the demand goes to the node with the
 # jobs, which asks for tokens and then for a slot; the coordinator recalls that slot from a third node; and the jobs are offered.
 SHARE_MS: Final = 100
 SHARE_ROUND_TRIPS: Final = 10
-# After a node let a demand time out, no claim waits for its hints for this long. The demand is renewed meanwhile.
-SILENT_MS: Final = 3_000
-
-log = structlog.get_logger()
 
 # Stands for this node among the ids of the others.
 _LOCAL: Final = -1
@@ -111,33 +71,6 @@ class _ClaimRequest(NamedTuple):
         """Sort jobs from several nodes as one node would hand them out."""
         rank = self.queues.index
         return sorted(jobs, key=lambda job: (rank(job.state.queue), job.state.lane, job.state.priority, job.state.fire_at_ms))
-
-
-@dataclass(frozen=True, slots=True)
-class _AcceptedOffer:
-    """A long poll on this node that has accepted an offer of jobs from `node`.
-
-    The poll receives no other jobs until the offered ones arrive or `until_ms` passes.
-    """
-
-    waiter: ClaimWaiter
-    node: int
-    offer: int
-    until_ms: int
-
-
-@dataclass(slots=True)
-class _CachedReadyJobsSummary:
-    """Another node's latest summary of the jobs that it has ready in one queue. It is valid until `until_ms`.
-
-    This node adjusts the figures as it claims jobs from that node.
-    """
-
-    ready: int
-    lane: int
-    fire_at_ms: int
-    is_empty: bool
-    until_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,26 +120,13 @@ class RemoteClaims:
         self._peers = peers
         self._clock = clock
         self._give_back = give_back
-        self._epoch = rng.getrandbits(62)
         self._tasks: asyncio.TaskGroup | None = None
-        self._draining = False
-        self._nodes: list[int] = []  # the peers, cached once per tick because claims are far more frequent
-        # The state of this node's waiters and of the demand sent for them.
-        self._interest: dict[QueueState, int] = {}  # monotonic time of each queue's last claim
-        self._sent_demand: dict[int, dict[QueueState, int]] = {}  # node -> the free slots last sent to it, by queue
-        self._unsent: dict[int, dict[QueueState, None]] = {}
-        self._sending: set[int] = set()
-        self._flush_is_due = False
-        self._hints: dict[QueueState, dict[int, _CachedReadyJobsSummary]] = {}
-        self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
-        self._round_trip_ms: dict[int, int] = {}  # of the last demand, by node
-        self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
-        self._promises: dict[int, _AcceptedOffer] = {}  # ordered by expiry
-        self._promise_number = 0
-        self._outcomes: dict[int, tuple[bool, int]] = {}  # promise -> (whether the jobs were taken, when), oldest first
         self._given_back = 0  # jobs
         self._in_flight: set[asyncio.Task[Any]] = set()
-        self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=self._epoch)
+        epoch = rng.getrandbits(62)
+        self.demand = DemandSender(request, clock, self._spawn)
+        self.acceptor = OfferAcceptor(self._claims, self._queues, self.demand, clock, epoch)
+        self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=epoch)
         self._claims.remote = self
 
     # Lifecycle.
@@ -222,11 +142,12 @@ class RemoteClaims:
                 renew_at_ms = 0
                 while True:
                     now_ms = self._clock.mono_ms()
-                    self._nodes = sorted(self._peers())
-                    self._end_promises(now_ms)
+                    self.demand.nodes = sorted(self._peers())
+                    self.acceptor.expire(now_ms)
                     if now_ms >= renew_at_ms:
                         renew_at_ms = now_ms + RENEW_MS
-                        self._renew(now_ms)
+                        self.demand.renew(now_ms)
+                        self.offers.forget(now_ms)
                     await self._clock.sleep_until(now_ms + TICK_MS)
             finally:
                 self.offers.is_closed = True
@@ -239,10 +160,7 @@ class RemoteClaims:
 
         This node still offers its own due jobs to other nodes, because only a group's leader can, and its groups have not moved yet.
         """
-        self._draining = True
-        for promise in self._promises.values():
-            if not promise.waiter.future.done():
-                promise.waiter.future.set_result(None)
+        self.acceptor.drain()
 
     def statistics(self) -> RemoteClaimStatistics:
         offers = self.offers
@@ -251,16 +169,16 @@ class RemoteClaims:
             offers_unanswered=offers.unanswered,
             jobs_delivered=offers.delivered,
             jobs_given_back=self._given_back,
-            promises=len(self._promises),
+            promises=self.acceptor.promise_count,
             queues_wanted=offers.wanted_count,
         )
 
     def register(self, server: RpcServer) -> None:
         server.serve(CLAIM_NOW, self.claim_now)
         server.serve(DEMAND, self.offers.on_demand, with_sender=True)
-        server.serve(OFFER, self.on_offer, with_sender=True)
-        server.serve(WITHDRAW, self.on_withdraw, with_sender=True)
-        server.serve(DELIVER, self.on_deliver)
+        server.serve(OFFER, self.acceptor.on_offer, with_sender=True)
+        server.serve(WITHDRAW, self.acceptor.on_withdraw, with_sender=True)
+        server.serve(DELIVER, self.acceptor.on_deliver)
 
     def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any] | None:
         if self._tasks is None:
@@ -305,9 +223,9 @@ class RemoteClaims:
             asked.add(_LOCAL)
             jobs = await self._claim_local(wanted, jobs_max, max(until_ms - self._clock.mono_ms(), 0) if wait_ms else 0)
         states = self._queue_states(tenant, queues)
-        is_first = any(queue not in self._interest for queue in states)
+        is_first = any(queue not in self.demand.interest for queue in states)
         for queue in states:
-            self._note_interest(queue)
+            self.demand.note_interest(queue)
         if len(jobs) >= jobs_max:
             return jobs
         if jobs:
@@ -320,21 +238,10 @@ class RemoteClaims:
         if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in states)):
             return []
         if not trusts_hints or any(queue.needs_share for queue in states):
-            return await self._search(wanted, states, self._nodes)
+            return await self._search(wanted, states, self.demand.nodes)
         now_ms = self._clock.mono_ms()
-        nodes = [node for node in self._nodes if not all(self._has_nothing(node, queue, now_ms) for queue in states)]
+        nodes = [node for node in self.demand.nodes if not all(self.demand.has_nothing(node, queue, now_ms) for queue in states)]
         return await self._search(wanted, states, nodes) if nodes else []
-
-    def _has_nothing(self, node: int, queue: QueueState, now_ms: int) -> bool:
-        """Return whether another node's recent report shows that asking it for jobs of this queue would be pointless.
-
-        That is true in two cases. Either the node has no ready jobs. Or a limit keeps its jobs from starting, and it already knows that
-        workers here are waiting, so it will offer the jobs as soon as it can.
-        """
-        cached = self._hints.get(queue, {}).get(node)
-        if cached is None or now_ms >= cached.until_ms:
-            return False
-        return cached.is_empty or (not cached.ready and self._sent_demand.get(node, {}).get(queue, 0) > 0)
 
     async def _fill(
         self, wanted: _ClaimRequest, queues: Sequence[QueueState], jobs: list[ClaimedJob], asked: set[int], *, needs_hints: bool
@@ -345,7 +252,7 @@ class RemoteClaims:
         shrink as the cluster grows. If `needs_hints` is True, first ask the nodes what they have ready.
         """
         if needs_hints:
-            await self._refresh_hints(queues, self._nodes, has_jobs=True)
+            await self._refresh_hints(queues, self.demand.nodes, has_jobs=True)
         plan = self._plan(queues, wanted.jobs_max - len(jobs), asked)
         more = await self._claim_from(wanted, plan, has_jobs=True) if plan else []
         return wanted.in_order(jobs + more) if more else jobs
@@ -372,11 +279,11 @@ class RemoteClaims:
             return False
         now_ms = self._clock.mono_ms()
         return bool(queue.ready_count) or any(
-            now_ms < cached.until_ms and not cached.is_empty for cached in self._hints.get(queue, {}).values()
+            now_ms < cached.until_ms and not cached.is_empty for cached in self.demand.hints.get(queue, {}).values()
         )
 
     def _wait_budget_ms(self, base_ms: int, round_trips: int) -> int:
-        return min(base_ms + round_trips * max(self._round_trip_ms.values(), default=0), CLAIM_MS)
+        return min(base_ms + round_trips * max(self.demand.round_trip_ms.values(), default=0), CLAIM_MS)
 
     async def _refresh_hints(self, queues: Sequence[QueueState], nodes: Sequence[int], *, has_jobs: bool) -> None:
         """Ask `nodes` which jobs they have ready in these queues, and wait briefly for the responses.
@@ -386,15 +293,7 @@ class RemoteClaims:
         """
         if self._tasks is None:
             return
-        responses, now_ms = [], self._clock.mono_ms()
-        for node in nodes:
-            for queue in queues:
-                self._schedule_demand(node, queue)
-            if queues and now_ms >= self._silent_until_ms.get(node, 0):
-                if node not in self._next_hints:
-                    self._next_hints[node] = asyncio.get_running_loop().create_future()
-                responses.append(self._next_hints[node])
-        if responses:
+        if responses := self.demand.request_hints(queues, nodes):
             _, late = await asyncio.wait(responses, timeout=self._wait_budget_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
             if late and not has_jobs and not self._plan(queues, 1, set()):
                 await asyncio.wait(late, timeout=RENEW_MS / 1000)
@@ -407,7 +306,7 @@ class RemoteClaims:
         now_ms = self._clock.mono_ms()
         plan: dict[int, int] = {}
         for queue in queues:
-            sources = [(*first, self._hints[queue][first[2]].ready) for first in self._remote_heads(queue, now_ms, asked)]
+            sources = [(*first, self.demand.hints[queue][first[2]].ready) for first in self.demand.remote_heads(queue, now_ms, asked)]
             if _LOCAL not in asked and (ready := min(queue.ready_count, queue.may_take())) and (head := queue.head()) is not None:
                 sources.append((*head, _LOCAL, ready))
             for _, _, node, ready in sorted(sources):
@@ -436,7 +335,7 @@ class RemoteClaims:
         """
         states = self._queue_states(wanted.tenant, wanted.queues)
         for queue in states:
-            self._note_interest(queue)
+            self.demand.note_interest(queue)
         if (source := self._next_jobs_at(node, states, wanted.jobs_max)) is None:
             wanted = replace(wanted, jobs_max=0)
         else:
@@ -456,7 +355,7 @@ class RemoteClaims:
             raise response if isinstance(response, Unavailable) else OutcomeUnknown(str(response))
         return response
 
-    def _next_jobs_at(self, node: int, queues: Sequence[QueueState], count: int) -> _CachedReadyJobsSummary | None:
+    def _next_jobs_at(self, node: int, queues: Sequence[QueueState], count: int) -> CachedReadyJobsSummary | None:
         """Return what `node` last reported about the first queue that has jobs, if the next `count` jobs should all come from there.
 
         Another peer goes first only if its jobs are more urgent, or older by more than `AHEAD_MS`, because switching costs a second RPC.
@@ -465,11 +364,11 @@ class RemoteClaims:
         for queue in queues:
             if queue.needs_share:
                 return None
-            if not (heads := self._remote_heads(queue, now_ms, set())) and not queue.ready_count:
+            if not (heads := self.demand.remote_heads(queue, now_ms, set())) and not queue.ready_count:
                 continue
             if not any(head[2] == node for head in heads) or self._node_with_older_jobs((queue,), set()) is None:
                 return None
-            cached, (lane, fire_at_ms, _) = self._hints[queue][node], min(heads)
+            cached, (lane, fire_at_ms, _) = self.demand.hints[queue][node], min(heads)
             return cached if cached.ready >= count and cached.lane == lane and cached.fire_at_ms - AHEAD_MS <= fire_at_ms else None
         return None
 
@@ -481,12 +380,12 @@ class RemoteClaims:
         except RPC_ERRORS as error:
             return error
         for name, hint in zip(wanted.queues, response.hints, strict=False):
-            if (queue := self._queues.get(wanted.tenant, name)) in self._interest:
+            if (queue := self._queues.get(wanted.tenant, name)) in self.demand.interest:
                 # A summary has the peer's oldest job of any priority. As in `_claim_at`, the peer counts as no older than the jobs that it
                 # has handed out, until the next demand. Otherwise an old bulk backlog there would starve urgent jobs everywhere else.
-                known = self._hints.get(queue, {}).get(node)
+                known = self.demand.hints.get(queue, {}).get(node)
                 fire_at_ms = max(hint.fire_at_ms, response.newest_fire_at_ms, -1 if known is None else known.fire_at_ms)
-                self._take_hints(node, [queue], [replace(hint, fire_at_ms=fire_at_ms)])
+                self.demand.take_hints(node, [queue], [replace(hint, fire_at_ms=fire_at_ms)])
         return response
 
     def _release_forwarded(self, asking: asyncio.Task[ForwardedClaimResponse | Exception]) -> None:
@@ -507,7 +406,7 @@ class RemoteClaims:
         """
         now_ms = self._clock.mono_ms()
         for queue in queues:
-            first = min(self._remote_heads(queue, now_ms, asked), default=None)
+            first = min(self.demand.remote_heads(queue, now_ms, asked), default=None)
             here = queue.head() if queue.ready_count and queue.may_take() else None
             if first is None and here is None:
                 continue
@@ -515,14 +414,6 @@ class RemoteClaims:
                 return None
             return first[2]
         return None
-
-    def _remote_heads(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
-        """Return (lane, fire_at_ms, node) of the first ready job on each peer that is not in `asked`, as the peer last reported it."""
-        return [
-            (cached.lane, cached.fire_at_ms, node)
-            for node, cached in self._hints.get(queue, {}).items()
-            if cached.ready > 0 and now_ms < cached.until_ms and node not in asked
-        ]
 
     async def _claim_from(self, wanted: _ClaimRequest, plan: dict[int, int], *, has_jobs: bool = False) -> list[ClaimedJob]:
         """Claim jobs from several nodes in parallel. `plan` says how many to claim from each node.
@@ -554,7 +445,7 @@ class RemoteClaims:
     async def _claim_at(self, node: int, wanted: _ClaimRequest, count: int) -> list[ClaimedJob]:
         """Claim up to `count` jobs that are ready now on one node, and update the cached estimate of what that node has left."""
         states = self._queue_states(wanted.tenant, wanted.queues)
-        hints = [by_node[node] for queue in states if node in (by_node := self._hints.get(queue, {}))]
+        hints = [by_node[node] for queue in states if node in (by_node := self.demand.hints.get(queue, {}))]
         left = count
         for cached in hints:  # deduct now, so that concurrent claims do not all go for the same job
             taken = min(cached.ready, left)
@@ -577,13 +468,7 @@ class RemoteClaims:
     # Callbacks from the local scheduler (`RemoteClaimHook`).
 
     def on_wait(self, waiter: ClaimWaiter) -> None:
-        for queue in waiter.queues:
-            self._note_interest(queue)
-            for node in self._nodes:
-                # A peer that already knows of free slots offers its jobs anyway. It learns the new count from its next offer, or within a
-                # second.
-                if self._sent_demand.get(node, {}).get(queue, 0) <= 0:
-                    self._schedule_demand(node, queue)
+        self.demand.on_wait(waiter)
 
     def on_surplus(self, queue: QueueState) -> None:
         self.offers.on_surplus(queue)
@@ -599,171 +484,3 @@ class RemoteClaims:
         if jobs:
             self._given_back += len(jobs)
             self._give_back(jobs)
-
-    # Sending demand.
-
-    def _note_interest(self, queue: QueueState) -> None:
-        if queue not in self._interest:
-            for node in self._nodes:
-                self._schedule_demand(node, queue)
-        self._interest[queue] = self._clock.mono_ms()
-
-    def _schedule_demand(self, node: int, queue: QueueState) -> None:
-        """Arrange to tell a node how many of the queue's jobs the workers waiting here can take.
-
-        Updates from one loop iteration share a request, and only one request per node is in flight at a time.
-        """
-        self._unsent.setdefault(node, {})[queue] = None
-        if not self._flush_is_due:
-            self._flush_is_due = True
-            asyncio.get_running_loop().call_soon(self._flush)
-
-    def _flush(self) -> None:
-        self._flush_is_due = False
-        for node in list(self._unsent):
-            if node not in self._sending and self._spawn(self._send_demand(node), "tell demand") is not None:
-                self._sending.add(node)
-
-    async def _send_demand(self, node: int) -> None:
-        try:
-            while queues := list(self._unsent.pop(node, {})):
-                sent = self._sent_demand.setdefault(node, {})
-                answered, sent_ms = self._next_hints.pop(node, None), self._clock.mono_ms()
-                for queue in queues:
-                    # A claim that waits for the hints must find the peer's jobs ready, not reserved for an offer.
-                    if answered is not None or queue not in sent or not self._is_between_polls(queue, sent_ms):
-                        sent[queue] = queue.wanted_jobs
-                demand = [(queue.tenant, queue.name, sent[queue]) for queue in queues]
-                try:
-                    hints = DEMAND.decode_result(await self._request(node, DEMAND.name, DEMAND.encode((demand,)), RENEW_MS))
-                except RPC_ERRORS:
-                    for queue in queues:
-                        sent.pop(queue, None)
-                    # A failure that came at once, as from a node that is restarting, costs the next claim nothing.
-                    now_ms = self._clock.mono_ms()
-                    self._note_silent(node, now_ms + SILENT_MS if now_ms - sent_ms > FILL_MS else 0)
-                    return  # all demand is resent within a second
-                finally:
-                    if answered is not None:
-                        answered.set_result(None)
-                self._silent_until_ms.pop(node, None)
-                self._round_trip_ms[node] = self._clock.mono_ms() - sent_ms
-                self._take_hints(node, queues, hints)
-        finally:
-            self._sending.discard(node)
-
-    def _is_between_polls(self, queue: QueueState, now_ms: int) -> bool:
-        """Return whether the queue's workers seem to be between two long polls: none is waiting now, but one was a moment ago.
-
-        During such a gap, other nodes are not told that this node has stopped wanting jobs. Otherwise every node would have to be told
-        again at the next poll. Keeping quiet costs only one refused offer from each node that has jobs.
-
-        This is always False for a queue with a cluster-wide limit. That limit is divided according to which jobs workers are waiting for,
-        so the other nodes need exact numbers.
-        """
-        return not queue.wanted_jobs and not queue.needs_share and now_ms < self._interest.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
-
-    def _note_silent(self, node: int, until_ms: int) -> None:
-        self._silent_until_ms[node] = until_ms
-        self._round_trip_ms.pop(node, None)
-        if (waiting := self._next_hints.pop(node, None)) is not None:
-            waiting.set_result(None)
-
-    def _take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyJobsSummary]) -> None:
-        until_ms = self._clock.mono_ms() + HINT_MS
-        for queue, hint in zip(queues, hints, strict=False):
-            self._hints.setdefault(queue, {})[node] = _CachedReadyJobsSummary(
-                hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms
-            )
-
-    def _renew(self, now_ms: int) -> None:
-        """Tell all other nodes again which jobs this node's workers want.
-
-        Also forget the queues that no worker has asked for lately, the nodes that have left, and the results of old job deliveries.
-        """
-        for queue, claimed_at_ms in list(self._interest.items()):
-            if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
-                del self._interest[queue]
-                self._hints.pop(queue, None)
-                for sent in self._sent_demand.values():
-                    sent.pop(queue, None)
-        for node in self._sent_demand.keys() - set(self._nodes):
-            del self._sent_demand[node]
-            self._unsent.pop(node, None)
-            self._note_silent(node, 0)
-            for cached in self._hints.values():
-                cached.pop(node, None)
-        for node in self._nodes:
-            for queue in self._interest:
-                self._schedule_demand(node, queue)
-        for promise, (_, answered_at_ms) in list(self._outcomes.items()):
-            if now_ms - answered_at_ms <= OUTCOMES_KEPT_MS:
-                break
-            del self._outcomes[promise]
-        self.offers.forget(now_ms)
-
-    # Promises to local waiters.
-
-    def on_offer(self, sender: int, offer: JobOffer) -> JobOfferResponse:
-        """Accept jobs that another node offers, on behalf of the long polls that have waited longest on this node.
-
-        The response has one `OfferAcceptance` for each poll that takes jobs. This method must not await, or two nodes' offers could be
-        assigned to the same poll.
-        """
-        queue = self._queues.get(offer.tenant, offer.queue)
-        if queue is None or self._draining:
-            return JobOfferResponse(self._epoch, 0, [])
-        until_ms = self._clock.mono_ms() + PROMISE_MS
-        grants: list[OfferAcceptance] = []
-        left = offer.count
-        while queue.waiters and left > 0:
-            waiter = next(iter(queue.waiters))
-            waiter.leave()
-            if waiter.future.done():
-                continue
-            self._promise_number += 1
-            waiter.is_promised = True
-            self._promises[self._promise_number] = _AcceptedOffer(waiter, sender, offer.number, until_ms)
-            jobs_max = min(waiter.jobs_max, left)
-            left -= jobs_max
-            grants.append(OfferAcceptance(self._promise_number, jobs_max, waiter.lease_ms, waiter.worker))
-        self._sent_demand.setdefault(sender, {})[queue] = queue.wanted_jobs
-        return JobOfferResponse(self._epoch, queue.wanted_jobs, grants)
-
-    def on_withdraw(self, sender: int, offer: int) -> None:
-        """Handle the withdrawal of another node's offer of jobs: the long polls that accepted it go back to waiting.
-
-        A node withdraws an offer if the response does not reach it in time. It then delivers nothing.
-        """
-        for number, promise in list(self._promises.items()):
-            if (promise.node, promise.offer) == (sender, offer):
-                self._end_promise(number, [])
-
-    def on_deliver(self, epoch: int, deliveries: list[LeasedJobsMessage]) -> list[int] | None:
-        """Hand the jobs that another node has leased to the long polls that accepted its offer.
-
-        Return the `promise` number of each delivery whose poll has gone, so that the sender can release those jobs. A repeated delivery
-        gets the same result. Return None if `epoch` shows that this node has restarted since it accepted the offer.
-        """
-        if epoch != self._epoch:
-            return None
-        return [delivery.promise for delivery in deliveries if not self._end_promise(delivery.promise, delivery.jobs) and delivery.jobs]
-
-    def _end_promise(self, number: int, jobs: list[ClaimedJob]) -> bool:
-        """Give `jobs` to a long poll that accepted another node's offer, and return whether the poll took them.
-
-        `number` identifies the poll's acceptance. If the delivery is a repeat, return the result of the first one.
-        """
-        promise = self._promises.pop(number, None)
-        if promise is None:
-            return self._outcomes.get(number, (False, 0))[0]
-        is_taken = self._claims.end_promise(promise.waiter, jobs)
-        self._outcomes[number] = (is_taken, self._clock.mono_ms())
-        return is_taken
-
-    def _end_promises(self, now_ms: int) -> None:
-        for number, promise in list(self._promises.items()):
-            if promise.until_ms > now_ms:
-                return
-            log.info("promise_not_kept", node=promise.node, queues=[queue.name for queue in promise.waiter.queues])
-            self._end_promise(number, [])

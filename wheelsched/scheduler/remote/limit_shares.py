@@ -7,7 +7,7 @@ a cap or rate, a node reports its running jobs, ready jobs and current allowance
 - within a second of any other change;
 - for all such queues at once, if the node gains or loses a group or the coordinator changes.
 
-Queues without limits are ignored here. A tenant's cap is treated as one more queue, with no name (`TenantConcurrencyLimit`).
+Queues without limits are ignored here. A tenant's cap is reported under an empty queue name.
 
 A starting node may have missed changes to the limits. It hands out no jobs until it has caught up with the meta group, or for at most five
 seconds.
@@ -30,7 +30,8 @@ from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.errors import NotLeader
 from wheelsched.model.keys import META_GROUP
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.limits import StartLimits
+from wheelsched.scheduler.rate_limits import GrantedRate
 from wheelsched.scheduler.remote.limit_coordinator import (
     DONE,
     TOKENS_AGAIN_MS,
@@ -100,7 +101,7 @@ class LimitShareClient:
     It reports the node's usage to the *coordinator*, the node that divides the limits. The response has an *allowance*, which is how many
     jobs this node may run at once, and rate tokens.
 
-    It implements `scheduler.queues.LimitSharingHook`, and hosts the `LimitCoordinator` while this node leads the meta group. `request`
+    It implements `scheduler.limits.LimitSharingHook`, and hosts the `LimitCoordinator` while this node leads the meta group. `request`
     sends an RPC, as in `LeaderRouter`.
     """
 
@@ -122,8 +123,8 @@ class LimitShareClient:
         self._token = 0
         self._coordinator_id = 0
         self._coordinator: LimitCoordinator | None = None  # set only while this node is the coordinator
-        self._uses: dict[QueueState, _ReportedQueueUsage] = {}
-        self._due: dict[QueueState, int] = {}  # when each queue must next be reported
+        self._uses: dict[StartLimits, _ReportedQueueUsage] = {}
+        self._due: dict[StartLimits, int] = {}  # when each queue must next be reported
         self._wake = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
         self._reports = self._unanswered = 0
@@ -137,44 +138,43 @@ class LimitShareClient:
 
     # Callbacks from the queues and groups.
 
-    def on_settings(self, queue: QueueState) -> None:
-        settings = queue.settings
-        if settings.max_concurrency < 0 and settings.rate_per_s < 0:
-            if self._uses.pop(queue, None) is not None:
-                self._due.pop(queue, None)
-                queue.allowance, queue.is_recalled = 0, False
+    def on_settings(self, limits: StartLimits) -> None:
+        if limits.max_concurrency < 0 and limits.rate_per_s < 0:
+            if self._uses.pop(limits, None) is not None:
+                self._due.pop(limits, None)
+                limits.allowance, limits.is_recalled = 0, False
             return
-        use = self._uses.setdefault(queue, _ReportedQueueUsage())
+        use = self._uses.setdefault(limits, _ReportedQueueUsage())
         use.reported_used = -1
         use.tokens_again_ms = 0
-        if settings.max_concurrency < 0:
-            queue.allowance, queue.is_recalled = 0, False
-        self._report_in(queue, 0)
+        if limits.max_concurrency < 0:
+            limits.allowance, limits.is_recalled = 0, False
+        self._report_in(limits, 0)
 
-    def on_no_capacity(self, queue: QueueState) -> None:
-        use = self._uses.get(queue)
+    def on_no_capacity(self, limits: StartLimits) -> None:
+        use = self._uses.get(limits)
         if use is None:
             return
         use.was_blocked = True
         # Report blocked jobs only once, because the coordinator then asks when capacity is free. Ask for tokens when some may be available.
         if not use.unmet or use.reported_used < 0:
-            self._report_in(queue, 0)
-        elif queue.settings.rate_per_s >= 0 and queue.tokens < 1:
-            self._report_at(queue, use.tokens_again_ms)
+            self._report_in(limits, 0)
+        elif limits.rate_per_s >= 0 and _tokens(limits) < 1:
+            self._report_at(limits, use.tokens_again_ms)
 
-    def on_freed(self, queue: QueueState) -> None:
-        use = self._uses.get(queue)
+    def on_freed(self, limits: StartLimits) -> None:
+        use = self._uses.get(limits)
         if use is None:
             return
-        used = queue.running + queue.reserved
+        used = limits.running + limits.reserved
         # The coordinator also holds capacity for the jobs reported as ready. So report when those have finished, even if the running count
         # has not dropped.
-        if (queue.allowance <= used < use.reported_used) or (not queue.wanting_count and used < use.reported_used + use.reported_ready):
-            self._report_in(queue, FREED_MS)
+        if (limits.allowance <= used < use.reported_used) or (not limits.wanting_count and used < use.reported_used + use.reported_ready):
+            self._report_in(limits, FREED_MS)
 
-    def on_started(self, queue: QueueState) -> None:
-        if queue in self._uses:
-            self._report_in(queue, TOKENS_AGAIN_MS if queue.tokens else 0)
+    def on_started(self, limits: StartLimits) -> None:
+        if limits in self._uses:
+            self._report_in(limits, TOKENS_AGAIN_MS if _tokens(limits) else 0)
 
     def on_leadership_changed(self) -> None:
         """Update this node's part in the cluster-wide queue limits after a change of leadership.
@@ -185,8 +185,8 @@ class LimitShareClient:
         if self._led != self._dispatcher.led:
             self._led = list(self._dispatcher.led)
             self._epoch += 1
-            for queue in self._uses:
-                queue.begin_epoch()
+            for limits in self._uses:
+                limits.begin_epoch()
         is_coordinator = self._replicas.leads(META_GROUP)
         if is_coordinator and self._coordinator is None:
             self._begin_coordinating()  # even with no limited queue, so that a later rate need not wait for old tokens to expire
@@ -202,12 +202,12 @@ class LimitShareClient:
         )
         return self._coordinator
 
-    def _report_in(self, queue: QueueState, in_ms: int) -> None:
-        self._report_at(queue, self._clock.mono_ms() + in_ms)
+    def _report_in(self, limits: StartLimits, in_ms: int) -> None:
+        self._report_at(limits, self._clock.mono_ms() + in_ms)
 
-    def _report_at(self, queue: QueueState, at_ms: int) -> None:
-        if at_ms < self._due.get(queue, 1 << 62):
-            self._due[queue] = at_ms
+    def _report_at(self, limits: StartLimits, at_ms: int) -> None:
+        if at_ms < self._due.get(limits, 1 << 62):
+            self._due[limits] = at_ms
             self._wake.set()
 
     # RPCs from other nodes.
@@ -230,12 +230,12 @@ class LimitShareClient:
         return answer
 
     def _limits(self, tenant: str, name: str) -> tuple[int, float]:
-        queue = self._dispatcher.queues.get_capped(tenant, name)
-        return (-1, -1.0) if queue is None else (queue.settings.max_concurrency, queue.settings.rate_per_s)
+        limits = self._dispatcher.queues.limits(tenant, name)
+        return (-1, -1.0) if limits is None else (limits.max_concurrency, limits.rate_per_s)
 
     def _burst(self, tenant: str, name: str) -> float:
-        queue = self._dispatcher.queues.get(tenant, name)
-        return 0 if queue is None else queue.settings.strict_burst
+        limits = self._dispatcher.queues.limits(tenant, name)
+        return 0 if limits is None else limits.strict_burst
 
     async def _ask(self, node: int, names: Sequence[Name]) -> None:
         with suppress(*RPC_ERRORS):  # the node reports within a second anyway, or is asked again
@@ -244,9 +244,9 @@ class LimitShareClient:
     def on_ask(self, names: Sequence[Name]) -> None:
         """Schedule an immediate usage report for the named queues, because the node that divides their limits has asked for one."""
         for name in names:
-            queue = self._dispatcher.queues.get_capped(*name)
-            if queue is not None and queue in self._uses:
-                self._report_in(queue, 0)
+            limits = self._dispatcher.queues.limits(*name)
+            if limits is not None and limits in self._uses:
+                self._report_in(limits, 0)
         self._wake.set()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -300,10 +300,10 @@ class LimitShareClient:
 
     def _renew(self, now_ms: int) -> None:
         """Schedule a report for each queue whose usage has changed, that has jobs blocked by its limit, or that holds rate tokens."""
-        for queue, use in self._uses.items():
-            used = queue.running + queue.reserved
-            if used != use.reported_used or use.unmet or use.was_blocked or queue.tokens or use.holds_strict_tokens:
-                self._report_at(queue, now_ms)
+        for limits, use in self._uses.items():
+            used = limits.running + limits.reserved
+            if used != use.reported_used or use.unmet or use.was_blocked or _tokens(limits) or use.holds_strict_tokens:
+                self._report_at(limits, now_ms)
 
     async def _report_what_is_due(self) -> int:
         """Send one report if any queue is due, and return how many milliseconds to pause before the next."""
@@ -312,20 +312,20 @@ class LimitShareClient:
         is_new = self._reported_epoch != self._epoch or coordinator != self._coordinator_id
         if is_new:
             self._due = dict.fromkeys(self._uses, now_ms)
-        due = [queue for queue, at_ms in self._due.items() if at_ms <= now_ms][:ENTRIES_MAX]
+        due = [limits for limits, at_ms in self._due.items() if at_ms <= now_ms][:ENTRIES_MAX]
         if not due:
             return 0
         led = self._dispatcher.led
         if not coordinator or not all(self._replicas.leads(group) for group in led):
             return RETRY_MS
         epoch, self._number, self._reports = self._epoch, self._number + 1, self._reports + 1
-        was_blocked = [queue for queue in due if self._uses[queue].was_blocked]
+        was_blocked = [limits for limits in due if self._uses[limits].was_blocked]
         led_terms = [(group, self._replicas.term_of(group)) for group in led] if is_new else None
-        entries = [self._queue_report(queue) for queue in due]
+        entries = [self._queue_report(limits) for limits in due]
         report = LimitUsageReport(self._token, self._run_id, self._number, epoch, led_terms, entries)
-        for queue in due:
-            self._due.pop(queue, None)
-            self._uses[queue].was_blocked = False
+        for limits in due:
+            self._due.pop(limits, None)
+            self._uses[limits].was_blocked = False
         try:
             answer = await self._send_report(coordinator, report)
         except RPC_ERRORS:
@@ -341,58 +341,66 @@ class LimitShareClient:
         self._coordinator_id = coordinator
         if epoch == self._epoch:
             self._reported_epoch = epoch
-            for queue, entry, given in zip(due, entries, answer.given, strict=True):
-                if queue in self._uses:
-                    self._apply_allowance(queue, entry, given, now_ms)
+            for limits, entry, given in zip(due, entries, answer.given, strict=True):
+                if limits in self._uses:
+                    self._apply_allowance(limits, entry, given, now_ms)
         return 0
 
-    def _report_again(self, due: Sequence[QueueState], was_blocked: Sequence[QueueState]) -> None:
-        for queue in due:
-            if queue in self._uses:
-                self._report_in(queue, 0)
-        for queue in was_blocked:
-            if queue in self._uses:
-                self._uses[queue].was_blocked = True
+    def _report_again(self, due: Sequence[StartLimits], was_blocked: Sequence[StartLimits]) -> None:
+        for limits in due:
+            if limits in self._uses:
+                self._report_in(limits, 0)
+        for limits in was_blocked:
+            if limits in self._uses:
+                self._uses[limits].was_blocked = True
 
     async def _send_report(self, coordinator: int, report: LimitUsageReport) -> QueueLimitSharesResponse:
         if coordinator == self._own_id:
             return self.on_report(coordinator, report)
         return REPORT_USE.decode_result(await self._request(coordinator, REPORT_USE.name, REPORT_USE.encode((report,)), REQUEST_TIMEOUT_MS))
 
-    def _queue_report(self, queue: QueueState) -> QueueLimitUsage:
-        settings, use = queue.settings, self._uses[queue]
-        is_wanted = use.was_blocked or queue.has_demand
-        ready = min(queue.wanting_count, READY_MAX) if is_wanted and not settings.paused else 0
-        returned = queue.drop_tokens() if settings.rate_per_s >= 0 and not ready else 0
-        tokens = queue.tokens if settings.rate_per_s >= 0 else 0
-        allowance = queue.allowance if settings.max_concurrency >= 0 else -1
-        returned += queue.take_stale_tokens() if settings.strict_burst else 0
-        idle_ms = queue.idle_ms() if settings.strict_burst else None
-        return QueueLimitUsage(queue.tenant, queue.name, allowance, queue.running, queue.reserved, ready, tokens, returned, idle_ms)
+    def _queue_report(self, limits: StartLimits) -> QueueLimitUsage:
+        use, rate = self._uses[limits], _granted(limits)
+        is_wanted = use.was_blocked or limits.has_demand
+        ready = min(limits.wanting_count, READY_MAX) if is_wanted and not limits.paused else 0
+        returned = rate.take_unused() if rate is not None and not ready else 0
+        tokens = _tokens(limits)
+        allowance = limits.allowance if limits.max_concurrency >= 0 else -1
+        returned += rate.take_expired() if rate is not None and limits.strict_burst else 0
+        idle_ms = limits.idle_ms() if limits.strict_burst else None
+        return QueueLimitUsage(*limits.key, allowance, limits.running, limits.reserved, ready, tokens, returned, idle_ms)
 
-    def _apply_allowance(self, queue: QueueState, entry: QueueLimitUsage, given: QueueLimitShareGrant, sent_at_ms: int) -> None:
+    def _apply_allowance(self, limits: StartLimits, entry: QueueLimitUsage, given: QueueLimitShareGrant, sent_at_ms: int) -> None:
         """Apply this node's newly granted share of a queue's limits, and hand out the jobs that may now start."""
-        use = self._uses[queue]
+        use = self._uses[limits]
         if not given.is_limited:
             use.reported_used = -1  # reported again in a second
             return
         use.reported_used, use.reported_ready, use.unmet = entry.running + entry.reserved, entry.ready, 0
-        if queue.settings.max_concurrency >= 0:
+        if limits.max_concurrency >= 0:
             use.unmet = max(use.reported_used + entry.ready - given.allowance, 0)
-            queue.allowance = given.allowance
-            queue.is_recalled = given.is_wanted or given.allowance < queue.running + queue.reserved
+            limits.allowance = given.allowance
+            limits.is_recalled = given.is_wanted or given.allowance < limits.running + limits.reserved
             if given.allowance < entry.allowance:
-                self._report_in(queue, 0)  # confirm the reduction, so that the coordinator can reassign the capacity
-            elif queue.is_recalled:
-                self.on_freed(queue)  # jobs may have finished while the request was in flight
-        if queue.settings.rate_per_s >= 0:
+                self._report_in(limits, 0)  # confirm the reduction, so that the coordinator can reassign the capacity
+            elif limits.is_recalled:
+                self.on_freed(limits)  # jobs may have finished while the request was in flight
+        if (rate := _granted(limits)) is not None:
             use.unmet = max(use.unmet, entry.ready - entry.tokens - given.tokens)
             is_strict = entry.idle_ms is not None
             use.holds_strict_tokens = is_strict and entry.tokens + entry.reserved + given.tokens > 0
-            if given.tokens and (is_strict or not queue.settings.strict_burst):  # the rate may have become strict since the report
-                queue.add_tokens(given.tokens, sent_at_ms + TOKENS_MS)
+            if given.tokens and (is_strict or not limits.strict_burst):  # the rate may have become strict since the report
+                rate.grant(given.tokens, sent_at_ms + TOKENS_MS)
             use.tokens_again_ms = self._clock.mono_ms() + given.again_ms
             if given.again_ms:
-                self._report_at(queue, use.tokens_again_ms)
-        if queue.wanting_count:
-            self._dispatcher.claims.serve(queue)
+                self._report_at(limits, use.tokens_again_ms)
+        if limits.wanting_count:
+            self._dispatcher.claims.serve_limited(limits)
+
+
+def _granted(limits: StartLimits) -> GrantedRate | None:
+    return limits.rate if isinstance(limits.rate, GrantedRate) else None
+
+
+def _tokens(limits: StartLimits) -> int:
+    return 0 if limits.rate is None else limits.rate.available(0)

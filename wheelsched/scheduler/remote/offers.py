@@ -1,6 +1,6 @@
 """The leader's side of cross-node claims: it offers ready jobs to the nodes whose workers want them, and delivers the accepted ones.
 
-`claims.py` in this package describes the protocol and implements the worker's side.
+`acceptance.py` describes the protocol and implements the worker's side.
 """
 
 from __future__ import annotations

@@ -155,8 +155,8 @@ class WaitExplainer:
                     "breaker-open",
                     f"the circuit breaker for {name} is open because callbacks are failing; the job uses no attempts while it waits",
                 )
-        cap = self._dispatcher.queues.get_capped(state.tenant, "")
-        if cap is not None and tenant_running >= (limit := cap.settings.max_concurrency):
+        cap = self._dispatcher.queues.limits(state.tenant)
+        if cap is not None and tenant_running >= (limit := cap.max_concurrency):
             yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
 
 

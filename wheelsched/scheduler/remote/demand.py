@@ -1,0 +1,193 @@
+"""Tells the other nodes how many jobs this node's workers are waiting for, and caches what those nodes report having ready (*hints*)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from wheelsched.cluster.routing.router import Request
+from wheelsched.core.clock import Clock
+from wheelsched.scheduler.queues import ClaimWaiter, QueueState
+from wheelsched.scheduler.remote.offers import DEMAND, RENEW_MS, RPC_ERRORS, ReadyJobsSummary, Spawn
+
+# Hints for a queue are refreshed for this long after a claim, so that the next claim knows which node has the oldest jobs.
+INTEREST_MS: Final = 5_000
+# A worker that claimed this recently is expected to poll again.
+POLL_GAP_MS: Final = 250
+HINT_MS: Final = 1_500
+# A claim that has jobs to return waits this long, plus a few round trips, for more from other nodes.
+FILL_MS: Final = 100
+# After a node let a demand time out, no claim waits for its hints for this long. The demand is renewed meanwhile.
+SILENT_MS: Final = 3_000
+
+
+@dataclass(slots=True)
+class CachedReadyJobsSummary:
+    """Another node's latest summary of the jobs that it has ready in one queue. It is valid until `until_ms`.
+
+    This node adjusts the figures as it claims jobs from that node.
+    """
+
+    ready: int
+    lane: int
+    fire_at_ms: int
+    is_empty: bool
+    until_ms: int
+
+
+class DemandSender:
+    """Sends this node's demand for jobs to its peers, and keeps the hints that they return."""
+
+    def __init__(self, request: Request, clock: Clock, spawn: Spawn) -> None:
+        self._request = request
+        self._clock = clock
+        self._spawn = spawn
+        self.nodes: list[int] = []  # the peers, cached once per tick because claims are far more frequent
+        self.interest: dict[QueueState, int] = {}  # monotonic time of each queue's last claim
+        self._sent_demand: dict[int, dict[QueueState, int]] = {}  # node -> the free slots last sent to it, by queue
+        self._unsent: dict[int, dict[QueueState, None]] = {}
+        self._sending: set[int] = set()
+        self._flush_is_due = False
+        self.hints: dict[QueueState, dict[int, CachedReadyJobsSummary]] = {}
+        self._next_hints: dict[int, asyncio.Future[None]] = {}  # by node: done when the next demand sent to it is answered or lost
+        self.round_trip_ms: dict[int, int] = {}  # of the last demand, by node
+        self._silent_until_ms: dict[int, int] = {}  # nodes that did not answer the last demand: no claim waits for them until then
+
+    def on_wait(self, waiter: ClaimWaiter) -> None:
+        for queue in waiter.queues:
+            self.note_interest(queue)
+            for node in self.nodes:
+                # A peer that already knows of free slots offers its jobs anyway. It learns the new count from its next offer, or within a
+                # second.
+                if self._sent_demand.get(node, {}).get(queue, 0) <= 0:
+                    self._schedule_demand(node, queue)
+
+    def note_told(self, node: int, queue: QueueState) -> None:
+        """Note that a node has been told the queue's current demand, in the response to its offer."""
+        self._sent_demand.setdefault(node, {})[queue] = queue.wanted_jobs
+
+    def request_hints(self, queues: Sequence[QueueState], nodes: Sequence[int]) -> list[asyncio.Future[None]]:
+        """Ask `nodes` what they have ready in these queues. Return a future for each response, except from nodes that have timed out."""
+        responses, now_ms = [], self._clock.mono_ms()
+        for node in nodes:
+            for queue in queues:
+                self._schedule_demand(node, queue)
+            if queues and now_ms >= self._silent_until_ms.get(node, 0):
+                if node not in self._next_hints:
+                    self._next_hints[node] = asyncio.get_running_loop().create_future()
+                responses.append(self._next_hints[node])
+        return responses
+
+    def has_nothing(self, node: int, queue: QueueState, now_ms: int) -> bool:
+        """Return whether another node's recent report shows that asking it for jobs of this queue would be pointless.
+
+        That is true in two cases. Either the node has no ready jobs. Or a limit keeps its jobs from starting, and it already knows that
+        workers here are waiting, so it will offer the jobs as soon as it can.
+        """
+        cached = self.hints.get(queue, {}).get(node)
+        if cached is None or now_ms >= cached.until_ms:
+            return False
+        return cached.is_empty or (not cached.ready and self._sent_demand.get(node, {}).get(queue, 0) > 0)
+
+    def remote_heads(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
+        """Return (lane, fire_at_ms, node) of the first ready job on each peer that is not in `asked`, as the peer last reported it."""
+        return [
+            (cached.lane, cached.fire_at_ms, node)
+            for node, cached in self.hints.get(queue, {}).items()
+            if cached.ready > 0 and now_ms < cached.until_ms and node not in asked
+        ]
+
+    def note_interest(self, queue: QueueState) -> None:
+        if queue not in self.interest:
+            for node in self.nodes:
+                self._schedule_demand(node, queue)
+        self.interest[queue] = self._clock.mono_ms()
+
+    def _schedule_demand(self, node: int, queue: QueueState) -> None:
+        """Arrange to tell a node how many of the queue's jobs the workers waiting here can take.
+
+        Updates from one loop iteration share a request, and only one request per node is in flight at a time.
+        """
+        self._unsent.setdefault(node, {})[queue] = None
+        if not self._flush_is_due:
+            self._flush_is_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._flush_is_due = False
+        for node in list(self._unsent):
+            if node not in self._sending and self._spawn(self._send_demand(node), "tell demand") is not None:
+                self._sending.add(node)
+
+    async def _send_demand(self, node: int) -> None:
+        try:
+            while queues := list(self._unsent.pop(node, {})):
+                sent = self._sent_demand.setdefault(node, {})
+                answered, sent_ms = self._next_hints.pop(node, None), self._clock.mono_ms()
+                for queue in queues:
+                    # A claim that waits for the hints must find the peer's jobs ready, not reserved for an offer.
+                    if answered is not None or queue not in sent or not self._is_between_polls(queue, sent_ms):
+                        sent[queue] = queue.wanted_jobs
+                demand = [(queue.tenant, queue.name, sent[queue]) for queue in queues]
+                try:
+                    hints = DEMAND.decode_result(await self._request(node, DEMAND.name, DEMAND.encode((demand,)), RENEW_MS))
+                except RPC_ERRORS:
+                    for queue in queues:
+                        sent.pop(queue, None)
+                    # A failure that came at once, as from a node that is restarting, costs the next claim nothing.
+                    now_ms = self._clock.mono_ms()
+                    self._note_silent(node, now_ms + SILENT_MS if now_ms - sent_ms > FILL_MS else 0)
+                    return  # all demand is resent within a second
+                finally:
+                    if answered is not None:
+                        answered.set_result(None)
+                self._silent_until_ms.pop(node, None)
+                self.round_trip_ms[node] = self._clock.mono_ms() - sent_ms
+                self.take_hints(node, queues, hints)
+        finally:
+            self._sending.discard(node)
+
+    def _is_between_polls(self, queue: QueueState, now_ms: int) -> bool:
+        """Return whether the queue's workers seem to be between two long polls: none is waiting now, but one was a moment ago.
+
+        During such a gap, other nodes are not told that this node has stopped wanting jobs. Otherwise every node would have to be told
+        again at the next poll. Keeping quiet costs only one refused offer from each node that has jobs.
+
+        This is always False for a queue with a cluster-wide limit. That limit is divided according to which jobs workers are waiting for,
+        so the other nodes need exact numbers.
+        """
+        return not queue.wanted_jobs and not queue.needs_share and now_ms < self.interest.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
+
+    def _note_silent(self, node: int, until_ms: int) -> None:
+        self._silent_until_ms[node] = until_ms
+        self.round_trip_ms.pop(node, None)
+        if (waiting := self._next_hints.pop(node, None)) is not None:
+            waiting.set_result(None)
+
+    def take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyJobsSummary]) -> None:
+        until_ms = self._clock.mono_ms() + HINT_MS
+        for queue, hint in zip(queues, hints, strict=False):
+            self.hints.setdefault(queue, {})[node] = CachedReadyJobsSummary(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
+
+    def renew(self, now_ms: int) -> None:
+        """Tell all other nodes again which jobs this node's workers want.
+
+        Also forget the queues that no worker has asked for lately, and the nodes that have left.
+        """
+        for queue, claimed_at_ms in list(self.interest.items()):
+            if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
+                del self.interest[queue]
+                self.hints.pop(queue, None)
+                for sent in self._sent_demand.values():
+                    sent.pop(queue, None)
+        for node in self._sent_demand.keys() - set(self.nodes):
+            del self._sent_demand[node]
+            self._unsent.pop(node, None)
+            self._note_silent(node, 0)
+            for cached in self.hints.values():
+                cached.pop(node, None)
+        for node in self.nodes:
+            for queue in self.interest:
+                self._schedule_demand(node, queue)

@@ -1,0 +1,320 @@
+"""Decides how a worker's claim is served. A claim may also complete the worker's previous jobs.
+
+A job can be claimed in nine ways. Paths are relative to `scheduler/`.
+
+| way | when it applies | what it saves | where |
+| --- | --- | --- | --- |
+| from a ready queue | Jobs are ready on this node. | | `claims.py` |
+| by a local long poll | Jobs become ready while a worker waits here. | Polling. | `claims.py` |
+| in the entry that creates it | The job is due at once, and a worker waits. | A log entry. | `claim_on_create.py` |
+| in the entry that fires it | A few jobs fall due, and a worker waits. | A log entry. | `claim_on_fire.py` |
+| beside completions | The completions cannot change what is claimed. | An fsync. | this module |
+| forwarded with completions | One peer leads all the completed jobs. | An RPC and an fsync. | `remote/forwarded_claims.py` |
+| pulled from a peer | A peer has reported older jobs, or the only ones. | Waiting for an offer. | `remote/claims.py` |
+| offered by a peer | A peer's jobs become ready while a worker waits here. | Polling the peers. | `remote/offers.py` |
+| as a callback | The job has an HTTP target, so the executor claims it. | A claim for each queue. | `callback_queue.py` |
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+import msgspec
+
+from wheelsched.cluster.routing.paging import ANSWER_BYTES_MAX
+from wheelsched.cluster.routing.reachability import NodeServingStatus
+from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.ids import group_of
+from wheelsched.core.limits import CLAIM_JOBS_MAX
+from wheelsched.model.commands import Reply
+from wheelsched.model.rows import ClaimedJob
+from wheelsched.model.states import Outcome
+from wheelsched.scheduler.leases import LeaseTracker
+from wheelsched.scheduler.remote.claims import RemoteClaims
+from wheelsched.scheduler.remote.forwarded_claims import (
+    ForwardedClaimRequest,
+    ForwardedClaimResponse,
+    ParsedCompletion,
+    RemotelyClaimedJobs,
+    encode_states,
+)
+from wheelsched.services.attempts import AttemptService, End, Results, complete_all
+from wheelsched.services.queues import QueueService
+
+_SUCCEEDED: Final = int(Outcome.SUCCEEDED)
+# The least time that a claim with completions waits under a cluster-wide concurrency limit. The slot that it freed may first have to move
+# to the node that has the next job, which takes a few round trips.
+_SLOT_TRANSFER_MS: Final = 100
+# A larger claim is not forwarded as a whole. Its completions take the general path, which splits them to fit between nodes.
+_FORWARDED_BYTES_MAX: Final = 1024 * 1024
+
+Take = Callable[..., Awaitable[list[ClaimedJob]]]  # `ClaimService.take` with every argument bound except `wait_ms`
+
+
+class ClaimRenderer(NamedTuple):
+    """The API's functions that render the two halves of a claim's response. `results` also takes the request id."""
+
+    jobs: Callable[[list[ClaimedJob]], bytes]
+    results: Callable[[Results, str], bytes]
+
+
+class WorkerClaim(msgspec.Struct, gc=False):
+    """A validated and authorised claim. `completions` is None if the request has no such field, and `body_bytes` is the request's size."""
+
+    tenant: str
+    queues: Sequence[str]
+    jobs_max: int
+    lease_ms: int | None
+    wait_ms: int
+    worker: str
+    completions: list[End] | None
+    request_id: str
+    body_bytes: int
+
+
+class AppliedCompletions(NamedTuple):
+    """The rendered results of a claim's completions. `made_nothing_due` is always False on a single node, which has no use for it."""
+
+    results_json: bytes
+    made_nothing_due: bool
+
+
+class ClaimService:
+    """Serves workers' claims from the whole cluster. `remote` is None on a single node."""
+
+    def __init__(
+        self, attempts: AttemptService, queues: QueueService, leases: LeaseTracker, leaders: LeaderRouter, remote: RemoteClaims | None
+    ) -> None:
+        self._attempts = attempts
+        self._queues = queues
+        self._leases = leases
+        self._leaders = leaders
+        self._remote = remote
+
+    def take(
+        self,
+        tenant: str,
+        queues: Sequence[str],
+        *,
+        jobs_max: int,
+        lease_ms: int | None,
+        wait_ms: int,
+        worker: str,
+        trusts_hints: bool = False,
+    ) -> Coroutine[None, None, list[ClaimedJob]]:
+        """Lease up to `jobs_max` jobs from any node, waiting up to `wait_ms` for the first. See `RemoteClaims.claim` for `trusts_hints`."""
+        if self._remote is None:
+            return self._attempts.claim(tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker)
+        return self._remote.claim(
+            tenant, queues, jobs_max=jobs_max, lease_ms=lease_ms, wait_ms=wait_ms, worker=worker, trusts_hints=trusts_hints
+        )
+
+    def check_serving(self) -> None:
+        """Raise `Unavailable` if this node is too far behind the cluster to accept a claim."""
+        if self._leaders.reach.connectivity is NodeServingStatus.BEHIND:
+            raise self._cut_off()
+
+    async def claim(
+        self,
+        wanted: WorkerClaim,
+        render: ClaimRenderer,
+        poll: Callable[[Take, int], Awaitable[list[ClaimedJob]]],
+        completed: AppliedCompletions | None = None,
+    ) -> tuple[Sequence[ClaimedJob], bytes, bytes | None]:
+        """Apply a claim's completions, then claim jobs. Return (the jobs, their JSON, the JSON of the completions' results or None).
+
+        Args:
+            poll: Called as `poll(take, wait_ms)` if no job is ready here. It must give up whatever the request may not hold while it
+                waits, and return the result of `take(wait_ms=wait_ms)`.
+            completed: The result of `complete`, if the caller has already applied the completions.
+        """
+        tenant, queues, ends, wait_ms = wanted.tenant, wanted.queues, wanted.completions, wanted.wait_ms
+        take: Take = partial(self.take, tenant, queues, jobs_max=wanted.jobs_max, lease_ms=wanted.lease_ms, worker=wanted.worker)
+        jobs: list[ClaimedJob] = []
+        if completed is not None or ends is None:
+            pass  # there are no completions left to apply
+        elif (peer := self._peer_that_leads(ends, wanted.body_bytes)) is not None:
+            forwarded = await self._forward(peer, wanted, render)
+            if isinstance(forwarded, ForwardedClaimResponse):
+                return RemotelyClaimedJobs(forwarded), forwarded.jobs_json, forwarded.results_json
+            completed = forwarded
+        elif ends and self._are_independent(tenant, queues, wanted.jobs_max, ends):
+            jobs, completed = await self._take_while_completing(take, self.complete(tenant, ends, wanted.request_id, render))
+        else:
+            completed = await self.complete(tenant, ends, wanted.request_id, render)
+        if not jobs:
+            if not wait_ms and ends and completed is not None and completed.made_nothing_due:
+                # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
+                take = partial(take, trusts_hints=True)
+            states = self._queues.claimed_from(tenant, queues)
+            if any(queue.ready_count and queue.may_take() for queue in states):
+                with suppress(Unavailable):  # the claim is tried again below
+                    jobs = await take(wait_ms=0)
+            if not jobs:
+                if ends and any(queue.shares_a_cap for queue in states):
+                    wait_ms = max(wait_ms, _SLOT_TRANSFER_MS)
+                # An isolated node may still lead some groups, so it hands out the jobs that are ready. If it finds none, it returns 503,
+                # because other nodes may have some.
+                reach = self._leaders.reach
+                try:
+                    jobs = await poll(take, 0 if reach.is_cut_off else wait_ms)
+                    if not jobs and reach.is_cut_off:
+                        raise self._cut_off()
+                except Unavailable:
+                    if not ends:
+                        raise  # if there were completions, a 503 would wrongly imply that they were not accepted
+        return jobs, render.jobs(jobs), None if completed is None else completed.results_json
+
+    def _cut_off(self) -> Unavailable:
+        return Unavailable(f"{self._leaders.reach.reason()}; claim at another node", retry_after_s=1)
+
+    # Completions.
+
+    async def complete(
+        self, tenant: str, ends: Sequence[End], request_id: str, render: ClaimRenderer, *, is_repeat: bool = False
+    ) -> AppliedCompletions:
+        """Apply the completions that a worker sent along with its claim, and render a result for each.
+
+        An error goes into the items' results instead of being raised, so that the claim can still proceed. `is_repeat` means that an
+        earlier try may have applied them, so no result may say that nothing was accepted.
+        """
+        results: Results
+        try:
+            results = await complete_all(self._attempts.complete_many, tenant, ends)
+        except WheelschedError as error:
+            results = [end if isinstance(end, WheelschedError) else error for end in ends]
+        if is_repeat:
+            unknown = OutcomeUnknown("no node responded in time; the completion may still have taken effect")
+            results = [unknown if _code_of(result) == Unavailable.code else result for result in results]
+        return AppliedCompletions(render.results(results, request_id), self._remote is not None and _made_nothing_due(ends, results))
+
+    def _are_independent(self, tenant: str, queues: Sequence[str], jobs_max: int, ends: Sequence[End]) -> bool:
+        """Return whether a claim can run concurrently with the completions `ends`, because they cannot affect which jobs it gets.
+
+        All of these must hold:
+
+        - At least `jobs_max` jobs are ready on this node.
+        - The limits of each queue allow that many jobs to be claimed.
+        - No completion can make another job due. So each reports a success, for a job that is leased on this node and belongs to no
+          schedule or flow.
+        """
+        ready = 0
+        for queue in self._queues.claimed_from(tenant, queues):
+            if queue.may_take() < jobs_max:
+                return False
+            ready += queue.ready_count
+        if ready < jobs_max:
+            return False
+        lease_of = self._leases.get
+        for end in ends:
+            if type(end) is not tuple:
+                return False
+            job_id, _, _, outcome, _, _, _ = end
+            if outcome != _SUCCEEDED or (lease := lease_of(job_id)) is None or lease.state.run is not None:
+                return False
+        return True
+
+    async def _take_while_completing(
+        self, take: Take, completing: Coroutine[None, None, AppliedCompletions]
+    ) -> tuple[list[ClaimedJob], AppliedCompletions]:
+        """Run the claim and the completions concurrently. They share an fsync, so a busy worker waits for the disk only once per job."""
+        results = asyncio.Task(completing)
+        jobs: list[ClaimedJob] = []
+        try:
+            with suppress(Unavailable):
+                jobs = await take(wait_ms=0)
+            return jobs, await results
+        except BaseException:
+            results.cancel()  # completions that are already proposed still take effect
+            self._attempts.give_back(jobs)
+            raise
+
+    # Forwarding a claim with its completions.
+
+    def _peer_that_leads(self, ends: Sequence[End], body_bytes: int) -> int | None:
+        """Return the other node that leads the jobs of all the completions `ends`, or None if the claim cannot be forwarded to one node."""
+        if self._remote is None or len(ends) > CLAIM_JOBS_MAX or body_bytes > _FORWARDED_BYTES_MAX:
+            return None
+        leaders, peer = self._leaders, None
+        groups: set[int] = set()
+        for end in ends:
+            if type(end) is not tuple:
+                return None
+            job_id, _, _, _, _, _, _ = end
+            if (group := group_of(job_id, leaders.group_count)) not in groups:
+                leader = leaders.leader_of(group)
+                if leader in (None, leaders.own_id) or (groups and leader != peer):
+                    return None
+                groups.add(group)
+                peer = leader
+        return peer
+
+    async def _forward(self, peer: int, wanted: WorkerClaim, render: ClaimRenderer) -> ForwardedClaimResponse | AppliedCompletions:
+        """Send a claim and its completions to the peer that leads the completed jobs.
+
+        Return the peer's response if it has also claimed jobs. Otherwise return the completions' results, and the caller claims elsewhere.
+        """
+        assert self._remote is not None
+        tenant, ends = wanted.tenant, cast("list[ParsedCompletion]", wanted.completions)
+        self._queues.claimed_from(tenant, wanted.queues)  # this can reject a new queue, which must happen before anything is applied
+        request = ForwardedClaimRequest(tenant, wanted.queues, wanted.jobs_max, wanted.lease_ms, wanted.worker, ends, wanted.request_id)
+        try:
+            response = await self._remote.forward(peer, request, self._leaders.request)
+        except (Unavailable, OutcomeUnknown) as error:
+            # The peer has failed, no longer leads these jobs, or runs a release without this RPC. A completion takes effect only once.
+            return await self.complete(tenant, ends, wanted.request_id, render, is_repeat=isinstance(error, OutcomeUnknown))
+        return response if response.job_count else AppliedCompletions(response.results_json, response.made_nothing_due)
+
+    async def serve_forwarded(self, render: ClaimRenderer, wanted: ForwardedClaimRequest) -> ForwardedClaimResponse:
+        """Apply the completions that another node has forwarded, and claim jobs that are ready here for its worker, without waiting."""
+        remote, tenant, ends = self._remote, wanted.tenant, wanted.completions
+        assert remote is not None
+        self._leaders.require(*{group_of(job_id, self._leaders.group_count) for job_id, _, _, _, _, _, _ in ends})
+
+        def take(wait_ms: int) -> Awaitable[list[ClaimedJob]]:
+            return remote.claim_now(tenant, wanted.queues, wanted.jobs_max, wanted.lease_ms, wanted.worker)
+
+        jobs: list[ClaimedJob] = []
+        if wanted.jobs_max and self._are_independent(tenant, wanted.queues, wanted.jobs_max, ends):
+            jobs, completed = await self._take_while_completing(take, self.complete(tenant, ends, wanted.request_id, render))
+        else:
+            completed = await self.complete(tenant, ends, wanted.request_id, render)
+            with suppress(Unavailable):
+                jobs = await take(0) if wanted.jobs_max else []
+        # With escapes, the JSON can be larger than `claim_now` has allowed for.
+        while len(jobs_json := render.jobs(jobs)) > ANSWER_BYTES_MAX and len(jobs) > 1:
+            self._attempts.give_back(jobs[len(jobs) // 2 :])
+            jobs = jobs[: len(jobs) // 2]
+        return ForwardedClaimResponse(
+            results_json=completed.results_json,
+            jobs_json=jobs_json,
+            made_nothing_due=completed.made_nothing_due,
+            job_count=len(jobs),
+            newest_fire_at_ms=max([job.state.fire_at_ms for job in jobs], default=-1),
+            states=encode_states(jobs),
+            hints=remote.offers.summaries(tenant, wanted.queues),
+        )
+
+
+def _code_of(result: Reply | WheelschedError) -> str:
+    return result.refusal if isinstance(result, Reply) else result.code
+
+
+def _made_nothing_due(ends: Sequence[End], results: Results) -> bool:
+    """Return True if applying the completions `ends` cannot have made another job due. `results` holds the reply to each.
+
+    This requires that every completion was accepted as a success, and that none of the jobs belongs to a schedule or a flow. Only the
+    replies are consulted, so it does not matter which node leads the jobs' groups.
+    """
+    for end, result in zip(ends, results, strict=True):
+        if type(end) is not tuple or not isinstance(result, Reply):
+            return False
+        _, _, _, outcome, _, _, _ = end
+        if outcome != _SUCCEEDED or result.refusal or result.state is None or result.state.run is not None:
+            return False
+    return True
