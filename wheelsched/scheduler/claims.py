@@ -256,7 +256,7 @@ class ClaimBroker:
         elif isinstance(limits, TenantConcurrencyLimit):
             self._serve_in_turn(limits, None)
 
-    def _serve_in_turn(self, cap: TenantConcurrencyLimit, queue: QueueState | None) -> None:
+    def _serve_in_turn(self, cap: TenantConcurrencyLimit[QueueState], queue: QueueState | None) -> None:
         """Hand out the jobs of a tenant that has a concurrency limit (`cap`), ending with those of `queue`.
 
         The tenant's queues that were already waiting for that limit are served first. Otherwise one busy queue could keep all the capacity.

@@ -10,19 +10,39 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Generic, Protocol, TypeVar
 
 from wheelsched.core.clock import Clock
 from wheelsched.model.rows import QueueSettings
 from wheelsched.scheduler.rate_limits import GrantedRate, LocalRate, LocalStrictRate, RateLimit
 from wheelsched.scheduler.strict_rate import NEVER_STARTED
 
-if TYPE_CHECKING:
-    from wheelsched.scheduler.queues import QueueState
-
 UNLIMITED: Final = 1 << 30
 # A tenant's demand is summed over at most this many of its queues, which takes half a millisecond.
 _HELD_BACK_COUNTED: Final = 256
+
+
+class LimitedQueue(Protocol):
+    """The part of `QueueState` that limits read."""
+
+    tenant: str
+    name: str
+    reserved: int
+
+    @property
+    def limits(self) -> StartLimits: ...
+
+    @property
+    def running(self) -> int: ...
+
+    @property
+    def has_demand(self) -> bool: ...
+
+    @property
+    def wanting_count(self) -> int: ...
+
+
+Queue = TypeVar("Queue", bound=LimitedQueue)
 
 
 class LimitSharingHook(Protocol):
@@ -134,7 +154,7 @@ class StartLimits(ABC):
             self.sharing.on_freed(self)
 
 
-class QueueLimits(StartLimits):
+class QueueLimits(StartLimits, Generic[Queue]):
     """The pause, concurrency limit and rate limit of one queue.
 
     `last_start_ms` returns when one of a queue's jobs last started under a strict rate, or 0 if none has. It reads the rows of the groups
@@ -143,7 +163,7 @@ class QueueLimits(StartLimits):
 
     __slots__ = ("_last_start_ms", "queue")
 
-    def __init__(self, queue: QueueState, clock: Clock, last_start_ms: Callable[[QueueState], int]) -> None:
+    def __init__(self, queue: Queue, clock: Clock, last_start_ms: Callable[[Queue], int]) -> None:
         super().__init__(clock)
         self.queue = queue
         self._last_start_ms = last_start_ms
@@ -207,7 +227,7 @@ class QueueLimits(StartLimits):
             self.sharing.on_started(self)
 
 
-class TenantConcurrencyLimit(StartLimits):
+class TenantConcurrencyLimit(StartLimits, Generic[Queue]):
     """A tenant's `max_concurrency`, which applies to the sum of its queues' jobs. `queues` returns the queues of a tenant.
 
     The sums are updated when a queue reserves jobs, when its jobs are offered to workers, and when this node gains or loses a group.
@@ -216,12 +236,12 @@ class TenantConcurrencyLimit(StartLimits):
 
     __slots__ = ("_counted", "_queues", "_reserved", "_running", "_tenant", "held_back")
 
-    def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[QueueState]]) -> None:
+    def __init__(self, tenant: str, clock: Clock, queues: Callable[[str], Collection[Queue]]) -> None:
         super().__init__(clock)
         self._tenant = tenant
-        self.held_back: dict[QueueState, None] = {}  # queues that are waiting for the tenant's capacity, in the order of service
+        self.held_back: dict[Queue, None] = {}  # queues that are waiting for the tenant's capacity, in the order of service
         self._queues = queues
-        self._counted: dict[QueueState, tuple[int, int]] = {}
+        self._counted: dict[Queue, tuple[int, int]] = {}
         self._running = self._reserved = 0
 
     @property
@@ -249,7 +269,7 @@ class TenantConcurrencyLimit(StartLimits):
         if self.sharing is not None:
             self.sharing.on_settings(self)
 
-    def capacity_for(self, queue: QueueState, wanted: int) -> int:
+    def capacity_for(self, queue: Queue, wanted: int) -> int:
         """Return how many more jobs the tenant's concurrency limit lets start.
 
         `wanted` is how many jobs `queue` could start without that limit. If the result is lower, the queue joins a wait list and is served
@@ -262,7 +282,7 @@ class TenantConcurrencyLimit(StartLimits):
                 self.sharing.on_no_capacity(self)
         return capacity
 
-    def recount(self, queue: QueueState) -> None:
+    def recount(self, queue: Queue) -> None:
         """Update the tenant's totals with the queue's current numbers of running and reserved jobs."""
         running, reserved = self._counted.get(queue, (0, 0))
         now = self._counted[queue] = queue.running, queue.reserved

@@ -27,7 +27,7 @@ class QueueRegistry:
         self._by_tenant: dict[str, dict[str, QueueState]] = {}
         self._by_number: list[QueueState | None] = []
         self.hours: defaultdict[str, TenantActivityHistory] = defaultdict(TenantActivityHistory)  # by tenant
-        self._tenant_caps: dict[str, TenantConcurrencyLimit] = {}
+        self._tenant_caps: dict[str, TenantConcurrencyLimit[QueueState]] = {}
         # Queues that have spilled, and perhaps some that have been refilled since. The refill loop scans only these, because there may be
         # 100,000 queues in all.
         self._spilling: dict[QueueState, None] = {}

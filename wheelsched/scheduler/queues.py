@@ -139,8 +139,8 @@ class QueueState:
         self._shares = PriorityRoundRobin(self.settings.weights)
         self._index_prefixes: dict[int, bytes] = {}
         self._clock = clock
-        self.limits = QueueLimits(self, clock, last_start_ms)
-        self.tenant_cap: TenantConcurrencyLimit | None = None
+        self.limits: QueueLimits[QueueState] = QueueLimits(self, clock, last_start_ms)
+        self.tenant_cap: TenantConcurrencyLimit[QueueState] | None = None
 
     def index_prefix(self, group: int) -> bytes:
         """Return the key prefix of the queue's index rows in a group. It is cached, since every create and completion needs it."""
