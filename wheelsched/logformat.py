@@ -6,7 +6,7 @@ import io
 import json
 import logging
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TextIO, cast
 
@@ -17,8 +17,17 @@ LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggin
 FORMATS: Final = ("text", "json")
 _EVENT_WIDTH: Final = 28
 
+JsonWriter = Callable[[EventDict], str]
 
-def configure_structlog(level: int, format: str, stream: TextIO, *, adding: Sequence[Processor] = ()) -> None:
+
+def write_json(event: EventDict) -> str:
+    """Return an event as one line of ASCII. A value that JSON lacks is written as its `repr`, so that logging never fails."""
+    return json.dumps(event, default=repr)
+
+
+def configure_structlog(
+    level: int, format: str, stream: TextIO, *, adding: Sequence[Processor] = (), to_json: JsonWriter = write_json
+) -> None:
     """Make structlog write events of at least `level` to `stream`. `adding` may add fields."""
     structlog.configure(
         processors=[
@@ -26,7 +35,7 @@ def configure_structlog(level: int, format: str, stream: TextIO, *, adding: Sequ
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             *adding,
-            *_rendering(format, stream),
+            *_rendering(format, stream, to_json),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=structlog.WriteLoggerFactory(file=stream),
@@ -34,7 +43,7 @@ def configure_structlog(level: int, format: str, stream: TextIO, *, adding: Sequ
     )
 
 
-def formatter(format: str, stream: TextIO, *, adding: Sequence[Processor] = ()) -> logging.Formatter:
+def formatter(format: str, stream: TextIO, *, adding: Sequence[Processor] = (), to_json: JsonWriter = write_json) -> logging.Formatter:
     """Return a formatter that makes records of standard `logging` look like structlog's events. `adding` may add fields."""
     return structlog.stdlib.ProcessorFormatter(
         foreign_pre_chain=[
@@ -43,7 +52,7 @@ def formatter(format: str, stream: TextIO, *, adding: Sequence[Processor] = ()) 
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             *adding,
         ],
-        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_rendering(format, stream)],
+        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_rendering(format, stream, to_json)],
     )
 
 
@@ -69,14 +78,12 @@ class _Lasting(io.TextIOBase):
         return self._stream.isatty()
 
 
-def _rendering(format: str, stream: TextIO) -> list[Processor]:
+def _rendering(format: str, stream: TextIO, to_json: JsonWriter) -> list[Processor]:
+    def render_json(_logger: WrappedLogger, _method: str, event: EventDict) -> str:
+        return to_json(event)
+
     # Plain tracebacks: structlog's default prints local variables, and with them payloads, into the log.
-    return [structlog.processors.format_exc_info, _render_json if format == "json" else _TextRenderer(colors=stream.isatty())]
-
-
-def _render_json(_logger: WrappedLogger, _method: str, event: EventDict) -> str:
-    # `default=repr`: a log line never fails for want of a serialiser, least of all the one that reports a failure.
-    return json.dumps(event, default=repr)
+    return [structlog.processors.format_exc_info, render_json if format == "json" else _TextRenderer(colors=stream.isatty())]
 
 
 class _TextRenderer:

@@ -48,7 +48,7 @@ def has_ended(pid: int) -> bool:
 
 
 def events(log: str, name: str) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in log.splitlines() if f'"event": "{name}"' in line and line.endswith("}")]
+    return [json.loads(line) for line in log.splitlines() if f'"event":"{name}"' in line and line.endswith("}")]
 
 
 def succeeds(url: str, use: Callable[[Http], Any]) -> Any:

@@ -9,12 +9,14 @@ import json
 import logging
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 import pytest
 import structlog
 
 from wheelsched.runtime.clock import RealClock, VirtualClock
-from wheelsched.runtime.logs import setup_logs
+from wheelsched.runtime.logs import setup_logs, write_json_line
 from wheelsched.runtime.loop_lag import LoopLagMonitor
 
 
@@ -188,3 +190,22 @@ async def test_real_clock_asks_for_no_delay_that_uvloop_would_round_to_zero(monk
         patch.setattr(asyncio, "sleep", sleep)
         await RealClock().sleep_until(15)
     assert delays_s == [0.006]
+
+
+@dataclass
+class Credentials:
+    user: str
+    secret: str = field(repr=False)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *("plain", "two\nlines", "\x1b[2J", "\x7f", "\x9b2J", "Zoë\u2028", "half \ud83d", 2**70, -1.5, None, b"bytes"),
+        *({1: 2}, {"nested": [1, (2, 3)]}, {"set"}, datetime(2026, 1, 3, tzinfo=UTC), Credentials("ada", "hidden")),
+    ],
+    ids=ascii,
+)
+def test_a_json_log_line_is_what_the_standard_library_would_write(value: object) -> None:
+    event = {"event": "happened", "value": value}
+    assert write_json_line(event) == json.dumps(event, default=repr, separators=(",", ":"))

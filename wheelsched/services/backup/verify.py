@@ -1,4 +1,7 @@
-"""Check offline that a backup is intact and that all of its rows can be decoded. Nothing is modified."""
+"""Check offline that a backup is intact and that all of its rows can be decoded. Nothing is modified.
+
+Rows are written with msgspec, and by compiled code. As an independent check of both, the reference msgpack package reads them too.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,15 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+import msgpack
+import msgspec
+
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.model import audit, cluster, events, keys, tenants
 from wheelsched.model.flows import decode_flow
 from wheelsched.model.job_keys import decode_key_row, decode_links
 from wheelsched.model.rows import (
+    FORMAT,
     decode_attempt,
     decode_counts,
     decode_course,
@@ -21,6 +28,7 @@ from wheelsched.model.rows import (
     decode_queue,
     decode_skip,
     decode_state,
+    split_job,
 )
 from wheelsched.model.signing import decode_signing
 from wheelsched.services import format0
@@ -94,8 +102,17 @@ def _read_rows(chunk: SnapshotRowsChunk) -> None:
         read = _READ[chunk.family]
         for _, value in chunk.rows:
             read(value)
+            if chunk.family != keys.INDEX:  # packed integers, not MessagePack
+                _compare_decoders(split_job(value)[0] if chunk.family == keys.JOBS else value.removeprefix(FORMAT))
         return
     for key, value in chunk.rows:
         of_letter = by_letter.get(key[2:3])
         if of_letter is not None:
             of_letter(value)
+            _compare_decoders(value.removeprefix(FORMAT))
+
+
+def _compare_decoders(encoded: bytes) -> None:
+    """Raise `ValueError` unless both libraries read the same values, including any fields that this release does not know."""
+    if msgpack.unpackb(encoded, strict_map_key=False) != msgspec.msgpack.decode(encoded):
+        raise ValueError("msgpack and msgspec read different values from it")
