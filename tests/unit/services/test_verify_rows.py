@@ -31,7 +31,7 @@ def test_every_row_of_a_golden_log_is_accepted(format_version):
 def test_damage_in_the_options_of_a_waiting_job_is_found():
     key, row = next((key, row) for family, key, row in written_rows(OLDEST_SERVED, 100) if family == keys.JOBS)
     spec, _ = rows.split_job(row)
-    damaged = row.replace(spec, spec[:-1] + b"\xc1")  # MessagePack never uses this byte
+    damaged = row.replace(spec, b"\xc1" + spec[1:])  # MessagePack never uses this byte
     assert rows.decode_header(damaged) == rows.decode_header(row)
     with pytest.raises(ValueError):
         verify_row(keys.JOBS, key, damaged)
