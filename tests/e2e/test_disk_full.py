@@ -125,6 +125,27 @@ def test_a_disk_without_any_room_ends_the_node_and_not_its_word(disk: Path, node
         assert refused(http) is None
 
 
+@pytest.mark.timeout(120)
+def test_deleting_the_ballast_lets_a_node_purge_on_a_full_disk(disk: Path, node: NodeProcess) -> None:
+    node.kill()
+    node.arguments = ("--clock", "virtual")
+    with Http(node.start()) as http:
+        waiting = http.create(delay_s=10 * 86_400)["job_id"]
+        for _ in range(JOBS):
+            http.call("DELETE", f"/v1/jobs/{http.create()['job_id']}")
+        fill(disk, DISK_BYTES // 100)
+        assert node.exit_code(30) == 1
+    assert "disk is nearly full" in node.log_tail(1) and "ballast" in node.log_tail(1)
+    fill(disk, 0)
+    (node.data_dir / "ballast").unlink()
+    with Http(node.start()) as http:
+        assert refused(http)
+        assert http.call("PUT", "/v1/queues/mail", {"retention_s": 86_400}).status == 200
+        http.post("/v1/clock:advance", {"by_s": 2 * 86_400})
+        wait_until(lambda: listed(http).keys() == {waiting})
+    assert node.terminate()[0] == 0
+
+
 @pytest.mark.skipif(not DROPPED_JOBS, reason="waits for compactions: E2E_DROPPED_JOBS=400")
 @pytest.mark.timeout(120)
 def test_a_disk_full_of_jobs_that_the_archive_does_not_take_gets_room_again(disk: Path, node: NodeProcess) -> None:

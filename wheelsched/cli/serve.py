@@ -267,6 +267,7 @@ async def _serve_until_stopped(
     systemd: SystemdNotifier,
 ) -> None:
     from wheelsched import api
+    from wheelsched.store.disk_space import BALLAST_NAME
 
     http = settings.http
     own_port = own_http_port(http.port, split_process_name(settings.node.id)[1]) if settings.cluster.processes > 1 else None
@@ -295,6 +296,10 @@ async def _serve_until_stopped(
         await server.close()
     if node.removed:
         output.say(f"stopped: {node.removed}")
+    elif node.store.must_stop and not asked:
+        raise CommandFailed(
+            f"the node stopped: its disk is nearly full; free space, or delete {data_dir(settings) / BALLAST_NAME}, and start it again"
+        )
     elif not asked:
         raise CommandFailed("the node stopped unexpectedly; see the log above")
 

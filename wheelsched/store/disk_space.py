@@ -1,7 +1,8 @@
 """Watches free disk space. Below one threshold the node rejects new jobs, and below a lower one it stops while it can still write.
 
 The ballast file reserves space for emergencies. If the disk fills up, an operator deletes `<data_dir>/ballast`, which frees enough to start
-the node and to finish and purge jobs. The node recreates the file at a later start, once there is space.
+the node and to finish and purge jobs. That is less than the usual threshold for stopping, so a node that starts without the file uses a
+lower one until space has been freed. The node recreates the file at a later start, once there is space.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class DiskSpaceMonitor:
     def __init__(self, path: Path, db_path: Path, settings: StoreSettings, measure: Callable[[Path], tuple[int, int]]) -> None:
         self._path, self._db_path, self._settings, self._measure = path, db_path, settings, measure
         self._checks = 0
+        self._uses_reserve = False  # the node started on a nearly full disk without its ballast, and has not freed enough space yet
         self.writable = True
         self.must_stop = False
         self.free_bytes = self.used_bytes = 0
@@ -53,6 +55,10 @@ class DiskSpaceMonitor:
             self.writable = False
         elif self.free_bytes * 10 >= free_bytes_min * 11:
             self.writable = True
+        if self._uses_reserve and self.writable:
+            self._uses_reserve = False
+        elif self._uses_reserve:
+            free_bytes_stop = min(free_bytes_stop, _ballast_bytes(total_bytes) // 8)
         self.must_stop = self.free_bytes < free_bytes_stop
         if self.writable != was_writable:
             event = "disk_has_room" if self.writable else "disk_low"
@@ -70,9 +76,10 @@ class DiskSpaceMonitor:
         """
         ballast = self._path / BALLAST_NAME
         free_bytes, total_bytes = self._measure(self._path)
-        size_bytes = min(BALLAST_BYTES, total_bytes // 100)
+        size_bytes = _ballast_bytes(total_bytes)
         # If the disk is nearly full, an operator has probably just deleted the file to free space, so leave it free.
         required_bytes = 2 * min(self._settings.free_bytes_min, total_bytes // 10) + size_bytes
+        self._uses_reserve = not ballast.exists() and free_bytes < min(self._settings.free_bytes_stop, total_bytes // 40) + size_bytes
         if ballast.exists() or size_bytes == 0 or free_bytes < required_bytes:
             return
         try:
@@ -85,6 +92,10 @@ class DiskSpaceMonitor:
         except OSError as error:
             log.warning("ballast_not_made", file=str(ballast), error=str(error))
             ballast.unlink(missing_ok=True)
+
+
+def _ballast_bytes(total_bytes: int) -> int:
+    return min(BALLAST_BYTES, total_bytes // 100)
 
 
 def _files_bytes(directory: Path) -> int:
