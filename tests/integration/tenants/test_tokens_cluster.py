@@ -13,7 +13,7 @@ from tests.harness.callers import ADMIN
 from tests.harness.http import call
 from tests.harness.socket_cluster import SocketCluster, cluster_of, in_memory
 from wheelsched.api.routes import ROUTES
-from wheelsched.core.errors import NotFound, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.errors import Forbidden, NotFound, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.settings import AuthSettings
 from wheelsched.model.keys import META, META_GROUP, STATE_FAMILIES
 
@@ -168,3 +168,19 @@ async def test_a_tenant_goes_from_all_groups_whoever_leads_them(auth: AuthSettin
                 found = [key for key, row in store.scan(family, b"", b"", 100_000) if b"acme" in key or b"acme" in row]
                 # Who changed what outlives it.
                 assert not [key for key in found if family != META or key[2:3] != b"a"], (name, family)
+
+
+async def test_only_a_token_from_the_admin_file_can_force_a_promotion_at_a_node_that_is_cut_off(auth: AuthSettings) -> None:
+    async with cluster_of(*NAMES, spare=["s1"], auth=auth) as cluster:
+        await cluster.wait(lambda view: all(group.format >= 2 for group in view.groups))
+        address = f"127.0.0.1:{cluster.ports['s1']}"
+        await ask(cluster, "n1", "POST", "/v1/cluster/nodes", {"id": "s1", "http": address, "peer": address, "standby": True})
+        await cluster.start("s1", [*NAMES, "s1"])
+        token = (await ask(cluster, "n1", "POST", "/v1/tokens", {"name": "old", "scopes": ["admin"], "tenant": None}))["token"]
+        await cluster.wait(lambda view: view.is_settled and all(member.holds for member in view.members))
+        await ask(cluster, "s1", "GET", "/v1/cluster", token=token)
+        for name in NAMES:
+            await cluster.kill(name)
+        with pytest.raises(Forbidden, match=r"auth\.admin_token_file"):
+            await ask(cluster, "s1", "POST", "/v1/cluster:promote", {"force": True}, token=token)
+        assert (await ask(cluster, "s1", "POST", "/v1/cluster:promote", {"force": True}))["era"] == 1

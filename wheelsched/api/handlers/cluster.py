@@ -92,6 +92,7 @@ async def promote(node: Node, request: Request) -> Response:
         return Response(202, encode(PromotionInfo(era=era, held=node.dispatcher.on_hold, groups=[])))
     if node.promotion is None:
         raise InvalidRequest("this is a single node, and only the standby nodes of a cluster can be promoted")
+    await node.access.confirm_current(request.caller)
     outcome = await node.promotion.promote(without=without, hold=model.hold is True, author=request.author)
     groups = [PromotedGroup(group=group_name(group), complete_until=format_instant(ms)) for group, ms in outcome.complete_until_ms.items()]
     return Response(202, encode(PromotionInfo(era=outcome.era, held=node.dispatcher.on_hold, groups=groups)))

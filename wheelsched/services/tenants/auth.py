@@ -21,7 +21,7 @@ from urllib.parse import unquote
 from multidict import istr
 
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound, Unauthenticated, Unavailable, WheelschedError
+from wheelsched.core.errors import Forbidden, InvalidRequest, NotFound, OutcomeUnknown, Unauthenticated, Unavailable, WheelschedError
 from wheelsched.core.settings import Settings
 from wheelsched.core.tokens import tokens_of
 from wheelsched.model import keys, tenants
@@ -266,6 +266,21 @@ class AccessControl:
             raise Unauthenticated(_NO_TOKEN)
         if tenant and not self._has(tenant):
             raise no_tenant(tenant)
+
+    async def confirm_current(self, caller: Principal) -> None:
+        """Check with the meta group that the caller's token has not been revoked, before an action that does not need that group.
+
+        Raise `Unauthenticated` if it has been, or `Forbidden` if that cannot be ruled out. A token from the admin file needs no check.
+        """
+        if not caller.token_id:
+            return
+        try:
+            await self.catch_up()
+        except (Unavailable, OutcomeUnknown) as error:
+            raise Forbidden(
+                "this node cannot reach the cluster to check that the token has not been revoked; use a token from auth.admin_token_file"
+            ) from error
+        self.check_valid(caller)
 
     def _is_valid(self, caller: Principal) -> bool:
         return caller is ANYBODY or self._find(caller.digest, self._clock.wall_ms()) is not None
