@@ -58,7 +58,7 @@ def _forgets_the_seal_at_a_restart(patch: pytest.MonkeyPatch) -> None:
 
 
 def _keeps_the_fencing_counter(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(promotion, "FENCING_GAP", 0)
+    patch.setattr(promotion, "jump_to_clock", lambda *_, **__: None)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock
 from wheelsched.engine.rules import rule
 from wheelsched.model import cluster, keys
 from wheelsched.model.commands import RaiseFormat, Reply
@@ -24,4 +25,6 @@ def raise_format(context: ApplyContext, command: RaiseFormat) -> Reply:
             return Reply(refusal="version-mismatch", detail="the cluster's members changed after they were asked for their formats")
         context.effects.append(FormatRaised())
     state.format = command.format
+    if state.format >= 3 and state.fencing >= FENCING_GAP:
+        follow_clock(state, context.stamp_ms)  # a group that was restored in format 1 has not done so yet
     return Reply()

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, jump_to_clock
 from wheelsched.engine.rules import rule
 from wheelsched.model import cluster, keys, promotion
 from wheelsched.model.cluster import MemberState
@@ -33,7 +33,10 @@ def promote(context: ApplyContext, command: RecordForcedPromotion) -> Reply:
     if before is not None and promotion.decode(before).era >= command.era:
         return Reply(replayed=True)
     txn.put(keys.META, key, promotion.encode(promotion.PromotionRow(command.era, command.complete_until_ms)))
-    context.group_state.fencing += FENCING_GAP
+    if context.group_state.format >= 3:
+        jump_to_clock(context.group_state, context.stamp_ms, since_ms=command.complete_until_ms)
+    else:
+        context.group_state.fencing += FENCING_GAP
     if context.group == keys.META_GROUP:
         _replace_members(context, command)
         # The old side may have issued cursors for events that never arrived here. The feed draws a new id when it is next read.

@@ -26,7 +26,7 @@ from wheelsched.engine import (  # noqa: F401 (importing a module registers its 
     tenants,
 )
 from wheelsched.engine.context import ApplyContext
-from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock, jump_to_clock
 from wheelsched.engine.rules import RULES, require_all_rules
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import commands as c
@@ -57,9 +57,11 @@ class GroupStateMachine:
         wheelsched would have proposed it.
         """
         invariant(OLDEST_SERVED <= entry.version <= NEWEST_FORMAT, "entry_version_known", version=entry.version)
-        context = ApplyContext(self._group, state, txn, entry.stamp_ms, _run_ended)
-        if state.fencing >= FENCING_GAP:
+        if state.is_just_restored:
+            jump_to_clock(state, entry.stamp_ms, since_ms=state.time_ms)
+        elif state.fencing >= FENCING_GAP and state.format < 3:
             follow_clock(state, entry.stamp_ms)
+        context = ApplyContext(self._group, state, txn, entry.stamp_ms, _run_ended)
         commands = entry.commands
         replies: list[Reply] = []
         is_read = False

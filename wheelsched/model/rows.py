@@ -203,6 +203,7 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     order: int = 0  # the creation order of the newest job; see `serial_of` in `core/ids.py`
     event_count: int = 0  # the number of events ever written to the group's feed
     format: int = 1  # the format of the group's rows and rules (model/formats.py)
+    is_just_restored: bool = False  # the next entry raises `fencing` (engine/restore_fencing_tokens.py); since format 3
 
 
 # (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`.
@@ -256,7 +257,7 @@ AnyRow = JobState | AttemptRow | FinishedJobRow | QueueCounts | GroupState | Que
 
 
 # The rows that may have appended fields, and the last field that each had in format 1.
-_LAST_RELEASED: Final = {QueueSettings: "private", Definition: "pause", Course: "first_from_ms"}
+_LAST_RELEASED: Final = {GroupState: "format", QueueSettings: "private", Definition: "pause", Course: "first_from_ms"}
 
 
 def encode_row(row: AnyRow) -> bytes:

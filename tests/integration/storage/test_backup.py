@@ -486,3 +486,23 @@ async def test_a_tenant_deleted_during_a_backup_is_wiped_after_a_restore(
         for node.tenant, count in (("acme", 0), ("stays", 1)):
             assert len(await node.list_jobs()) == count
             assert (await node.node.schedules.read(node.tenant, "schedule") is not None) == count
+
+
+@pytest.mark.parametrize("format_max", [2, 3])
+async def test_every_restore_mints_higher_tokens_than_all_earlier_ones(tmp_path: Path, format_max: int, monkeypatch) -> None:
+    monkeypatch.setattr("wheelsched.node.components.offered_format", lambda _settings: format_max)
+    async with open_test_node() as node:
+        await node.create()
+        await back_up(node, tmp_path / "older")
+    async with restored_node(tmp_path / "older", now_ms=START_MS + 60_000) as restored:
+        for _ in range(20):
+            await restored.create("other")
+        assert (await back_up(restored, tmp_path / "newer")).format == format_max
+        leases = [*await restored.claim()]
+    for minute, backup in enumerate(("newer", "newer", "older"), 2):
+        async with restored_node(tmp_path / backup, now_ms=START_MS + minute * 60_000) as again:
+            (claimed,) = await again.claim()
+            assert leases[-1].state.fencing < claimed.state.fencing < 2**53
+            with pytest.raises(StaleLease):
+                await again.complete(leases[-1])
+            leases.append(claimed)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.core.ids import PARTITION_COUNT
 from wheelsched.core.instants import parse_instant
-from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
+from wheelsched.engine.restore_fencing_tokens import restored_counter
 from wheelsched.model import cluster, events, keys, tenants
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rows import GroupState
@@ -66,7 +66,8 @@ def restored_state(state: GroupState) -> GroupState:
         state,
         applied_index=FIRST_INDEX,
         applied_term=FIRST_TERM,
-        fencing=state.fencing + FENCING_GAP,
+        fencing=restored_counter(state),
+        is_just_restored=state.format >= 3,
         digest=0,
         digest_from=0,
         checked_index=0,

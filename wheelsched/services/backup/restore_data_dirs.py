@@ -23,6 +23,7 @@ from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.settings import Settings
+from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model.keys import META_GROUP
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.per_process_settings import process_settings
@@ -55,8 +56,10 @@ def origin_of(manifest: BackupManifest, *, hold: bool) -> str:
     """Return the text that names a restored cluster's source backup (`InitialCluster.origin`). All nodes must have the same text.
 
     The text includes `hold` (start no jobs until an operator releases the cluster), because the nodes must agree on that too.
+    Release 0.2 gives a group that was restored before a different fencing counter, so the text differs from that release's in this case.
     """
-    return f"backup {manifest.id}" + (", held" if hold else "")
+    is_again = manifest.format >= 2 and any(entry.fencing >= FENCING_GAP for entry in manifest.groups)
+    return f"backup {manifest.id}" + (" by release 0.3 or later" if is_again else "") + (", held" if hold else "")
 
 
 def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[ManifestGroupEntry], None] = lambda _: None) -> BackupManifest:
