@@ -9,7 +9,7 @@ cluster:
   group_count: 32
   # All nodes of the cluster, listed identically on each. Empty for a single node. (a list of {id: …, http: …, peer: …})
   nodes: []
-  # Number of nodes that hold each group; must be odd. Ignored on a single node. (1 to 7)
+  # Number of nodes that hold each group; odd. Applies once all nodes have it. Ignored on a single node. (1 to 7)
   replication_factor: 3
   # Node processes on each machine, to use that many cores. They share http.port. Linux only. (1 to 64)
   processes: 1

@@ -328,6 +328,8 @@ class Writer:
         yield c.ChangeMembers(0, [MemberRow(1, "n1", "h:1", "h:2", 1, b"i" * 16)], [GroupPlacementRow(0, (1,))], b"c" * 16, 1, author)
         if self._format > 1:
             yield c.ChangeMembers(1, [MemberRow(2, "s1", "s:1", "s:2", zone="b", machine="m", standby=True)], author=author, era=1)
+        if self._format > 2:
+            yield c.ChangeMembers(2, replication_factor=5)
         yield c.PutTenant("b", author, TenantRow(weight=2, max_pending=9))
         yield c.PutQueue("b", "q", encode_row(QueueSettings(max_concurrency=3, rate_per_s=0.5, private=True)), author)
         yield c.PutQueue("b", "r")

@@ -92,7 +92,10 @@ class ClusterSettings(_Section, frozen=True):
     ] = GROUP_COUNT_DEFAULT
     nodes: Annotated[tuple[NodeAddress, ...], _doc("All nodes of the cluster, listed identically on each. Empty for a single node.")] = ()
     replication_factor: Annotated[
-        int, Meta(ge=1, le=7, description="Number of nodes that hold each group; must be odd. Ignored on a single node.")
+        int,
+        Meta(
+            ge=1, le=7, description="Number of nodes that hold each group; odd. Applies once all nodes have it. Ignored on a single node."
+        ),
     ] = 3
     processes: Annotated[
         int, Meta(ge=1, le=64, description="Node processes on each machine, to use that many cores. They share http.port. Linux only.")

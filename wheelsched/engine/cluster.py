@@ -42,6 +42,8 @@ def change_members(context: ApplyContext, command: ChangeMembers) -> Reply:
         return Reply(refusal="version-mismatch", detail=detail)
     else:
         after = replace(before, version=before.version + 1, era=max(before.era, command.era))
+        if command.replication_factor and context.group_state.format >= 3:
+            after = replace(after, replication_factor=command.replication_factor)
     if fault := _find_fault(context, command.members, command.groups):
         return Reply(refusal="invalid-request", detail=fault)
     txn.put(keys.META, cluster.CLUSTER_KEY, cluster.encode(after))

@@ -518,8 +518,8 @@ class ChangeMembers(Command, frozen=True, tag="A"):
     if_version: int
     members: list[MemberRow] = []
     groups: list[GroupPlacementRow] = []
-    cluster_id: bytes = b""  # this and `replication_factor` are used only with version 0
-    replication_factor: int = 0
+    cluster_id: bytes = b""  # used only with version 0
+    replication_factor: int = 0  # 0 keeps it; before format 3, it is used only with version 0
     author: AuditAuthor = NOBODY
     era: int = 0
 

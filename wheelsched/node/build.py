@@ -193,6 +193,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             node=settings.node,
             roster=roster,
             standby_lag_max_s=settings.cluster.standby_lag_max_s,
+            replication_factor=settings.cluster.replication_factor,
         )
         participant = PromotionParticipant(
             store,

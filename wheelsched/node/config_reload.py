@@ -22,7 +22,7 @@ from wheelsched.runtime.logs import setup_logs
 if TYPE_CHECKING:
     from wheelsched.node import Node
 
-_RELOADABLE: Final = ("limits.", "logging.", "cluster.standby_lag_max_s")
+_RELOADABLE: Final = ("limits.", "logging.", "cluster.standby_lag_max_s", "cluster.replication_factor")
 _STDOUT, _STDERR = 1, 2
 
 log = structlog.get_logger()
@@ -63,6 +63,7 @@ class ConfigReloadHandler:
         if (reloaded := await reload_settings(self._settings, self._load)) is not None:
             self._settings = reloaded
             node.use_standby_lag_max(reloaded.cluster.standby_lag_max_s)
+            node.use_replication_factor(reloaded.cluster.replication_factor)
             node.use_limits(reloaded.limits)
         try:
             await node.zones.reload()
@@ -88,5 +89,7 @@ async def reload_settings(current: Settings, load: Callable[[], Settings]) -> Se
         changed=[name for name in changed if name.startswith(_RELOADABLE)],
         need_restart=[name for name in changed if not name.startswith(_RELOADABLE)],
     )
-    cluster = replace(current.cluster, standby_lag_max_s=fresh.cluster.standby_lag_max_s)
+    cluster = replace(
+        current.cluster, standby_lag_max_s=fresh.cluster.standby_lag_max_s, replication_factor=fresh.cluster.replication_factor
+    )
     return replace(current, limits=fresh.limits, logging=fresh.logging, cluster=cluster)

@@ -266,6 +266,12 @@ class Node(NodeComponents):
         if self.membership is not None:
             self.membership.set_shared_settings(self.settings)
 
+    def use_replication_factor(self, factor: int) -> None:
+        """Apply a new value of `cluster.replication_factor`. The cluster follows once all its nodes have it."""
+        self.settings = replace(self.settings, cluster=replace(self.settings.cluster, replication_factor=factor))
+        if self.membership is not None:
+            self.membership.set_shared_settings(self.settings)
+
     # Health.
 
     @property

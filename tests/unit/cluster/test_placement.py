@@ -183,7 +183,7 @@ def random_input(rng: random.Random) -> MembershipPlanInput:
     groups, led = {}, {node: [] for node in nodes}
     for group in (*range(rng.choice((1, 4, 8))), META_GROUP):
         order = rng.sample(nodes, len(nodes))
-        count = rng.randint(1, 6) if group == META_GROUP else factor if calm else rng.randint(1, factor + 1)
+        count = rng.randint(1, 6) if group == META_GROUP else factor if calm else rng.randint(1, factor)
         voters, others = tuple(sorted(order[:count])), order[count:]
         learners = tuple(sorted(others if group == META_GROUP and calm else others[: rng.random() < 0.1]))
         change = PendingReplicaChange(others[0], voters[0]) if others and rng.random() < 0.05 else None
@@ -194,7 +194,15 @@ def random_input(rng: random.Random) -> MembershipPlanInput:
 
 
 def test_without_zones_the_plans_are_those_of_the_planner_that_knew_no_zones() -> None:
-    """The figures were recorded with the planner of commit 697a4b2."""
+    """The figures were recorded with the planner of commit 489d8e74, which matched that of 697a4b2."""
     rng = random.Random(1)
     plans = [[(row.group, astuple(row.change)) for row in plan_changes(random_input(rng), slots=rng.randint(1, 4))] for _ in range(2_000)]
-    assert (sum(map(len, plans)), crc32(repr(plans).encode())) == (2730, 1205771033)
+    assert (sum(map(len, plans)), crc32(repr(plans).encode())) == (2775, 4026482693)
+
+
+def test_surplus_voters_are_removed_starting_with_one_that_is_down() -> None:
+    table = PlacementTable(list("abcab"), group_count=8, factor=5)
+    table.settle()
+    table.factor, table.down = 3, {1}
+    table.settle()
+    assert all(table.zones(row.voters) == "abc" and 1 not in row.voters for row in table.data())

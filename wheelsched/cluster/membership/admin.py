@@ -13,6 +13,7 @@ from wheelsched.cluster.membership.placement_risks import find_risks, outgrown_g
 from wheelsched.cluster.membership.planned_promotion import find_obstacles
 from wheelsched.cluster.membership.planner import MembershipPlanInput, plan_members
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
+from wheelsched.cluster.membership.replication_factor import new_replication_factor, replication_factor_warnings
 from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeHealthReport
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
@@ -224,9 +225,12 @@ class ClusterAdmin:
             tuple(self._group(row, state, faults.get(row.group, "")) for row in rows),
             cluster.era,
             state.is_switching,
-            not (any(row.change for row in rows) or plan_members(state, {}) or plan_changes(state, slots=1)),
+            not (
+                any(row.change for row in rows) or plan_members(state, {}) or new_replication_factor(state) or plan_changes(state, slots=1)
+            ),
             (
                 *(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)),
+                *replication_factor_warnings(state),
                 *unnamed_places(state.members),
                 *outgrown_groups(state.members, len(state.groups) - 1),
             ),

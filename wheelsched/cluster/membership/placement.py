@@ -132,22 +132,32 @@ class _ReplicaPlacer:
         for node in sorted(row.voters, key=lambda node: (not state.is_gone(node), node)):
             if not state.must_leave(node) or state.is_standby(node):
                 continue
-            if free := self._newcomer(row):
+            if len(row.voters) <= state.replication_factor and (free := self._newcomer(row)):
                 return PendingReplicaChange(free, node)
             # Shrinking below the replication factor needs `force`. That applies to a lost node, and to the second-to-last node leaving.
             is_last_but_one = state.expected_count() == 1 and node in state.members and state.members[node].leaves
             is_last_resort = (state.is_gone(node) or is_last_but_one) and state.expected_count() < state.replication_factor
             if len(row.voters) > 1 and (len(row.voters) > state.replication_factor or is_last_resort):
-                return PendingReplicaChange(0, node, force=is_last_resort)
+                return PendingReplicaChange(0, node, force=True)
         if node := _next_demoted(state, row):
             # The learners are on the side that is taking over, and have the data already.
             return _demotion(state, row, node, self._newcomer(row, preferred=row.learners))
         if len(row.voters) < min(state.replication_factor, max(1, len(self._active))) and (free := self._newcomer(row)):
             return PendingReplicaChange(free)
+        if len(row.voters) > state.replication_factor:
+            return PendingReplicaChange(0, self._surplus_voter(row), force=True)
         for node in row.learners:
             if not state.is_standby(node):
                 return PendingReplicaChange(0, node)  # a learner left over from a cancelled change
         return None
+
+    def _surplus_voter(self, row: GroupPlacementRow) -> int:
+        """Return the voter that a group can best do without: one that is down, or else the most crowded, and then the most loaded."""
+        state, loads, leader = self._state, self._loads(), self._state.leader(row.group)
+        return max(
+            row.voters,
+            key=lambda node: (node not in state.reports, self._spread.sharing(node, row.voters), loads.get(node, 0), node != leader, node),
+        )
 
     def needed_copy_change(self, row: GroupPlacementRow) -> PendingReplicaChange | None:
         """Return the change that a data group's replicas on standby nodes need, or None if they need none.

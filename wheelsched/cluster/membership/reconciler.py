@@ -27,6 +27,7 @@ from wheelsched.cluster.membership.planner import (
     plan_members,
     plan_transfer,
 )
+from wheelsched.cluster.membership.replication_factor import new_replication_factor
 from wheelsched.cluster.membership.rpcs import ORDER, REPORT, MembershipRpcHandler, MembershipStep, NodeStatusReport
 from wheelsched.cluster.membership.standby import is_switching
 from wheelsched.core.clock import Clock
@@ -216,17 +217,20 @@ class MembershipReconciler:
         members = plan_members(state, self._incarnations(state.members))
         groups = [row for old in state.groups.values() if (row := self._next_row(state, old)) is not None]
         in_progress = sum(row.change is not None for row in state.groups.values())
-        if not groups and not members and in_progress < CHANGES_MAX:
+        factor = new_replication_factor(state)
+        if not groups and not members and not factor and in_progress < CHANGES_MAX:
             groups = plan_changes(state, slots=CHANGES_MAX - in_progress)
-        if not members and not groups:
+        if not members and not groups and not factor:
             return False
-        reply = await self._propose(ChangeMembers(self._table.version, members, groups))
+        reply = await self._propose(ChangeMembers(self._table.version, members, groups, replication_factor=factor))
         if reply.refusal:
             # A version conflict with an operator's change is normal. Any other rejection is a bug in the planner.
             log_at_level = log.info if reply.refusal == "version-mismatch" else log.error
             log_at_level("membership_refused", code=reply.refusal, detail=reply.detail)
         else:
             self._log_changes(members, groups)
+            if factor:
+                log.info("replication_factor_changed", before=state.replication_factor, after=factor)
         self._refresh()
         return True
 

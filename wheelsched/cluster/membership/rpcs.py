@@ -99,6 +99,7 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     `faults`: pairs of a group and the error that blocks its membership change. Only the meta group's leader has any.
     `http`, `peer`: the node's addresses according to its own settings. Older releases leave them empty.
     `zone`, `machine`: where the node runs according to its own settings, or empty.
+    `replication_factor`: the value in its own settings, or 0 from an older release.
     """
 
     node: int
@@ -116,6 +117,7 @@ class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     format_max: int = 1  # the newest format that the node offers; a format 1 release does not report it
     zone: str = ""
     machine: str = ""
+    replication_factor: int = 0
 
 
 class MembershipStepKind(StrEnum):
@@ -177,7 +179,9 @@ class MembershipRpcHandler:
         format_max: int,
         node: NodeSettings,
         standby_lag_ms: Callable[[int], int | None],
+        replication_factor: Callable[[], int],
     ) -> None:
+        self._replication_factor = replication_factor
         self._node = node
         self._standby_lag_ms = standby_lag_ms
         self._replicas = replicas
@@ -214,6 +218,7 @@ class MembershipRpcHandler:
             self._format_max,
             self._node.zone,
             self._node.machine,
+            self._replication_factor(),
         )
 
     def _report_of(self, group: int) -> GroupStatusReport:

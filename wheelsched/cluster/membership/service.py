@@ -46,6 +46,7 @@ class MembershipService:
         node: NodeSettings,
         roster: StandbyRoster,
         standby_lag_max_s: int = 0,
+        replication_factor: int = 0,
     ) -> None:
         """Build the components, and set the transport's peers from the member table. From now on, new nodes can join through this node.
 
@@ -62,6 +63,7 @@ class MembershipService:
         self._roster = roster
         self._replicas = replicas
         self.standby_lag_max_ms = standby_lag_max_s * 1_000
+        self._replication_factor = replication_factor
         self._risks: tuple[int, list[PlacementRisk]] = (0, [])  # with the version of the table that they were found in
         self.standby_lag = StandbyLagMonitor(replicas, groups, roster, clock, transport.heard_at_mono_ms)
         self.local = MembershipRpcHandler(
@@ -75,6 +77,7 @@ class MembershipService:
             format_max=format_max,
             node=node,
             standby_lag_ms=self.standby_lag.lag_ms,
+            replication_factor=lambda: self._replication_factor,
         )
         self.changes = MemberTableEditor(
             self.table, propose, clock, is_connected=lambda node: node == identity.raft_id or transport.is_connected(node)
@@ -121,7 +124,8 @@ class MembershipService:
         return self._risks[1]
 
     def set_shared_settings(self, settings: Settings) -> None:
-        """Apply `cluster.standby_lag_max_s`, and update the settings that peers compare with their own during the handshake."""
+        """Apply the reloaded `cluster` settings, and update the settings that peers compare with their own during the handshake."""
+        self._replication_factor = settings.cluster.replication_factor
         self.standby_lag_max_ms = settings.cluster.standby_lag_max_s * 1_000
         self._replicas.limit_standby_lag(self.standby_lag_max_ms, self._roster.other_side)
         self._transport.set_shared_settings(shared_settings(settings))
