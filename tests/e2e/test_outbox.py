@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from operator import attrgetter
 from pathlib import Path
 from threading import Event
 
@@ -29,7 +30,7 @@ from tests.harness.postgres import PostgresServer, postgres_server
 from tests.harness.process import MakeNode, NodeProcess, size, without_main
 from tests.harness.relay import run_relay
 from wheelsched.client import Client, NewJob
-from wheelsched.core.errors import Forbidden, QuotaExceeded, Unavailable
+from wheelsched.core.errors import Forbidden, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.outbox import Outbox, Relay
 from wheelsched.outbox.storage import PendingRow
 
@@ -122,9 +123,10 @@ def test_a_job_keeps_its_options_and_its_delay_counts_from_the_transaction(url: 
 
 
 def test_a_rejected_row_is_kept_with_its_error_and_blocks_nothing(url: str, outbox: Outbox, client: Client) -> None:
-    too_far = datetime.now(UTC) + timedelta(days=400)
-    bad = [NewJob("ship", 0, run_at=too_far), NewJob("ship", 0, priority="urgent"), NewJob("ship", 0, retry={"max_attempts": 0})]
-    commit(url, outbox, *bad, NewJob("ship", 1))
+    with psycopg.connect(url) as connection:
+        for mistake in ('"run_at":"2999-01-01T00:00:00Z"', '"priority":"urgent"', '"retry":{"max_attempts":0}'):
+            connection.execute("INSERT INTO wheelsched_outbox (idempotency_key, body) VALUES ('k', %s)", [f'{{"queue":"ship",{mistake}}}'])
+    commit(url, outbox, NewJob("ship", 1))
     with psycopg.connect(url) as connection:
         for body in ("{", '{"queue": "ship", "payload": ' + "[" * 200 + "]" * 200 + "}"):
             connection.execute("INSERT INTO wheelsched_outbox (idempotency_key, body) VALUES ('k', %s)", [body])
@@ -217,7 +219,7 @@ def test_rows_wait_while_the_server_is_unreachable(url: str, outbox: Outbox, cli
 
 
 def test_a_running_relay_survives_a_database_restart(postgres: PostgresServer, url: str, outbox: Outbox, client: Client) -> None:
-    with Relay(outbox, client, poll_s=0.02).running():
+    with Relay(outbox, client, poll_s=0.02, lease_s=1).running():
         commit(url, outbox, NewJob("ship", 1))
         wait_until(lambda: payloads(client) == [1], timeout_s=120)
         postgres.restart()
@@ -240,7 +242,7 @@ def test_mistakes_are_reported_before_anything_is_written() -> None:
     engine = sa.create_engine("sqlite://")
     outbox, session = Outbox(engine), Session(engine)
     for job, message in [
-        (NewJob("no spaces"), "queue 'no spaces'"),
+        (NewJob("no spaces"), "queue .no spaces."),
         (NewJob("ship", delay_s=-1), "delay_s -1"),
         (NewJob("ship", "x" * 2**20), "put_blob"),
         (NewJob("ship", idempotency_key=""), "idempotency_key"),
@@ -259,6 +261,57 @@ def test_mistakes_are_reported_before_anything_is_written() -> None:
     with pytest.raises(ValueError, match="create_engine") as raised:
         Outbox("postgresql+psycopg://ada:secret@localhost/db")
     assert "secret" not in str(raised.value)
+
+
+BLOB = "blob_" + "0" * 32
+CALL = {"type": "http", "url": "http://127.0.0.1:9/"}
+FAR = datetime.now(UTC) + timedelta(days=300)
+VALID_OPTIONS = [
+    {"job_key": "é" * 255, "on_conflict": "keep", "priority": "bulk", "labels": {"a": "b"}, "start_deadline_s": 5, "timeout_s": 0.1},
+    {"retry": {"max_attempts": 100, "max_backoff_s": timedelta(hours=1)}, "payload": {"a": [1.5, None]}},
+    {"target": {**CALL, "body": "text", "headers": {"X-A": "b"}, "retry_on": [404]}},
+    {"tasks": {"a": {}, "b": {"after": ["a"], "when": "failed", "queue": "other", "payload": None}}},
+]
+INVALID_OPTIONS = [
+    *({"job_key": key} for key in (7, "", "a\n", "x" * 256)),
+    *({"labels": labels} for labels in ({"a": 1}, {"": "b"}, {"a": "x" * 256}, {str(n): "" for n in range(17)})),
+    *({"retry": retry} for retry in ({"max_attempts": 0}, {"max_attempts": None}, {"tries": 1})),
+    *({"run_at": at} for at in ("tomorrow", "2027-01-01T00:00:00", FAR + timedelta(days=100))),
+    *({"target": target} for target in ({"type": "http"}, {**CALL, "url": "ftp://a"}, {**CALL, "headers": {"Host": "a"}})),
+    *({"tasks": {"a": task}} for task in ({"after": ["a"]}, {"after": ["c"]}, {"when": "failed"}, {"queue": "!"}, {"timeout_s": 0})),
+    *(
+        {"tasks": tasks}
+        for tasks in ({}, {"no spaces": {}}, {"a": {"after": ["b"]}, "b": {"after": ["a"]}}, {"a": {}, "b": {"after": ["a", "a"]}})
+    ),
+    {"tasks": {"a": {}}, "timeout_s": 5},
+    {"on_conflict": "keep"},
+    {"job_key": "k", "on_conflict": "ignore"},
+    {"priority": "urgent"},
+    {"timeout_s": 0},
+    {"window_s": 10**6},
+    {"start_deadline_s": -1},
+    {"payload_ref": "mine"},
+    {"payload_ref": BLOB, "payload": 1},
+    {"target": {**CALL, "body": "text"}, "payload": 1},
+]
+
+
+def test_the_outbox_rejects_the_jobs_that_the_server_rejects_and_makes_the_same_of_the_rest(tmp_path: Path, client: Client) -> None:
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool)
+    outbox = Outbox(engine)
+    outbox.create_table()
+    for options in INVALID_OPTIONS:
+        with pytest.raises(WheelschedError):
+            client.jobs.create("direct", **options)
+        with engine.begin() as connection, pytest.raises(ValueError):
+            outbox.add(connection, NewJob("ship", **options))
+    fields = attrgetter("fire_at", "payload", "priority", "labels", "retry", "timeout_s", "start_deadline_s", "target", "job_key", "tasks")
+    for number, options in enumerate(VALID_OPTIONS):
+        with engine.begin() as connection:
+            outbox.add(connection, NewJob(f"ship{number}", run_at=FAR, **options))
+        assert Relay(outbox, client).flush() == 1
+        (relayed,), direct = client.jobs.list(queue=f"ship{number}"), client.jobs.create("direct", run_at=FAR, **options)
+        assert fields(client.jobs.get(relayed.job_id)) == fields(client.jobs.get(direct.job_id))
 
 
 def test_the_sdk_imports_no_database_library_unless_asked() -> None:

@@ -13,4 +13,4 @@ def run_relay(library: str, database_url: str, node_urls: list[str]) -> None:
         from sqlalchemy import create_engine
 
         database = create_engine(database.replace("postgresql:", "postgresql+psycopg:"))
-    Relay(Outbox(database), Client(node_urls), poll_s=0.02, batch_size=10).run()
+    Relay(Outbox(database), Client(node_urls), poll_s=0.02, batch_size=10, lease_s=1).run()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django.db import models
+from django.db.models.functions import Now
 
 
 class OutboxRow(models.Model):
@@ -12,7 +13,8 @@ class OutboxRow(models.Model):
     ordering_key = models.CharField(max_length=32, null=True)
     body = models.TextField()
     error = models.TextField(null=True)
-    created_at = models.DateTimeField(auto_now_add=True)
+    created_at = models.DateTimeField(db_default=Now())
+    leased_until_us = models.BigIntegerField(null=True)
 
     class Meta:
         db_table = "wheelsched_outbox"

@@ -5,19 +5,23 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
-from django.db.models import Exists, OuterRef
+from django.db.models import BooleanField, Func, Q
+from django.utils import timezone
 
 from wheelsched.client import NewJob
 from wheelsched.django.conf import get_outbox_databases
 from wheelsched.outbox import Outbox, RejectedRow
-from wheelsched.outbox.storage import LIMIT_IDLE_TRANSACTION, PendingRow, Rows, Storage
+from wheelsched.outbox.storage import DEFAULT_TABLE, TUNE_POSTGRESQL, Lease, ListedRow, NewRow, PendingRow, Rows, Storage, split_inserts
 
 T = TypeVar("T")
+
+# At a higher isolation level, InnoDB also locks the gap at the end of the table, which blocks the application's inserts.
+_FIRST_STATEMENTS: Final = {"postgresql": TUNE_POSTGRESQL, "mysql": "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"}
 
 
 def create_on_commit(*jobs: NewJob, using: str | None = None) -> None:
@@ -30,8 +34,19 @@ def create_on_commit(*jobs: NewJob, using: str | None = None) -> None:
     alias = using or DEFAULT_DB_ALIAS
     if alias not in get_outbox_databases():
         raise ImproperlyConfigured(f"no worker relays the outbox of the database {alias!r}; add it to WHEELSCHED['OUTBOX_DATABASES']")
-    model = _model()
-    model.objects.using(alias).bulk_create([model(**row) for row in get_outbox(alias)._build_rows(jobs)], batch_size=1_000)
+    if rows := get_outbox(alias)._build_rows(jobs):
+        _insert(alias, rows)
+
+
+def _insert(alias: str, rows: Sequence[NewRow]) -> None:
+    """Insert `rows` with plain SQL. The ORM would name every column of the model, and so fail until the latest migration has run."""
+    connection = connections[alias]
+    now = connection.ops.adapt_datetimefield_value(timezone.now())
+    start = f"INSERT INTO {connection.ops.quote_name(DEFAULT_TABLE)} (idempotency_key, ordering_key, body, created_at) VALUES "
+    with transaction.atomic(using=alias, savepoint=False), connection.cursor() as cursor:
+        for group in split_inserts(rows):
+            values = [value for row in group for value in (row["idempotency_key"], row["ordering_key"], row["body"], now)]
+            cursor.execute(start + ", ".join(["(%s, %s, %s, %s)"] * len(group)), values)
 
 
 @functools.cache
@@ -52,8 +67,12 @@ class _DjangoStorage(Storage):
     def transact(self, work: Callable[[Rows], T]) -> T:
         connection = connections[self._alias]
         try:
-            # SQLite has no row locks, and an open transaction would block the application's writes during each request to the server.
+            is_nested = connection.in_atomic_block  # as in a TestCase, whose transaction must keep its settings
+            # On SQLite each statement commits by itself, so that an idle relay never takes the write lock.
             with transaction.atomic(using=self._alias) if connection.features.has_select_for_update else nullcontext():
+                if not is_nested and (statement := _FIRST_STATEMENTS.get(connection.vendor)):
+                    with connection.cursor() as cursor:
+                        cursor.execute(statement)
                 return work(_Rows(connection))
         except Error:
             self.close()
@@ -72,22 +91,52 @@ class _Rows:
         self._connection = connection
         self._all = _model().objects.using(connection.alias)
 
-    def lock_pending(self, *, after_id: int, limit: int) -> list[PendingRow]:
-        pending = self._all.filter(error=None)
-        earlier = pending.filter(ordering_key=OuterRef("ordering_key"), id__lt=OuterRef("id"))
-        query = pending.filter(~Exists(earlier), id__gt=after_id).order_by("id")
-        query = query.select_for_update(skip_locked=self._connection.features.has_select_for_update_skip_locked)
-        rows = [PendingRow(*row) for row in query.values_list(*PendingRow._fields)[:limit]]
-        if rows and self._connection.vendor == "postgresql":
-            with self._connection.cursor() as cursor:
-                cursor.execute(LIMIT_IDLE_TRANSACTION)
-        return rows
+    def column_names(self) -> list[str]:
+        with self._connection.cursor() as cursor:
+            cursor.execute(f"SELECT * FROM {self._connection.ops.quote_name(DEFAULT_TABLE)} WHERE 1 = 0")
+            return [column[0] for column in cursor.description]
 
-    def delete(self, ids: Sequence[int]) -> None:
-        self._all.filter(id__in=ids).delete()
+    def list_unkeyed(self, columns: Sequence[str], after_id: int | None, limit: int) -> list[ListedRow]:
+        is_unkeyed: Any = Q(ordering_key=None)
+        if self._connection.vendor == "sqlite":
+            # Without the hint, SQLite scans the whole table if its statistics say that most rows have the same key.
+            is_unkeyed = Func(is_unkeyed, function="unlikely", output_field=BooleanField())
+        query = self._all.filter(is_unkeyed, error=None, **({} if after_id is None else {"id__gt": after_id}))
+        # MySQL sorts the rows if the order names a column that is NULL. PostgreSQL avoids the index unless it does.
+        query = query.order_by("id") if self._connection.vendor == "mysql" else query.order_by("ordering_key", "id")
+        return [ListedRow(*row) for row in query.values_list(*columns)[:limit]]
 
-    def reject(self, row_id: int, error: str) -> None:
-        self._all.filter(id=row_id).update(error=error)
+    def list_keyed(self, columns: Sequence[str], after_key: str, limit: int) -> list[ListedRow]:
+        query = self._all.filter(error=None, ordering_key__gt=after_key).order_by("ordering_key", "id")
+        return [ListedRow(*row) for row in query.values_list(*columns)[:limit]]
+
+    def lock(self, ids: Sequence[int]) -> Sequence[int]:
+        if not self._connection.features.has_select_for_update_skip_locked:
+            return ids
+        return list(self._all.filter(id__in=ids).select_for_update(skip_locked=True).values_list("id", flat=True))
+
+    def lease(self, ids: Sequence[int], lease: Lease) -> None:
+        is_free = Q(leased_until_us=None) | Q(leased_until_us__lte=lease.now_us) | Q(leased_until_us__gt=lease.horizon_us)
+        self._all.filter(is_free, id__in=ids).update(leased_until_us=lease.until_us)
+
+    def read(self, ids: Sequence[int], lease: Lease | None) -> list[PendingRow]:
+        query = self._all.filter(id__in=ids, error=None, **({} if lease is None else {"leased_until_us": lease.until_us}))
+        return [PendingRow(*row) for row in query.values_list(*PendingRow._fields)]
+
+    def release(self, ids: Sequence[int], lease: Lease) -> None:
+        self._all.filter(id__in=ids, leased_until_us=lease.until_us).update(leased_until_us=None)
+
+    def delete(self, rows: Sequence[PendingRow]) -> None:
+        # Given many ids, MySQL may scan a small table, and wait there for rows that the application has not committed yet.
+        for group in ([row] for row in rows) if self._connection.vendor == "mysql" else [rows]:
+            # If the project listens for deletions, `delete` would load whole rows and then delete them by id alone.
+            self._matching(group)._raw_delete(self._connection.alias)
+
+    def reject(self, row: PendingRow, error: str) -> None:
+        self._matching([row]).update(error=error)
+
+    def _matching(self, rows: Sequence[PendingRow]) -> Any:
+        return self._all.filter(id__in=[row.id for row in rows], idempotency_key__in=[row.idempotency_key for row in rows])
 
     def list_rejected(self, limit: int) -> list[RejectedRow]:
         return [RejectedRow(*row) for row in self._all.exclude(error=None).order_by("id").values_list("id", "body", "error")[:limit]]

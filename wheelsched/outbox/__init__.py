@@ -15,8 +15,11 @@ Guarantees:
 - A row that the server rejects is kept with its error, and holds up no other row.
 - Committed rows with the same queue and job key become jobs in the order in which they were added, however many relays run.
 
-Read `outbox.py` first, then `relay.py`. `storage.py` says what a database library has to provide. `sqlalchemy.py` and `psycopg.py` provide
-it, and each is imported only for an outbox that uses its library.
+A relay leases rows so that other relays do not send them too, but no guarantee depends on that. A row that is sent twice makes one job, and
+a row is sent only after the earlier rows of its key have been answered. So a lease may expire at any time, and a table may lack the column.
+
+Read `outbox.py` first, then `relay.py` and `scans.py`. `storage.py` says what a database library has to provide. `sqlalchemy.py` and
+`psycopg.py` provide it, and each is imported only for an outbox that uses its library.
 """
 
 from wheelsched.outbox.outbox import Outbox

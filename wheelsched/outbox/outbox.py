@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from wheelsched.client import NewJob
 from wheelsched.outbox.rows import build_row
-from wheelsched.outbox.storage import DEFAULT_TABLE, NewRow, RejectedRow, Storage
+from wheelsched.outbox.storage import DEFAULT_TABLE, NewRow, RejectedRow, Storage, TableRef
 
 if TYPE_CHECKING:
     from sqlalchemy import MetaData, Table
@@ -32,12 +32,13 @@ class Outbox:
         if not _TABLE_NAME.fullmatch(table):
             raise ValueError(f"table {table!r} is not a valid name; use 1 to 50 of a-z 0-9 _, not starting with a digit")
         self.table = table
-        self._storage = _open_storage(database, table)
+        self._table = TableRef(table)
+        self._storage = _open_storage(database, self._table)
 
     def add(self, connection: Any, *jobs: NewJob) -> None:
         """Add jobs to the current transaction of `connection`. A delay counts from now, not from when the row is relayed.
 
-        Raises ValueError for a job of more than 1 MiB, or with an invalid queue, delay or idempotency key.
+        Raises ValueError for a job of more than 1 MiB, and for any mistake that can be seen without the server.
 
         Args:
             connection: A SQLAlchemy `Session` or `Connection`, or a psycopg `Connection` or `Cursor`.
@@ -45,7 +46,7 @@ class Outbox:
         """
         insert = _find_insert(connection, is_async=False)
         if rows := self._build_rows(jobs):
-            insert(connection, self.table, rows)
+            insert(connection, self._table, rows)
 
     async def add_async(self, connection: Any, *jobs: NewJob) -> None:
         """Add jobs to the current transaction of an asynchronous `connection`, as `add` does.
@@ -56,7 +57,7 @@ class Outbox:
         """
         insert = _find_insert(connection, is_async=True)
         if rows := self._build_rows(jobs):
-            await insert(connection, self.table, rows)
+            await insert(connection, self._table, rows)
 
     def create_table(self) -> None:
         """Create the table unless it exists. This blocks, even with an asynchronous engine."""
@@ -64,10 +65,15 @@ class Outbox:
             self._storage.create_table()
 
     def define_table(self, metadata: MetaData) -> Table:
-        """Add the table to a SQLAlchemy `metadata` and return it, so that Alembic and `create_all` manage it with your own tables."""
+        """Add the table to a SQLAlchemy `metadata` and return it, so that Alembic and `create_all` manage it with your own tables.
+
+        From then on, `add` and the relay use this table, with its schema and with the bind that a session has for it.
+        """
         from wheelsched.outbox.sqlalchemy import define_table
 
-        return define_table(self.table, metadata)
+        table = define_table(self.table, metadata)
+        self._table.schema, self._table.definition = table.schema, table
+        return table
 
     def rejected(self, *, limit: int = 100) -> list[RejectedRow]:
         """Return up to `limit` rows that the server rejected, oldest first."""
@@ -92,7 +98,7 @@ def _libraries_of(value: object) -> set[str]:
     return {cls.__module__.partition(".")[0] for cls in type(value).__mro__}
 
 
-def _open_storage(database: Any, table: str) -> Storage:
+def _open_storage(database: Any, table: TableRef) -> Storage:
     if isinstance(database, Storage):
         return database
     libraries = _libraries_of(database)
@@ -109,7 +115,7 @@ def _open_storage(database: Any, table: str) -> Storage:
     )
 
 
-def _find_insert(connection: object, *, is_async: bool) -> Callable[[Any, str, Sequence[NewRow]], Any]:
+def _find_insert(connection: object, *, is_async: bool) -> Callable[[Any, TableRef, Sequence[NewRow]], Any]:
     libraries, name = _libraries_of(connection), type(connection).__name__
     library: Any = None
     if "sqlalchemy" in libraries:
@@ -120,5 +126,5 @@ def _find_insert(connection: object, *, is_async: bool) -> Callable[[Any, str, S
         raise TypeError(f"cannot add jobs through a {name}; pass the SQLAlchemy session or psycopg connection that has the transaction")
     if isinstance(connection, library.ASYNCHRONOUS) != is_async:
         raise TypeError(f"with a {name}, use {'outbox.add(...)' if is_async else 'await outbox.add_async(...)'}")
-    insert: Callable[[Any, str, Sequence[NewRow]], Any] = library.insert_async if is_async else library.insert
+    insert: Callable[[Any, TableRef, Sequence[NewRow]], Any] = library.insert_async if is_async else library.insert
     return insert

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from functools import partial
+from dataclasses import dataclass, field
+from itertools import takewhile
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -21,13 +23,15 @@ from wheelsched.client.transport import Backoff
 from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, QuotaExceeded, Unauthenticated, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, ERROR_BYTES_MAX
 from wheelsched.outbox.outbox import Outbox
-from wheelsched.outbox.storage import PendingRow, Rows
+from wheelsched.outbox.scans import KeyedScan, Scan, UnkeyedScan
+from wheelsched.outbox.storage import LEASE_COLUMN, Lease, ListedRow, PendingRow, Rows
 
 log = structlog.get_logger("wheelsched.outbox")
 
 _BACKOFF: Final = Backoff(initial_s=0.5, cap_s=5.0)
-# Rows that are still locked when a process exits are sent again, so there is no need to wait for a stuck request.
+# Rows that are still leased when a process exits are sent again, so there is no need to wait for a stuck request.
 _STOP_S_MAX: Final = 5.0
+_LEASE_S_MAX: Final = 300
 
 
 class _Accepted(msgspec.Struct):
@@ -40,11 +44,14 @@ class _Accepted(msgspec.Struct):
         return None if self.status < 300 else item_error(self.status, self.problem)
 
 
-class _Batch(NamedTuple):
-    last_id: int
-    size: int
-    created: int
-    transient_error: WheelschedError | None
+@dataclass
+class _Batch:
+    """What became of the rows that were sent. `failed` holds those with a transient error, and `error` is the last such error."""
+
+    created: list[PendingRow] = field(default_factory=list)
+    rejected: list[tuple[PendingRow, WheelschedError]] = field(default_factory=list)
+    failed: list[PendingRow] = field(default_factory=list)
+    error: WheelschedError | None = None
 
 
 class Relay:
@@ -57,9 +64,12 @@ class Relay:
         client: The blocking client that creates the jobs. The default is `Client()`.
         poll_s: How long to wait after finding the table empty.
         batch_size: How many rows to send in one request, from 1 to 1,000.
+        lease_s: How long other relays leave the rows of a batch alone, up to 300 seconds. If this relay dies, they wait that long.
     """
 
-    def __init__(self, outbox: Outbox, client: Client | None = None, *, poll_s: float = 0.2, batch_size: int = 100) -> None:
+    def __init__(
+        self, outbox: Outbox, client: Client | None = None, *, poll_s: float = 0.2, batch_size: int = 100, lease_s: float = 10.0
+    ) -> None:
         if not isinstance(outbox, Outbox):
             raise TypeError(f"outbox is a {type(outbox).__name__}, not an Outbox")
         if client is not None and not isinstance(client, Client):
@@ -68,13 +78,16 @@ class Relay:
             raise ValueError(f"batch_size {batch_size} is not between 1 and {BATCH_ITEMS_MAX}")
         if not poll_s > 0:
             raise ValueError(f"poll_s must be above 0, not {poll_s:g}")
+        if not 0 < lease_s <= _LEASE_S_MAX:
+            raise ValueError(f"lease_s must be above 0 and at most {_LEASE_S_MAX}, not {lease_s:g}")
         self._storage, self._table = outbox._storage, outbox.table
         self._calls = (client or Client())._noun._calls
-        self._poll_s, self._batch_size = poll_s, batch_size
+        self._poll_s, self._batch_size, self._lease_s = poll_s, batch_size, lease_s
+        self._has_leases: bool | None = None  # whether the table has the lease column; None until it has been looked at
         self._stopping = threading.Event()
 
     def flush(self) -> int:
-        """Relay every row that is not locked by another relay, and return how many jobs were created.
+        """Relay every row that is not leased by another relay, and return how many jobs were created.
 
         Raises the error if the database or the server is unavailable. The remaining rows stay in the table.
         """
@@ -91,6 +104,8 @@ class Relay:
                     self._flush()
                 except Exception as error:
                     failures += 1
+                    if self._has_leases:
+                        self._has_leases = None  # look again, because a migration may have been reverted
                     log.warning("outbox_relay_failed", table=self._table, error=f"{type(error).__name__}: {error}")
                     self._stopping.wait(_BACKOFF.wait_s(failures, rng, retry_after_s=getattr(error, "retry_after_s", None)))
                 else:
@@ -114,40 +129,63 @@ class Relay:
             thread.join(_STOP_S_MAX)
 
     def _flush(self) -> int:
-        """Relay batches from the front of the table until it is empty, or holds only rows that have failed for the moment."""
-        created, after_id, error = 0, 0, None
-        while not self._stopping.is_set():
-            batch = self._storage.transact(partial(self._relay_batch, after_id=after_id))
-            if batch is None:
-                break
-            created += batch.created
-            # Pass over only the rows that failed, so that they hold up no others. Otherwise look at the front again: a row may have
-            # committed late, or have been skipped because of a lock or an earlier row with its job key.
-            if batch.transient_error is not None:
-                after_id, error = batch.last_id, batch.transient_error
-            if error is not None and batch.size < self._batch_size:
+        """Relay batches until the table holds only rows that other relays have leased, or that have failed for the moment."""
+        if self._has_leases is None:
+            self._has_leases = LEASE_COLUMN in self._storage.transact(lambda rows: rows.column_names())
+            if not self._has_leases:
+                log.info("outbox_table_outdated", table=self._table, remedy=f"add the column {LEASE_COLUMN} bigint; in Django, run migrate")
+        scans = (UnkeyedScan(self._batch_size), KeyedScan(self._batch_size))
+        created, error = 0, None
+        while not self._stopping.is_set() and not all(scan.is_idle for scan in scans):
+            for scan, page in zip(scans, self._read_pages(scans), strict=True):
+                batch = self._relay_page(scan, page)
+                created, error = created + len(batch.created), batch.error or error
+                scan.advance(page, has_sent=bool(batch.created or batch.rejected or batch.failed), failed=batch.failed)
+            if error is not None and all(scan.is_caught_up for scan in scans):
                 break  # the backlog is gone, so it is time to back off and return to the failed rows
         if error is not None:
             raise error
         return created
 
-    def _relay_batch(self, rows: Rows, *, after_id: int) -> _Batch | None:
-        pending = rows.lock_pending(after_id=after_id, limit=self._batch_size)
-        if not pending:
-            return None
-        created, transient_error = [], None
-        for row, error in zip(pending, self._send(pending), strict=True):
-            if error is None:
-                created.append(row.id)
-            elif _is_permanent(error):
-                text = f"{error.code}: {error.detail}".replace("\0", "\\0").encode(errors="backslashreplace")[:ERROR_BYTES_MAX]
-                rows.reject(row.id, text.decode(errors="ignore"))
-                log.error("outbox_row_rejected", table=self._table, row_id=row.id, code=error.code, error=error.detail)
-            else:
-                transient_error = error
-        if created:
-            rows.delete(created)
-        return _Batch(pending[-1].id, len(pending), len(created), transient_error)
+    def _read_pages(self, scans: Sequence[Scan]) -> list[list[ListedRow]]:
+        columns = [name for name in ListedRow._fields if self._has_leases or name != LEASE_COLUMN]
+        return self._storage.transact(lambda rows: [scan.read_page(rows, columns) for scan in scans])
+
+    def _relay_page(self, scan: Scan, page: Sequence[ListedRow]) -> _Batch:
+        """Lease rows of `page` in one transaction, send them with none open, and delete them in another."""
+        batch, now_us = _Batch(), time.time_ns() // 1_000
+        wanted = Lease(now_us, now_us + int(self._lease_s * 1e6), now_us + 2 * _LEASE_S_MAX * 1_000_000)
+        if not (chosen := scan.choose(page, wanted)):
+            return batch
+        lease = wanted if self._has_leases else None
+        if chains := self._storage.transact(lambda rows: _take(rows, chosen, lease)):
+            try:
+                self._send_chains(chains, batch)
+            finally:
+                self._storage.transact(lambda rows: _settle(rows, chains, batch, lease))
+                for row, error in batch.rejected:
+                    log.error("outbox_row_rejected", table=self._table, row_id=row.id, code=error.code, error=error.detail)
+        return batch
+
+    def _send_chains(self, chains: Sequence[Sequence[PendingRow]], batch: _Batch) -> None:
+        """Send the first row of every chain in one request, then the second, and so on. Record the outcomes in `batch`.
+
+        The jobs of one request succeed or fail independently, so a row must not travel with the one that it has to follow.
+        """
+        while chains:
+            remaining = []
+            for (row, *rest), error in zip(chains, self._send([chain[0] for chain in chains]), strict=True):
+                if error is None:
+                    batch.created.append(row)
+                elif _is_permanent(error):
+                    batch.rejected.append((row, error))
+                else:
+                    batch.failed.append(row)
+                    batch.error = error
+                    continue
+                if rest:
+                    remaining.append(rest)
+            chains = remaining
 
     def _send(self, rows: Sequence[PendingRow]) -> list[WheelschedError | None]:
         """Return the error of each row, or None if its job exists. Raise if the whole request failed for a reason that no row caused."""
@@ -159,6 +197,32 @@ class Relay:
             if len(rows) == 1:
                 return [error]
             return self._send(rows[: len(rows) // 2]) + self._send(rows[len(rows) // 2 :])
+
+
+def _take(rows: Rows, chosen: Sequence[Sequence[ListedRow]], lease: Lease | None) -> list[list[PendingRow]]:
+    """Lease and read the `chosen` rows. Each chain ends before the first row that another relay has taken since it was listed."""
+    if not (ids := rows.lock([row.id for chain in chosen for row in chain])):
+        return []
+    # The write comes first, because SQLite does not wait for the write lock in a transaction that has already read.
+    if lease is not None:
+        rows.lease(ids, lease)
+    found = {(row.id, row.idempotency_key): row for row in rows.read(ids, lease)}
+    chains = [[found.pop(key) for key in takewhile(found.__contains__, (row[:2] for row in chain))] for chain in chosen]
+    if found and lease is not None:
+        rows.release([row.id for row in found.values()], lease)
+    return [chain for chain in chains if chain]
+
+
+def _settle(rows: Rows, chains: Sequence[Sequence[PendingRow]], batch: _Batch, lease: Lease | None) -> None:
+    """Delete the rows whose jobs exist, store the errors of rejected rows, and release all that remain."""
+    if batch.created:
+        rows.delete(batch.created)
+    for row, error in batch.rejected:
+        text = f"{error.code}: {error.detail}".replace("\0", "\\0").encode(errors="backslashreplace")[:ERROR_BYTES_MAX]
+        rows.reject(row, text.decode(errors="ignore"))
+    remaining = {row.id for chain in chains for row in chain} - {row.id for row in batch.created}
+    if remaining and lease is not None:
+        rows.release(sorted(remaining), lease)
 
 
 def _encode_item(row: PendingRow) -> bytes:

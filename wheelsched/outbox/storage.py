@@ -5,13 +5,30 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol, TypedDict, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypedDict, TypeVar
 
 T = TypeVar("T")
 
 DEFAULT_TABLE: Final = "wheelsched_outbox"
-# If a relay's machine vanishes, PostgreSQL would hold its row locks until TCP gives up, which takes hours.
-LIMIT_IDLE_TRANSACTION: Final = "SET LOCAL idle_in_transaction_session_timeout = '5min'"
+# Tables that an earlier release created lack this column until they are migrated, so `add` never names it.
+LEASE_COLUMN: Final = "leased_until_us"
+# How many rows one INSERT holds. Old versions of SQLite allow 999 parameters.
+INSERT_ROWS_MAX: Final = 200
+# Starts each of the relay's transactions on PostgreSQL. The statistics of an outbox are nearly always stale, and would make the planner
+# read and sort the whole backlog. The timeout frees the row locks of a relay whose machine vanishes in the middle of a transaction.
+TUNE_POSTGRESQL: Final = (
+    "SELECT set_config('enable_sort', 'off', true), set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true), "
+    "set_config('idle_in_transaction_session_timeout', '1min', true)"
+)
+
+
+@dataclass(slots=True)
+class TableRef:
+    """Identifies an outbox's table. `definition` is the SQLAlchemy `Table`, once there is one."""
+
+    name: str
+    schema: str | None = None
+    definition: Any = None
 
 
 class NewRow(TypedDict):
@@ -22,12 +39,33 @@ class NewRow(TypedDict):
     body: str
 
 
-class PendingRow(NamedTuple):
-    """A row that waits to be relayed."""
+class ListedRow(NamedTuple):
+    """A row that waits to be relayed, without its body."""
 
     id: int
     idempotency_key: str
+    ordering_key: str | None
+    leased_until_us: int | None = None
+
+
+class PendingRow(NamedTuple):
+    """A row that a relay is about to send."""
+
+    id: int
+    idempotency_key: str
+    ordering_key: str | None
     body: str
+
+
+class Lease(NamedTuple):
+    """A relay's hold on some rows, in microseconds since the epoch. `until_us` is stored in the rows, and also identifies the lease.
+
+    Another lease counts only if it ends after `now_us` and no later than `horizon_us`. One that ends later comes from a wrong clock.
+    """
+
+    now_us: int
+    until_us: int
+    horizon_us: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,18 +84,40 @@ class RejectedRow:
 
 
 class Rows(Protocol):
-    """The outbox table within one transaction."""
+    """The outbox table within one transaction. A row is *pending* if it has no error.
 
-    def lock_pending(self, *, after_id: int, limit: int) -> list[PendingRow]:
-        """Lock and return rows without an error, by ascending id.
+    SQLite can give a deleted row's id to a new row, so `delete` and `reject` match the idempotency key as well.
+    """
 
-        Skip rows that another transaction has locked, and rows behind an earlier pending row with the same `ordering_key`.
-        """
+    def column_names(self) -> list[str]: ...
+
+    def list_unkeyed(self, columns: Sequence[str], after_id: int | None, limit: int) -> list[ListedRow]:
+        """Return pending rows that have no ordering key, by ascending id."""
         ...
 
-    def delete(self, ids: Sequence[int]) -> None: ...
+    def list_keyed(self, columns: Sequence[str], after_key: str, limit: int) -> list[ListedRow]:
+        """Return pending rows whose ordering key is above `after_key`, by ascending key and then id."""
+        ...
 
-    def reject(self, row_id: int, error: str) -> None: ...
+    def lock(self, ids: Sequence[int]) -> Sequence[int]:
+        """Lock these rows and return their ids, skipping those that another transaction has locked. On SQLite, just return `ids`."""
+        ...
+
+    def lease(self, ids: Sequence[int], lease: Lease) -> None:
+        """Store `lease` in those of the rows that have no other lease that counts."""
+        ...
+
+    def read(self, ids: Sequence[int], lease: Lease | None) -> list[PendingRow]:
+        """Return those of the rows that are pending and have this lease, in any order."""
+        ...
+
+    def release(self, ids: Sequence[int], lease: Lease) -> None:
+        """Remove the lease from those of the rows that still have it."""
+        ...
+
+    def delete(self, rows: Sequence[PendingRow]) -> None: ...
+
+    def reject(self, row: PendingRow, error: str) -> None: ...
 
     def list_rejected(self, limit: int) -> list[RejectedRow]: ...
 
@@ -80,3 +140,15 @@ class Storage(ABC):
     @abstractmethod
     def close(self) -> None:
         """Close the connection that `transact` keeps for the calling thread, if any."""
+
+
+def split_inserts(rows: Sequence[NewRow]) -> list[Sequence[NewRow]]:
+    """Split `rows` into one group for each INSERT, of at most about 4 MB, because MySQL limits the size of a statement."""
+    groups: list[Sequence[NewRow]] = []
+    start = size = 0
+    for end, row in enumerate(rows, 1):
+        size += len(row["body"])
+        if end == len(rows) or end - start == INSERT_ROWS_MAX or size > 1_000_000:
+            groups.append(rows[start:end])
+            start, size = end, 0
+    return groups

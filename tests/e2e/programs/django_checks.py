@@ -142,7 +142,8 @@ class Outboxes(WithNode, TransactionTestCase):
             call_command("wheelsched", "outbox", *arguments, stdout=(out := io.StringIO()))
             return out.getvalue()
 
-        ship.create_on_commit({"order": 1}, run_at=timezone.now() + timedelta(days=400))
+        ship.create_on_commit({"order": 1})
+        OutboxRow.objects.update(body='{"queue": "shipping", "run_at": "2999-01-01T00:00:00Z"}')
         ship.create_on_commit({"order": 2})
         self.assertEqual(Relay(get_outbox("default")).flush(), 1)
         self.assertIn("run-at-too-far", run())

@@ -156,8 +156,9 @@ def test_outbox_rows_are_relayed_with_delays_on_the_virtual_clock(wheelsched_syn
     assert wheelsched_sync.work_off(chained) == []
     wheelsched_sync.advance(s=60)
     assert [end.result for end in wheelsched_sync.work_off(chained)] == [2, 1, 0]
-    commit(0, run_at=wheelsched_sync.now + timedelta(days=400))
-    with pytest.raises(AssertionError, match="run-at-too-far"):
+    commit(0, idempotency_key="twice")
+    commit(1, idempotency_key="twice")
+    with pytest.raises(AssertionError, match="idempotency-key-reused"):
         wheelsched_sync.work_off(chained)
 
 
