@@ -9,19 +9,23 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from codegen import blocking_client
 from codegen.regions import ROOT, GeneratedFiles
 
 
 def python_sources() -> GeneratedFiles:
     """Yield the generated parts of the package."""
+    from codegen import blocking_client, settings
+
+    yield from settings.python_files()
     yield from blocking_client.files()
 
 
 def derived_files() -> GeneratedFiles:
     """Yield the pages, configuration files and TypeScript types, which are derived from the package."""
+    from codegen import settings
     from wheelsched.runtime.config import reference_yaml
 
+    yield from settings.other_files()
     yield ROOT / "conf/reference.yaml", reference_yaml()
     for script, target in (("draw_python", "PAGE"), ("draw_metrics", "PAGE"), ("draw_dashboard", "FILE")):
         names = runpy.run_path(str(ROOT / f"docs/{script}.py"))

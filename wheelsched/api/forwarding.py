@@ -71,6 +71,8 @@ class RequestForwarder:
 
     def dispatch(self, route: Route, request: Request) -> Awaitable[Response]:
         """Run the route's handler here or at its group's leader. Errors from either are raised as `WheelschedError`."""
+        if route.is_gated:
+            rolling_upgrade.require_formats(self._node, route, request)
         if route.group is not None:
             return self._at_leader(route.group(self._node, request), route, request)
         return route.handler(self._node, request) if request.caller.queues is None else self._run_handler(route, request)
@@ -80,7 +82,11 @@ class RequestForwarder:
         if route.method != "GET":
             request.dedup_id = self._new_dedup_id()
 
+        is_forwarded = False
+
         async def forward_to(leader: int) -> Response:
+            nonlocal is_forwarded
+            is_forwarded = True
             body = REQUEST.encode((_to_forwarded(route, request),))
             response = REQUEST.decode_result(await node.leaders.request(leader, REQUEST.name, body, int(route.patience_s * 1_000)))
             return Response(response.status, response.body, response.content_type, response.headers, payload_ref=response.payload_ref)
@@ -88,7 +94,7 @@ class RequestForwarder:
         try:
             return await node.leaders.at_leader(group, lambda: self._run_handler(route, request), forward_to, is_safe=route.is_safe)
         except InvalidRequest:
-            if (body := await rolling_upgrade.body_to_resend(node, request, route.body)) is None:
+            if not is_forwarded or (body := await rolling_upgrade.body_to_resend(node, route, request)) is None:
                 raise
         return await self._at_leader(group, route, msgspec.structs.replace(request, body=body))
 
@@ -135,6 +141,8 @@ class RequestForwarder:
             forwarded.author,
         )
         self._node.leaders.require(route.group(self._node, request))
+        if route.is_gated:
+            rolling_upgrade.require_formats(self._node, route, request)
         response = await self._run_handler(route, request)
         return ForwardedResponse(response.status, response.body, response.content_type, response.headers, response.payload_ref)
 

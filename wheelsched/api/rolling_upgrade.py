@@ -1,61 +1,73 @@
-"""Handles a forwarded request that a leader on the previous release rejects because it has a field that is new in data format 2.
+"""Gives a request the same response during a rolling upgrade, whichever release the node and the leader run.
 
-During a rolling upgrade, such a leader responds with 400. The client should get the same response whichever node leads: 503 for a
-feature that the cluster cannot store yet, and success if the new fields are only null or empty.
+A feature that the cluster's data format cannot store yet gets 503. A new field that is only null or empty is accepted, although a leader on
+an earlier release rejects it as unknown. The formats come from `since` on routes and on request fields (`core/schemas/declarations.py`), so
+a new format needs no change here.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any
 
 import msgspec
 from msgspec import UnsetType
 
-from wheelsched.api.codec import job_spec
+from wheelsched.api.codec import job_spec, schedule_spec
 from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import queues
+from wheelsched.api.routes import Route
+from wheelsched.core.errors import InvalidRequest, NotFound
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.problem import inside
 from wheelsched.core.schemas.queues import QueuePut
 from wheelsched.core.schemas.schedules import ScheduleCreate, SchedulePatch, SchedulePut
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.node import Node
 
-_Schedule = ScheduleCreate | SchedulePut | SchedulePatch
 
-_NEW_FIELDS: Final[dict[type | None, frozenset[str]]] = {
-    QueuePut: frozenset({"max_concurrency_per_key", "rate_burst", "retry"}),
-    **dict.fromkeys((ScheduleCreate, SchedulePut, SchedulePatch), frozenset({"skip_dates"})),
-}
+def require_formats(node: Node, route: Route, request: Request) -> None:
+    """Raise `Unavailable` if the route, or a field that the request uses, needs a later format than the cluster has.
 
-
-async def body_to_resend(node: Node, request: Request, kind: type | None) -> bytes | None:
-    """Rewrite a request body that a leader on the previous release has rejected, so that it can be sent again.
-
-    Such a leader rejects the fields that are new in data format 2, even if they are null or empty. Return the body without those fields, or
-    None if there is nothing to remove. `kind` is the schema of the body.
-
-    Raise `Unavailable` if the request really uses a feature of format 2. Raise `InvalidRequest` if the body is invalid in this release too.
+    The node that receives a request calls this before it forwards the request, and the leader calls it again, because either may be the
+    only one that knows the feature.
     """
-    if kind is None or kind not in _NEW_FIELDS or node.upgrade.format >= 2:
+    node.upgrade.require(route.since, f"{route.method} {route.path}")
+    if route.body is None or not (pending := [field for field in route.gated_fields if field.since > node.upgrade.format]):
+        return
+    with suppress(InvalidRequest):  # the handler reports it
+        model: Any = strict_json.decode(route.body, request.body)
+        for field in pending:
+            if field.is_used(model):
+                node.upgrade.require(field.since, field.feature or field.name)
+
+
+async def body_to_resend(node: Node, route: Route, request: Request) -> bytes | None:
+    """Return the body of a request that the leader has rejected as invalid, without the fields that an earlier release does not know.
+
+    Return None if there is nothing to remove. The fields are unused, because `require_formats` has accepted the request. Raise
+    `Unavailable` if the request needs a later format for another reason, and `InvalidRequest` if it is invalid in this release too.
+    """
+    if route.body is None or not route.gated_fields or node.upgrade.format >= NEWEST_FORMAT:
         return None
-    model: Any = strict_json.decode(kind, request.body)
+    model: Any = strict_json.decode(route.body, request.body)
     if isinstance(model, QueuePut):
         queues.checked_settings(node, model)
-    else:
+    elif isinstance(model, ScheduleCreate | SchedulePut | SchedulePatch):
         await _check_schedule(node, request, model)
-    fields = msgspec.json.decode(request.body, type=dict[str, msgspec.Raw])
-    kept = {name: value for name, value in fields.items() if name not in _NEW_FIELDS[kind]}
+    unknown = {field.name for field in route.gated_fields if field.since > node.upgrade.format and not field.is_used(model)}
+    fields = msgspec.json.decode(request.body or b"{}", type=dict[str, msgspec.Raw])
+    kept = {name: value for name, value in fields.items() if name not in unknown}
     return msgspec.json.encode(kept) if len(kept) < len(fields) else None
 
 
-async def _check_schedule(node: Node, request: Request, model: _Schedule) -> None:
-    if model.skip_dates:
-        node.upgrade.require(2, "skip_dates")
+async def _check_schedule(node: Node, request: Request, model: ScheduleCreate | SchedulePut | SchedulePatch) -> None:
+    """Run the handler's format checks that depend on nested fields, or on several fields together."""
     stored = _StoredScheduleFields()
     if isinstance(model, SchedulePatch):
-        stored = msgspec.json.decode(
-            (await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")).body, type=_StoredScheduleFields
-        )
+        with suppress(NotFound):
+            response = await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")
+            stored = msgspec.json.decode(response.body, type=_StoredScheduleFields)
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):
         with inside("/job_template"):
@@ -63,11 +75,11 @@ async def _check_schedule(node: Node, request: Request, model: _Schedule) -> Non
         tasks = model.job_template.tasks
     limit = stored.max_concurrency if isinstance(model.max_concurrency, UnsetType) else model.max_concurrency
     if tasks and limit is not None:
-        node.upgrade.require(2, "max_concurrency for a schedule of flows")
+        schedule_spec.require_flow_limit_format(node)
 
 
 class _StoredScheduleFields(msgspec.Struct):
-    """The fields of a stored schedule that are needed to tell whether a PATCH of that schedule requires data format 2."""
+    """The fields of a stored schedule that decide, together with a PATCH, whether the schedule limits the concurrency of flows."""
 
     max_concurrency: int | None = None
     job_template: dict[str, msgspec.Raw] = {}

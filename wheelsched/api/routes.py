@@ -54,7 +54,7 @@ from wheelsched.core.schemas.attempts import (
     ReleaseInfo,
     ReleaseRequest,
 )
-from wheelsched.core.schemas.base import NAME_PATTERN, Nothing
+from wheelsched.core.schemas.base import NAME_PATTERN, Nothing, RequestModel
 from wheelsched.core.schemas.callbacks import SigningRotated, SigningRotation, SigningSecrets, TargetInfo, TargetPage, TargetReset
 from wheelsched.core.schemas.cluster import (
     Alive,
@@ -73,6 +73,7 @@ from wheelsched.core.schemas.cluster import (
     Ready,
     Transferring,
 )
+from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
 from wheelsched.core.schemas.diagnostics import (
     BulkDiscard,
     BulkRedrive,
@@ -151,6 +152,7 @@ class Route:
         strict: Whether to validate the query and the `Accept` header. Probes ignore both.
         plain: Whether the response is plain text.
         patience_s: How long to wait for the leader's response to a forwarded request.
+        since: The data format that the route needs. It returns 503 until the cluster has switched to that format.
     """
 
     method: str
@@ -193,12 +195,20 @@ class Route:
     group: Callable[[Node, Request], int] | None = None
     is_safe: bool = True
     patience_s: float = 10.0
+    since: int = 1
 
     # The action to record in the audit log. It is empty for routes that are not audited: reads, and the changes that producers and workers
     # make, which show in each job's events.
     action: str = field(init=False, default="")
+    # The fields of the body that need a later format than the first. A route that only reads has none, because it stores nothing.
+    gated_fields: tuple[DeclaredField, ...] = field(init=False, default=())
+    # Whether the route or one of its fields needs such a format, so that `rolling_upgrade.py` must check the request.
+    is_gated: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
+        if self.body is not None and issubclass(self.body, RequestModel) and self.scope is not Scope.READ:
+            object.__setattr__(self, "gated_fields", tuple(each for each in declared_fields(self.body) if each.since > 1))
+        object.__setattr__(self, "is_gated", self.since > 1 or bool(self.gated_fields))
         if self.method != "GET" and self.scope in (Scope.OPERATE, Scope.ADMIN):
             object.__setattr__(self, "action", self.operation_id)
 
@@ -443,7 +453,7 @@ ROUTES: Final = (
           handler=queues.put, tag="queues", operation_id="queues_put", summary="Replace a queue's settings.",
           body=QueuePut, responses={200: Queue}, errors=(413, 415, 429), group=_of_settings),
     Route(method="DELETE", path="/v1/queues/{queue}", scope=_OPERATE, check_queue_scope=token_queue_scope.check_queue_in_path,
-          handler=queues.delete, tag="queues", operation_id="queues_delete",
+          handler=queues.delete, tag="queues", operation_id="queues_delete", since=2,
           summary="Delete a queue that has no jobs, schedules or waiting workers.", responses={204: None}, errors=(404, 409), is_long=True),
     Route(method="GET", path="/v1/queues/{queue}/history", scope=_READ, check_queue_scope=token_queue_scope.check_queue_in_path,
           handler=queues.history, tag="queues", operation_id="queues_history",

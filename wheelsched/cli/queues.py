@@ -10,7 +10,10 @@ import click
 
 from wheelsched.cli.errors import OK
 from wheelsched.cli.options import DURATION, CommandContext, ParamType, remote_options
+from wheelsched.cli.setting_options import setting_options
 from wheelsched.core.instants import format_instant, parse_instant
+from wheelsched.core.schemas.declarations import DeclaredField
+from wheelsched.core.schemas.queues import QueuePut
 
 _SHOWN: Final = ("SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "DEAD")
 
@@ -138,6 +141,15 @@ class _Rate(_Cap):
         return super().convert(count, param, ctx) / _SECONDS_BY_UNIT[unit]
 
 
+class _DurationOrNone(ParamType[Any]):
+    """A parameter for a duration, or `none` to remove it."""
+
+    name = "duration|none"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if value == "none" else DURATION.convert(value, param, ctx)
+
+
 def _weights(_ctx: click.Context, _param: click.Parameter, value: str | None) -> dict[str, int] | None:
     if value is None:
         return None
@@ -160,18 +172,29 @@ def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dic
     }
 
 
+_OWN_SYNTAX: Final[dict[str, dict[str, Any]]] = {
+    "weights": {"callback": _weights, "metavar": "C,D,B"},
+    "retry": {"callback": _retry, "metavar": "N[,FIRST[,MAX]]|none", "help": "Give attempts and backoffs, such as 10,1s,5m."},
+}
+
+
+def _parsing(setting: DeclaredField) -> dict[str, Any]:
+    """Return how the option of a queue setting is parsed. An omitted option is None, which leaves the setting unchanged."""
+    if setting.is_struct:
+        return dict(_OWN_SYNTAX[setting.name])
+    if setting.kind is bool:
+        return {"negatable": True, "default": None}
+    if not setting.is_nullable:
+        return {"type": DURATION if setting.is_duration else setting.kind}
+    none = f"`none` means {setting.default_text or 'no limit'}."
+    if setting.name.endswith("_per_s") and setting.kind is float:
+        return {"type": _Rate(float), "help": f"A rate may have a unit, as in 5/m, 2/h or 1/d, and {none}"}
+    return {"type": _DurationOrNone() if setting.is_duration else _Cap(int if setting.kind is int else float), "help": none}
+
+
 @queues.command("set")
 @click.argument("queue")
-@click.option("--max-concurrency", type=_Cap(int), help="How many jobs may run at once, or `none` for no limit.")
-@click.option("--max-concurrency-per-key", type=_Cap(int), help="How many jobs with one job key may run at once, or `none` for no limit.")
-@click.option("--rate", "rate_per_s", type=_Rate(float), help="Starts per second, a rate such as 5/m, 2/h or 1/d, or `none` for no limit.")
-@click.option("--burst", "rate_burst", type=_Cap(int), help="How many jobs may start at once, or `none` for one second's worth.")
-@click.option("--lease", "lease_s", type=DURATION, help="The lease length for claims that do not specify one.")
-@click.option("--retention", "retention_s", type=DURATION, help="How long finished jobs are kept.")
-@click.option("--weights", callback=_weights, metavar="C,D,B", help="The weights of the priorities critical,default,bulk.")
-@click.option("--late-after", "late_after_s", type=DURATION, help="How long a due job may wait before it is reported as late.")
-@click.option("--private/--no-private", default=None, help="Require the operate scope to see payloads, results and errors.")
-@click.option("--retry", callback=_retry, metavar="N[,FIRST[,MAX]]|none", help="Default attempts and backoffs, such as 10,1s,5m.")
+@setting_options(QueuePut, _parsing)
 @click.option("--reset", is_flag=True, help="Reset all other settings to their defaults.")
 @remote_options
 def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
-from wheelsched.cli.options import CommandContext, remote_options, require_confirmation
+from wheelsched.cli.options import DURATION, CommandContext, remote_options, require_confirmation
+from wheelsched.cli.setting_options import setting_options
+from wheelsched.core.limits import SETTING_MAX
+from wheelsched.core.schemas.declarations import DeclaredField
+from wheelsched.core.schemas.tenants import TenantPut
 
 
 @click.group()
@@ -18,17 +24,21 @@ def tenants() -> None:
     """
 
 
+def _parsing(setting: DeclaredField) -> dict[str, Any]:
+    """Return how the option of a tenant setting is parsed. An omitted option resets the setting."""
+    if setting.kind is bool:
+        return {"is_flag": True}
+    number: Any = click.IntRange if setting.kind is int else click.FloatRange
+    kind = DURATION if setting.is_duration else number(setting.ge, None if setting.le == SETTING_MAX else setting.le)
+    default = setting.default_text or ("no limit" if setting.default is None else setting.default)
+    return {"type": kind, "help": f" [default: {default}]"}
+
+
 @tenants.command()
 @click.argument("name")
-@click.option("--weight", type=click.IntRange(1, 1_000), help="The tenant's relative share of capacity under load.  [default: 1]")
-@click.option("--max-concurrency", type=click.IntRange(0, 1_000_000), help="How many jobs may run at once.  [default: no limit]")
-@click.option("--creates-per-s", type=click.IntRange(0, 1_000_000), help="How many jobs it may create per second.  [default: no limit]")
-@click.option("--max-pending", type=click.IntRange(min=0), help="How many unfinished jobs it may have.  [default: no limit]")
-@click.option("--max-stored-bytes", type=click.IntRange(min=0), help="How many bytes of jobs it may store.  [default: no limit]")
-@click.option("--max-due-per-minute", type=click.IntRange(min=20_000), help="How many jobs may be due in one minute.  [default: no limit]")
-@click.option("--reject-credentials", is_flag=True, help="Reject payloads, labels and headers with an obvious credential.")
+@setting_options(TenantPut, _parsing)
 @remote_options
-def put(session: CommandContext, name: str, reject_credentials: bool, **limits: int | None) -> None:
+def put(session: CommandContext, name: str, **settings: Any) -> None:
     """Create a tenant, or replace its settings.
 
     Settings that you omit are reset to their defaults.
@@ -38,7 +48,7 @@ def put(session: CommandContext, name: str, reject_credentials: bool, **limits: 
       wheelsched tenants put acme
       wheelsched tenants put acme --weight 3 --creates-per-s 500 --max-pending 1000000
     """
-    answer = session.remote.call_json(session.client.tenants.put, name, reject_credentials=reject_credentials, **limits)
+    answer = session.remote.call_json(session.client.tenants.put, name, **settings)
     session.output.result(answer, f"saved tenant {name}; give it access with `wheelsched tokens create NAME --tenant {name} --scope …`")
 
 

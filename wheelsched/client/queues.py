@@ -19,19 +19,20 @@ from wheelsched.core.limits import BATCH_ITEMS_MAX
 
 
 class QueueOptions(TypedDict, total=False):
+    # BEGIN GENERATED settings: `make generate` writes this from `QueuePut`.
     """A queue's settings. None uses the server's default.
 
     Attributes:
         max_concurrency: How many jobs may run at once, across all workers.
         max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers.
-        rate_per_s: How many jobs may start per second, across all workers. The lowest rate is `1 / 86400`, one a day.
-        rate_burst: How many jobs may start at once under `rate_per_s`. The default is one second's worth, and 1 spaces starts evenly.
-        lease_s: The length of a lease if the claim does not specify one.
-        retention_s: How long finished jobs are kept.
-        weights: The share of claims for each priority, as in `{"critical": 70, "default": 25, "bulk": 5}`.
-        late_after_s: How long a due job may wait before the queue is reported as late.
-        private: Hides payloads, results and errors from tokens without the `operate` scope.
-        retry: The retry policy of new jobs that have none of their own.
+        rate_per_s: How many jobs may start per second, across all workers. The lowest rate is one a day.
+        rate_burst: How many jobs may start at once under `rate_per_s`. With 1, starts are evenly spaced. The default is one second's worth.
+        lease_s: The length of a lease if the claim does not specify one. The default is 45.
+        retention_s: How long finished jobs are kept. The default is 30 days.
+        weights: The share of claims for each of the priorities `critical`, `default` and `bulk`. The default is 70, 25 and 5.
+        late_after_s: How long a job may be overdue before the queue reports `late` or `no-worker`. The default is 60.
+        private: Show payloads, results, progress and errors only to tokens with the `operate` scope.
+        retry: The retry policy of new jobs, flow tasks and schedule templates that have none of their own. The default is none.
     """
 
     max_concurrency: int | None
@@ -44,6 +45,7 @@ class QueueOptions(TypedDict, total=False):
     late_after_s: Seconds | None
     private: bool | None
     retry: RetryPolicy | Mapping[str, Any] | None
+    # END GENERATED
 
 
 class Choice(TypedDict, total=False):

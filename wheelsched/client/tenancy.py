@@ -137,6 +137,7 @@ class Tenants:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
+    # BEGIN GENERATED put: `make generate` writes this from `TenantPut`.
     async def put(
         self,
         name: str,
@@ -153,13 +154,13 @@ class Tenants:
 
         Args:
             name: The tenant's name.
-            weight: The tenant's relative share of capacity when tenants compete for it. The default is 1.
-            max_concurrency: How many of its jobs may run at once.
-            creates_per_s: How many jobs it may create per second.
-            max_pending: How many unfinished jobs it may have.
-            max_stored_bytes: How many bytes its jobs may occupy, including finished ones.
-            max_due_per_minute: How many jobs it may create for any one minute.
-            reject_credentials: Raise `CredentialInPayload` for a payload, label or header with an obvious credential.
+            weight: The tenant's share of request processing and callback slots when tenants compete for them. The default is 1.
+            max_concurrency: How many of the tenant's jobs may run at once, including callbacks.
+            creates_per_s: How many jobs the tenant may create per second.
+            max_pending: How many unfinished jobs the tenant may have before creates are rejected.
+            max_stored_bytes: How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected.
+            max_due_per_minute: How many jobs the tenant may create for any one UTC minute.
+            reject_credentials: Reject payloads, labels and headers with an obvious credential.
         """
         body = given(
             weight=weight,
@@ -171,6 +172,8 @@ class Tenants:
             reject_credentials=reject_credentials or None,
         )
         return await self._calls.ask("PUT", _path(name), Tenant, body=encode_object(body))
+
+    # END GENERATED
 
     async def get(self, name: str) -> Tenant:
         """Return the settings and usage of the tenant `name`. Raises `NotFound` if there is no such tenant."""

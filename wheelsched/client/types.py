@@ -179,6 +179,7 @@ class Lateness(_Record, frozen=True, kw_only=True):
 class QueueSettings(_Record, frozen=True, kw_only=True):
     """A queue's current settings. The fields are described in `QueueOptions`."""
 
+    # BEGIN GENERATED queue settings: `make generate` writes this from `QueuePut`.
     max_concurrency: int | None = None
     max_concurrency_per_key: int | None = None
     rate_per_s: float | None = None
@@ -189,6 +190,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     late_after_s: float | None = None
     private: bool = False
     retry: Mapping[str, Any] | None = None
+    # END GENERATED
 
 
 class Queue(_Record, frozen=True, kw_only=True):
@@ -477,16 +479,17 @@ class AuditEntry(_Record, frozen=True, kw_only=True):
 
 
 class TenantSettings(_Record, frozen=True, kw_only=True):
+    # BEGIN GENERATED tenant settings: `make generate` writes this from `TenantPut`.
     """A tenant's share and quotas. A limit of None means unlimited.
 
     Attributes:
-        weight: The tenant's relative share of capacity when tenants compete for it. The default is 1.
-        max_concurrency: How many of its jobs may run at once.
-        creates_per_s: How many jobs it may create per second.
-        max_pending: How many unfinished jobs it may have.
-        max_stored_bytes: How many bytes its jobs may occupy, including finished ones.
-        max_due_per_minute: How many jobs it may create for any one minute.
-        reject_credentials: Whether payloads, labels and headers with an obvious credential are rejected.
+        weight: The tenant's share of request processing and callback slots when tenants compete for them. The default is 1.
+        max_concurrency: How many of the tenant's jobs may run at once, including callbacks.
+        creates_per_s: How many jobs the tenant may create per second.
+        max_pending: How many unfinished jobs the tenant may have before creates are rejected.
+        max_stored_bytes: How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected.
+        max_due_per_minute: How many jobs the tenant may create for any one UTC minute.
+        reject_credentials: Reject payloads, labels and headers with an obvious credential.
     """
 
     weight: int = 1
@@ -496,6 +499,7 @@ class TenantSettings(_Record, frozen=True, kw_only=True):
     max_stored_bytes: int | None = None
     max_due_per_minute: int | None = None
     reject_credentials: bool = False
+    # END GENERATED
 
 
 class TenantUsage(_Record, frozen=True, kw_only=True):

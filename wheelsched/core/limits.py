@@ -67,6 +67,8 @@ RETRY_KEY_PREFIX, KEEP_RETRY_KEYED_MS = "wheelsched-retry:", 14 * 60_000
 RETENTION_MS_DEFAULT = 30 * 86_400_000
 DEAD_RETENTION_MS = 90 * 86_400_000
 LEASE_MS_DEFAULT = 45_000
+LATE_AFTER_MS_DEFAULT = 60_000
+SETTING_MAX = 1 << 53  # for a limit without a natural maximum; every JSON parser reads integers up to here exactly
 
 assert PAYLOAD_BYTES_MAX * 2 <= COMMAND_BYTES_MAX, "a command holds a payload and a result"
 assert COMMAND_BYTES_MAX <= ENTRY_BYTES_MAX

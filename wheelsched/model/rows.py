@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.core.invariants import broken, invariant
-from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
+from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX, LATE_AFTER_MS_DEFAULT, LEASE_MS_DEFAULT, RETENTION_MS_DEFAULT
 from wheelsched.model import keys
 from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.audit import PauseAuditInfo
@@ -219,7 +219,7 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     retention_ms: int = RETENTION_MS_DEFAULT
     weights: tuple[int, int, int] = (70, 25, 5)
     pause: PauseAuditInfo | None = None
-    late_after_ms: int = 60_000
+    late_after_ms: int = LATE_AFTER_MS_DEFAULT
     private: bool = False
     rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst
     max_concurrency_per_key: int = -1

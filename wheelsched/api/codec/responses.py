@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
+from wheelsched.api.codec.settings import QUEUE_SETTINGS
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
 from wheelsched.core.instants import format_instant, to_seconds
 from wheelsched.core.limits import CACHED_TARGET_BYTES_MAX
@@ -20,7 +21,7 @@ from wheelsched.core.schemas.attempts import ClaimedJobInfo
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.enums import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
 from wheelsched.core.schemas.jobs import Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, RetryInfo, Timing
-from wheelsched.core.schemas.queues import DefaultRetryInfo, LatenessInfo, PauseInfo, Queue, QueueSettingsInfo, WeightsInfo
+from wheelsched.core.schemas.queues import LatenessInfo, PauseInfo, Queue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import PauseAuditInfo
@@ -256,19 +257,10 @@ def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
 # --- queues ---------------------------------------------------------------------------------------------------------------------
 
 
-def _default_retry(max_attempts: int, initial_backoff_ms: int, max_backoff_ms: int) -> DefaultRetryInfo:
-    return DefaultRetryInfo(
-        max_attempts=UNSET if max_attempts < 0 else max_attempts,
-        initial_backoff_s=UNSET if initial_backoff_ms < 0 else to_seconds(initial_backoff_ms),
-        max_backoff_s=UNSET if max_backoff_ms < 0 else to_seconds(max_backoff_ms),
-    )
-
-
-def queue(view: QueueView) -> Queue:
-    """Render a queue with its counts and settings."""
+def queue(view: QueueView, format_version: int) -> Queue:
+    """Render a queue with its counts, and the settings that the cluster's data format allows."""
     zeros = (0, 0, 0)
     settings, load = view.settings, view.load
-    critical, default, bulk = settings.weights
     return Queue(
         name=view.name,
         depth={status.name: dict(zip(PRIORITY_NAMES, view.depth.get(status, zeros), strict=True)) for status in _SHOWN_STATUSES},
@@ -282,18 +274,7 @@ def queue(view: QueueView) -> Queue:
         starts_per_s=round(view.starts_per_s, 3),
         empty_in_s=round(load.ready / view.starts_per_s, 3) if view.starts_per_s and not settings.paused else None,
         trouble=[trouble.code for trouble in trouble_of(load, settings, view.now_ms)],
-        settings=QueueSettingsInfo(
-            max_concurrency=None if settings.max_concurrency < 0 else settings.max_concurrency,
-            max_concurrency_per_key=None if settings.max_concurrency_per_key < 0 else settings.max_concurrency_per_key,
-            rate_per_s=None if settings.rate_per_s < 0 else settings.rate_per_s,
-            rate_burst=settings.rate_burst if settings.rate_burst > 0 else None,
-            lease_s=to_seconds(settings.lease_ms),
-            retention_s=to_seconds(settings.retention_ms),
-            weights=WeightsInfo(critical=critical, default=default, bulk=bulk),
-            late_after_s=to_seconds(settings.late_after_ms),
-            private=settings.private,
-            retry=UNSET if settings.retry is None else _default_retry(*settings.retry),
-        ),
+        settings=QUEUE_SETTINGS.to_info(settings, format_version),
     )
 
 

@@ -65,8 +65,13 @@ def parse_definition(node: Node, request: Request, model: ScheduleBody, base: De
         raise refuse(faults)
     definition = replace(base, **changes)
     if definition.max_concurrency >= 0 and task_queues(definition.spec):
-        node.upgrade.require(2, "max_concurrency for a schedule of flows")
+        require_flow_limit_format(node)
     return definition
+
+
+def require_flow_limit_format(node: Node) -> None:
+    """Raise `Unavailable` unless the cluster's data format can limit how many of a schedule's flows run at once."""
+    node.upgrade.require(2, "max_concurrency for a schedule of flows")
 
 
 def _timing(model: ScheduleBody, base: Definition, faults: list[Fault]) -> dict[str, object]:

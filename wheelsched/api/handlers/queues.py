@@ -5,21 +5,20 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.query_params import choice_in, name_in
+from wheelsched.api.codec.settings import QUEUE_SETTINGS
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.base import check_name, given, ms_of
-from wheelsched.core.schemas.jobs import Retry
-from wheelsched.core.schemas.queues import PauseRequest, Queue, QueuePage, QueuePut, Weights
+from wheelsched.core.schemas.base import check_name, given
+from wheelsched.core.schemas.queues import PauseRequest, Queue, QueuePage, QueuePut
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.rows import QueueSettings, RetryDefault
+from wheelsched.model.rows import QueueSettings
 from wheelsched.node import Node
 from wheelsched.services.result_types import QueueView
 
@@ -34,15 +33,7 @@ def queue_in_path(request: Request) -> str:
 
 
 def _render(node: Node, view: QueueView) -> Queue:
-    """Render a queue for a response.
-
-    Until the cluster has switched to data format 2, unused settings of that format are omitted. A client may send the settings back to an
-    older node, which would reject them.
-    """
-    queue = responses.queue(view)
-    if node.upgrade.format < 2 and view.settings.max_concurrency_per_key < 0 and view.settings.rate_burst <= 0:
-        queue.settings.max_concurrency_per_key = queue.settings.rate_burst = UNSET
-    return queue
+    return responses.queue(view, node.upgrade.format)
 
 
 async def list_queues(node: Node, request: Request) -> Response:
@@ -102,7 +93,6 @@ async def history(node: Node, request: Request) -> Response:
 
 async def delete(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
-    node.upgrade.require(2, "deleting a queue")
     await node.queue_deleter.delete(request.tenant, queue, request.author)
     await node.tenants.wait_known()
     return Response(204, b"")
@@ -110,62 +100,28 @@ async def delete(node: Node, request: Request) -> Response:
 
 async def put(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
-    settings = checked_settings(node, strict_json.decode(QueuePut, request.body))
-    view = await node.queues.put(request.tenant, queue, settings, author=request.author)
-    if settings.private or settings.max_concurrency_per_key >= 0 or settings.retry is not None:
+    model = strict_json.decode(QueuePut, request.body)
+    view = await node.queues.put(request.tenant, queue, checked_settings(node, model), author=request.author)
+    if any(setting.waits and setting.is_used(model) for setting in QUEUE_SETTINGS.settings):
         await node.tenants.wait_known()
     return ok(_render(node, view))
 
 
 def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
-    """Return the settings to store. Raise `Unavailable` if the cluster's format cannot store them yet."""
-    settings = _with_burst(node, _settings(model), given(model.rate_burst, 0))
-    if settings.max_concurrency_per_key >= 0:
-        node.upgrade.require(2, "max_concurrency_per_key")
-    if settings.retry is not None:
-        node.upgrade.require(2, "a default retry policy")
-    return settings
+    """Return the settings to store, with the strict rate limiter turned on if the rate needs it.
 
+    A queue has the strict limiter if its `rate_burst` is set, where 0 stands for the default size. A rate below one job per second needs
+    that limiter even if the request gives no burst: with the ordinary one, a restart could let a job start too early.
 
-def _with_burst(node: Node, settings: QueueSettings, burst: int) -> QueueSettings:
-    """Return `settings` with the strict rate limiter turned on if the queue needs it, and otherwise unchanged.
-
-    The strict limiter is turned on by setting `rate_burst`, here to `burst`. A `burst` of 0 stands for the default size. A queue needs this
-    limiter in two cases:
-
-    - The request gives a burst.
-    - The rate is below one job per second. With the ordinary limiter, a restart could then let a job start too early.
-
-    The strict limiter requires data format 2. On an older format, raise `Unavailable` if a burst is given or the rate is below
-    `_FORMAT_1_RATE_MIN`. Any other rate keeps the ordinary limiter there.
+    Format 1 has no strict limiter. There, raise `Unavailable` for a rate below `_FORMAT_1_RATE_MIN`, and keep the ordinary limiter for any
+    other rate.
     """
-    if burst or 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
-        node.upgrade.require(2, "rate_burst" if burst else f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
-    is_strict = burst or (0 < settings.rate_per_s < 1 and node.upgrade.format >= 2)
-    return replace(settings, rate_burst=burst) if is_strict else settings
-
-
-def _settings(model: QueuePut) -> QueueSettings:
-    """Convert a request body to queue settings, using the default for each omitted field."""
-    usual = QueueSettings()
-    weights = given(model.weights, Weights())
-    critical, default, bulk = usual.weights
-    return QueueSettings(
-        max_concurrency=given(model.max_concurrency, usual.max_concurrency),
-        max_concurrency_per_key=given(model.max_concurrency_per_key, usual.max_concurrency_per_key),
-        rate_per_s=given(model.rate_per_s, usual.rate_per_s),
-        lease_ms=ms_of(model.lease_s, usual.lease_ms),
-        retention_ms=ms_of(model.retention_s, usual.retention_ms),
-        weights=(given(weights.critical, critical), given(weights.default, default), given(weights.bulk, bulk)),
-        late_after_ms=ms_of(model.late_after_s, usual.late_after_ms),
-        private=given(model.private, False),
-        retry=_retry(given(model.retry, Retry())),
-    )
-
-
-def _retry(model: Retry) -> RetryDefault | None:
-    values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
-    return values if max(values) >= 0 else None
+    settings = QUEUE_SETTINGS.to_row(model)
+    if 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
+        node.upgrade.require(2, f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
+    if settings.rate_burst < 0 < settings.rate_per_s < 1 and node.upgrade.format >= 2:
+        return replace(settings, rate_burst=0)
+    return settings
 
 
 async def pause(node: Node, request: Request) -> Response:

@@ -225,8 +225,6 @@ async def _put_item(request: Request, item: Item | WheelschedError, before: asyn
 async def _check(node: Node, definition: Definition, existing: Definition | None = None) -> None:
     """Raise if the schedule's timing is invalid, if it refers to a missing blob, or if it would exceed the tenant's quota."""
     node.schedules.preview(definition, after_ms=node.clock.wall_ms(), count=1)
-    if definition.skip_days:
-        node.upgrade.require(2, "skip_dates")
     try:
         await node.quotas.check_new_schedule(definition.tenant)
     except QuotaExceeded:

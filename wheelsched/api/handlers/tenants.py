@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors
+from wheelsched.api.codec.settings import TENANT_SETTINGS
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.core.errors import InvalidRequest, WheelschedError
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantSettings, TenantUsage
+from wheelsched.core.schemas.tenants import TenantInfo, TenantPage, TenantPut, TenantUsage
 from wheelsched.model.tenants import DEFAULT, SYSTEM, TenantRow
 from wheelsched.node import Node
 from wheelsched.services.tenants.auth import no_tenant
@@ -32,13 +33,9 @@ async def put(node: Node, request: Request) -> Response:
     name = _name(request)
     if name == SYSTEM:
         raise InvalidRequest(f"the tenant name {SYSTEM} is reserved; choose another name")
-    info = asdict(strict_json.decode(TenantPut, request.body))
-    given: dict[str, Any] = {field: value for field, value in info.items() if isinstance(value, int)}
-    row = TenantRow(**given)
-    if row.reject_credentials:
-        node.upgrade.require(2, "reject_credentials")
+    row = TENANT_SETTINGS.to_row(strict_json.decode(TenantPut, request.body))
     is_new = await node.tenants.put(name, row, author=request.author)
-    return await _changed(node, 201 if is_new else 200, _render(name, row))
+    return await _changed(node, 201 if is_new else 200, _render(node, name, row))
 
 
 async def get(node: Node, request: Request) -> Response:
@@ -46,7 +43,7 @@ async def get(node: Node, request: Request) -> Response:
     row = await node.tenants.get(name) if request.caller.tenant in ("", name) else None
     if row is None:
         raise no_tenant(name)
-    info = _render(name, row)
+    info = _render(node, name, row)
     await _add_usage(node, [info])
     return ok(info)
 
@@ -56,7 +53,7 @@ async def list_tenants(node: Node, request: Request) -> Response:
     codec = cursors.CursorCodec(node.settings.cluster.name, "tenants", "")
     position = cursors.position_of(request.query, codec)
     tenants, after = await node.tenants.page(after=position.decode() if position else "", limit=limit)
-    info = [_render(name, row) for name, row in tenants]
+    info = [_render(node, name, row) for name, row in tenants]
     await _add_usage_if_known(node, info)
     return ok(TenantPage(tenants=info, next_cursor=codec.cursor(None if after is None else after.encode())))
 
@@ -69,13 +66,11 @@ async def delete(node: Node, request: Request) -> Response:
     await node.tenants.delete(name, author=request.author)
     with after_change(f"tenant {name} is being deleted"):
         row = await node.tenants.get(name) or TenantRow()
-    return await _changed(node, 202, _render(name, replace(row, deleted_at_ms=1)))
+    return await _changed(node, 202, _render(node, name, replace(row, deleted_at_ms=1)))
 
 
-def _render(name: str, row: TenantRow) -> TenantInfo:
-    settings: dict[str, Any] = {field: None if value < 0 else value for field, value in asdict(row).items()}
-    del settings["created_at_ms"], settings["deleted_at_ms"]
-    return TenantInfo(name=name, settings=TenantSettings(**settings), deleting=row.deleted_at_ms > 0)
+def _render(node: Node, name: str, row: TenantRow) -> TenantInfo:
+    return TenantInfo(name=name, settings=TENANT_SETTINGS.to_info(row, node.upgrade.format), deleting=row.deleted_at_ms > 0)
 
 
 async def _changed(node: Node, status: int, info: TenantInfo) -> Response:

@@ -7,7 +7,8 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
-from wheelsched.core.schemas.base import Instant, LeaseS, RequestModel, ResponseModel, SpreadS
+from wheelsched.core.schemas.base import Instant, RequestModel, ResponseModel, SpreadS
+from wheelsched.core.schemas.declarations import setting
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.jobs import Retry
 
@@ -28,31 +29,53 @@ RETENTION_S_MAX: Final = 10 * limits.DELAY_S_MAX
 class QueuePut(RequestModel, kw_only=True):
     """A queue's settings. Omitted settings return to their defaults, and `null` means no limit."""
 
-    max_concurrency: Annotated[int, Meta(ge=1, le=1000000)] | UnsetType | None = UNSET
-    max_concurrency_per_key: (
-        Annotated[int, Meta(ge=1, le=1000000, description="How many jobs with the same `job_key` may run at once.")] | UnsetType | None
-    ) = UNSET
-    rate_per_s: Annotated[float, Meta(ge=limits.RATE_PER_S_MIN, le=1000000)] | UnsetType | None = UNSET
-    rate_burst: (
-        Annotated[int, Meta(ge=1, le=limits.RATE_BURST_MAX, description="The most starts at once; by default one second's worth.")]
-        | UnsetType
-        | None
-    ) = UNSET
-    lease_s: LeaseS | UnsetType = UNSET
-    retention_s: Annotated[float, Meta(ge=0, le=RETENTION_S_MAX)] | UnsetType = UNSET
-    weights: Weights | UnsetType = UNSET
-    retry: Retry | UnsetType | None = UNSET
-    late_after_s: (
-        Annotated[
-            float,
-            Meta(ge=1, le=86_400, description="How many seconds a job may be overdue before the queue reports `late` or `no-worker`."),
-        ]
-        | UnsetType
-    ) = UNSET
-    private: (
-        Annotated[bool, Meta(description="Show payloads, results, progress and errors only to tokens with the `operate` scope.")]
-        | UnsetType
-    ) = UNSET
+    # fmt: off
+    max_concurrency: Annotated[int, setting(
+        "How many jobs may run at once, across all workers.",
+        title="Running at once", hint="in the whole cluster", ge=1, le=1_000_000,
+    )] | UnsetType | None = UNSET
+    max_concurrency_per_key: Annotated[int, setting(
+        "How many jobs with the same `job_key` may run at once, across all workers.",
+        title="Running at once per job key", ge=1, le=1_000_000, since=2, waits=True, details="See [Job keys](#job-keys).",
+    )] | UnsetType | None = UNSET
+    rate_per_s: Annotated[float, setting(
+        "How many jobs may start per second, across all workers. The lowest rate is one a day.",
+        title="Starts per second", flag="--rate", ge=limits.RATE_PER_S_MIN, le=1_000_000,
+    )] | UnsetType | None = UNSET
+    rate_burst: Annotated[int, setting(
+        "How many jobs may start at once under `rate_per_s`. With 1, starts are evenly spaced.",
+        title="Starts at once", hint="1 spaces starts evenly", flag="--burst", ge=1, le=limits.RATE_BURST_MAX, since=2,
+        default_text="one second's worth", details="The default is at least 1. See [Strict rates](workers.md#strict-rates).",
+    )] | UnsetType | None = UNSET
+    lease_s: Annotated[float, setting(
+        "The length of a lease if the claim does not specify one.",
+        title="Lease, seconds", hint="unless the worker sets its own", ge=limits.LEASE_S_MIN, le=limits.LEASE_S_MAX,
+        default=limits.LEASE_MS_DEFAULT / 1_000,
+    )] | UnsetType = UNSET
+    retention_s: Annotated[float, setting(
+        "How long finished jobs are kept.",
+        title="Keep finished jobs, seconds", ge=0, le=RETENTION_S_MAX, default=limits.RETENTION_MS_DEFAULT / 1_000, default_text="30 days",
+        details="Dead letters are kept for 90 days, or until they are redriven or discarded.",
+    )] | UnsetType = UNSET
+    weights: Annotated[Weights, setting(
+        "The share of claims for each of the priorities `critical`, `default` and `bulk`.",
+        title="Weights", default_text="70, 25 and 5",
+    )] | UnsetType = UNSET
+    late_after_s: Annotated[float, setting(
+        "How long a job may be overdue before the queue reports `late` or `no-worker`.",
+        title="Late after, seconds", hint="when waiting counts as a problem", ge=1, le=86_400, default=limits.LATE_AFTER_MS_DEFAULT / 1_000,
+    )] | UnsetType = UNSET
+    private: Annotated[bool, setting(
+        "Show payloads, results, progress and errors only to tokens with the `operate` scope.",
+        title="Payloads, results and errors", choices=("Visible to read-only tokens", "Visible only with the operate scope"), waits=True,
+        details="See [Private queues](#private-queues).",
+    )] | UnsetType = UNSET
+    retry: Annotated[Retry, setting(
+        "The retry policy of new jobs, flow tasks and schedule templates that have none of their own.",
+        title="Retries", default_text="none", since=2, feature="a default retry policy", waits=True,
+        details="It has the same fields as a job's, and responses omit it if it is unset. Existing jobs and schedules keep their policy.",
+    )] | UnsetType | None = UNSET
+    # fmt: on
 
 
 class PauseRequest(RequestModel, kw_only=True):
@@ -90,6 +113,7 @@ class DefaultRetryInfo(ResponseModel, kw_only=True):
 
 
 class QueueSettingsInfo(ResponseModel, kw_only=True):
+    # BEGIN GENERATED settings: `make generate` writes this from `QueuePut`.
     max_concurrency: int | None
     max_concurrency_per_key: int | UnsetType | None = UNSET
     rate_per_s: float | None
@@ -100,6 +124,7 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     late_after_s: float
     private: bool
     retry: DefaultRetryInfo | UnsetType = UNSET
+    # END GENERATED
 
 
 class PauseInfo(ResponseModel, kw_only=True):

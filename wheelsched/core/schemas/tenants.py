@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
 from wheelsched.core.schemas.base import Instant, Name, RequestModel, ResponseModel
+from wheelsched.core.schemas.declarations import setting
 from wheelsched.core.schemas.enums import ScopeName
 
 _QUEUES: Final = {"pattern": r"^([A-Za-z0-9][A-Za-z0-9._-]*)?\*?$", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
@@ -126,40 +127,54 @@ class AuditPage(ResponseModel, kw_only=True):
     next_cursor: str | None
 
 
-def _limit(what: str, *, ge: int = 0, le: int = 1 << 53) -> Meta:
-    return Meta(ge=ge, le=le, description=f"{what}, across the whole cluster. Null means no limit.")
-
-
 class TenantPut(RequestModel, kw_only=True):
-    """A tenant's settings. Omitted settings return to their defaults."""
+    """A tenant's settings. Omitted settings return to their defaults. Limits apply across the cluster, and `null` means no limit."""
 
-    weight: (
-        Annotated[
-            int,
-            Meta(
-                ge=1,
-                le=1_000,
-                description="The tenant's share of request processing and callback slots under contention.",
-                extra_json_schema={"default": 1},
-            ),
-        ]
-        | UnsetType
-    ) = UNSET
-    max_concurrency: Annotated[int, _limit("Maximum running jobs, including callbacks", le=1_000_000)] | UnsetType | None = UNSET
-    creates_per_s: Annotated[int, _limit("Maximum jobs created per second", le=1_000_000)] | UnsetType | None = UNSET
-    max_pending: Annotated[int, _limit("Number of unfinished jobs at which creates are rejected")] | UnsetType | None = UNSET
-    max_stored_bytes: Annotated[int, _limit("Bytes of stored job data at which creates are rejected")] | UnsetType | None = UNSET
+    # fmt: off
+    weight: Annotated[int, setting(
+        "The tenant's share of request processing and callback slots when tenants compete for them.",
+        title="Weight", ge=1, le=1_000, default=1, default_in_schema=True,
+    )] | UnsetType = UNSET
+    max_concurrency: Annotated[int, setting(
+        "How many of the tenant's jobs may run at once, including callbacks.",
+        title="Running at once", ge=0, le=1_000_000,
+        details="It is never exceeded, even after a failover. Further jobs wait, and the queues take turns.",
+    )] | UnsetType | None = UNSET
+    creates_per_s: Annotated[int, setting(
+        "How many jobs the tenant may create per second.",
+        title="Creates per second", ge=0, le=1_000_000,
+        details="Manual runs and backfills count, and a flow counts as one job plus its tasks. A burst of one second's worth is allowed.",
+    )] | UnsetType | None = UNSET
+    max_pending: Annotated[int, setting(
+        "How many unfinished jobs the tenant may have before creates are rejected.",
+        title="Unfinished jobs", ge=0, le=limits.SETTING_MAX,
+        details="Each schedule's next occurrence counts. The count is at most 1 s old.",
+    )] | UnsetType | None = UNSET
+    max_stored_bytes: Annotated[int, setting(
+        "How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected.",
+        title="Stored bytes", ge=0, le=limits.SETTING_MAX,
+        details="Definitions, payloads, results and errors count, but blobs do not. The count is at most 1 s old. New schedules, and a "
+        "`PATCH` that enlarges a payload, are also rejected.",
+    )] | UnsetType | None = UNSET
     # Each Raft group enforces its own share of this limit. Below the minimum, random variation makes the shares too uneven.
-    max_due_per_minute: Annotated[int, _limit("Maximum jobs due in one UTC minute", ge=20_000)] | UnsetType | None = UNSET
-    reject_credentials: (
-        Annotated[
-            bool, Meta(description="Reject payloads, labels and headers with an obvious credential.", extra_json_schema={"default": False})
-        ]
-        | UnsetType
-    ) = UNSET
+    max_due_per_minute: Annotated[int, setting(
+        "How many jobs the tenant may create for any one UTC minute.",
+        title="Due in one minute", ge=20_000, le=limits.SETTING_MAX,
+        details="It counts the jobs that are created, or moved by `PATCH`, into a minute of `fire_at` while the limit is set. Manual runs "
+        "of a schedule count; its occurrences and backfills do not. Cancelling or moving a job does not free its share. Each group "
+        "enforces its share plus 10%, so rejections begin above 90% of the limit, and nothing is accepted above 111%. All runs of one "
+        "schedule are in one group, so they can use only that group's share.",
+    )] | UnsetType | None = UNSET
+    reject_credentials: Annotated[bool, setting(
+        "Reject payloads, labels and headers with an obvious credential.",
+        title="Reject credentials", default_in_schema=True, since=2, always_shown=True,
+        details="The response is 400 `credential-in-payload`. See [Security](security.md#keep-credentials-out-of-jobs).",
+    )] | UnsetType = UNSET
+    # fmt: on
 
 
 class TenantSettings(ResponseModel, kw_only=True):
+    # BEGIN GENERATED settings: `make generate` writes this from `TenantPut`.
     weight: int
     max_concurrency: int | None
     creates_per_s: int | None
@@ -167,6 +182,7 @@ class TenantSettings(ResponseModel, kw_only=True):
     max_stored_bytes: int | None
     max_due_per_minute: int | None
     reject_credentials: bool
+    # END GENERATED
 
 
 class TenantUsage(ResponseModel, kw_only=True):

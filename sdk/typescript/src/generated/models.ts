@@ -1110,21 +1110,25 @@ export interface QueuePage {
 
 /** A queue's settings. Omitted settings return to their defaults, and `null` means no limit. */
 export interface QueuePut {
+  /** How many jobs may run at once, across all workers. */
   maxConcurrency?: number | null | undefined;
-  /** How many jobs with the same `jobKey` may run at once. */
+  /** How many jobs with the same `jobKey` may run at once, across all workers. */
   maxConcurrencyPerKey?: number | null | undefined;
+  /** How many jobs may start per second, across all workers. The lowest rate is one a day. */
   ratePerS?: number | null | undefined;
-  /** The most starts at once; by default one second's worth. */
+  /** How many jobs may start at once under `ratePerS`. With 1, starts are evenly spaced. */
   rateBurst?: number | null | undefined;
-  /** Length of the lease in seconds. */
+  /** The length of a lease if the claim does not specify one. */
   leaseS?: number | undefined;
+  /** How long finished jobs are kept. */
   retentionS?: number | undefined;
+  /** The share of claims for each of the priorities `critical`, `default` and `bulk`. */
   weights?: Weights | undefined;
-  retry?: Retry | null | undefined;
-  /** How many seconds a job may be overdue before the queue reports `late` or `no-worker`. */
+  /** How long a job may be overdue before the queue reports `late` or `no-worker`. */
   lateAfterS?: number | undefined;
   /** Show payloads, results, progress and errors only to tokens with the `operate` scope. */
   private?: boolean | undefined;
+  retry?: Retry | null | undefined;
 }
 
 export interface QueueSettingsInfo {
@@ -1550,19 +1554,19 @@ export interface TenantPage {
   nextCursor: string | null;
 }
 
-/** A tenant's settings. Omitted settings return to their defaults. */
+/** A tenant's settings. Omitted settings return to their defaults. Limits apply across the cluster, and `null` means no limit. */
 export interface TenantPut {
-  /** The tenant's share of request processing and callback slots under contention. */
+  /** The tenant's share of request processing and callback slots when tenants compete for them. */
   weight?: number | undefined;
-  /** Maximum running jobs, including callbacks, across the whole cluster. Null means no limit. */
+  /** How many of the tenant's jobs may run at once, including callbacks. */
   maxConcurrency?: number | null | undefined;
-  /** Maximum jobs created per second, across the whole cluster. Null means no limit. */
+  /** How many jobs the tenant may create per second. */
   createsPerS?: number | null | undefined;
-  /** Number of unfinished jobs at which creates are rejected, across the whole cluster. Null means no limit. */
+  /** How many unfinished jobs the tenant may have before creates are rejected. */
   maxPending?: number | null | undefined;
-  /** Bytes of stored job data at which creates are rejected, across the whole cluster. Null means no limit. */
+  /** How many bytes the tenant's jobs may occupy, including finished ones, before creates are rejected. */
   maxStoredBytes?: number | null | undefined;
-  /** Maximum jobs due in one UTC minute, across the whole cluster. Null means no limit. */
+  /** How many jobs the tenant may create for any one UTC minute. */
   maxDuePerMinute?: number | null | undefined;
   /** Reject payloads, labels and headers with an obvious credential. */
   rejectCredentials?: boolean | undefined;

@@ -5,6 +5,7 @@ import { Charts } from "../charts.js";
 import { Confirm, PauseButton, pauseText, useAction } from "../dialogs.js";
 import { count, duration, sum } from "../format.js";
 import { Button, Card, Facts, Field, Loaded, Page, Problem, html, submitting } from "../parts.js";
+import { FIELDS } from "./queue_fields.js";
 import { FIGURES, badges, workers } from "./queues.js";
 
 const ADVICE = {
@@ -57,42 +58,44 @@ function body(queue, history) {
   `;
 }
 
+function valueOf(text) {
+  if (text === "true" || text === "false") return text === "true";
+  return text === "" ? null : Number(text);
+}
+
 function Settings({ name, settings }) {
-  const [save, error] = useAction(async ({ privacy, ...texts }) => {
-    const numbers = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, text === "" ? null : Number(text)]));
-    const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, ...rest } = numbers;
+  const [save, error] = useAction(async (texts) => {
+    const values = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, valueOf(text)]));
+    const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, ...rest } = values;
     const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s }).filter(([, value]) => value !== null);
     const wanted = {
       ...settings,
       ...rest,
       weights: { critical, default: normal, bulk },
-      private: privacy === "true",
       retry: retry.length ? Object.fromEntries(retry) : null,
     };
     // An omitted setting has its default. During a rolling upgrade, an older node would reject a new one even as null.
     await send("PUT", `queues/${name}`, Object.fromEntries(Object.entries(wanted).filter(([, value]) => value !== null)));
     return `Saved the settings of ${name}.`;
   });
-  const kept = duration(settings.retention_s);
   const field = (label, key, rest) =>
     html`<${Field} label=${label} name=${key} value=${settings[key]} type="number" step="any" ...${rest} />`;
+  function declaredField({ name: key, title, options, placeholder, nullable, ...declared }) {
+    const value = settings[key]; // undefined until the cluster has switched to the setting's data format
+    const words = declared.hint ?? (declared.duration && value != null && `now ${duration(value)}`);
+    const hint = words ? `${key}, ${words}` : key;
+    if (options) return html`<${Field} label=${title} name=${key} hint=${hint} value=${String(value ?? false)} options=${options} />`;
+    return field(title, key, { hint, placeholder, required: !nullable && value !== undefined });
+  }
   const retryField = (label, key, usual) =>
     field(label, key, { value: settings.retry?.[key], hint: `retry.${key}, for jobs without a policy`, placeholder: usual });
   return html`
     <form class="stack" onSubmit=${submitting(save)}>
       <div class="fields three">
-        ${field("Running at once", "max_concurrency", { hint: "max_concurrency, in the whole cluster", placeholder: "No limit" })}
-        ${field("Running at once per job key", "max_concurrency_per_key", { hint: "max_concurrency_per_key", placeholder: "No limit" })}
-        ${field("Starts per second", "rate_per_s", { hint: "rate_per_s", placeholder: "No limit" })}
-        ${field("Starts at once", "rate_burst", { hint: "rate_burst, 1 spaces starts evenly", placeholder: "One second's worth" })}
-        ${field("Lease, seconds", "lease_s", { hint: "lease_s, unless the worker sets its own", required: true })}
-        ${field("Late after, seconds", "late_after_s", { hint: "late_after_s, when waiting counts as a problem", required: true })}
-        ${field("Keep finished jobs, seconds", "retention_s", { hint: `retention_s, now ${kept}`, required: true })}
+        ${FIELDS.map(declaredField)}
         ${retryField("Attempts", "max_attempts", "6")}
         ${retryField("First backoff, seconds", "initial_backoff_s", "10")}
         ${retryField("Longest backoff, seconds", "max_backoff_s", "600")}
-        <${Field} label="Payloads, results and errors" name="privacy" hint="private" value=${String(settings.private)}
-          options=${{ false: "Visible to read-only tokens", true: "Visible only with the operate scope" }} />
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}
       </div>
       <${Problem} error=${error} />

@@ -1,0 +1,117 @@
+"""Converts queue and tenant settings between requests, stored rows and responses, following their declarations.
+
+A row's field has the setting's name, except that a duration `x_s` is stored in milliseconds as `x_ms`. An omitted or null setting is stored
+as the row's default, which is -1 for a limit. A setting that is stored differently has its own converters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Generic, TypeVar
+
+from msgspec import UNSET, Struct, UnsetType
+
+from wheelsched.core.instants import to_ms, to_seconds
+from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
+from wheelsched.core.schemas.jobs import Retry
+from wheelsched.core.schemas.queues import DefaultRetryInfo, QueuePut, QueueSettingsInfo, Weights, WeightsInfo
+from wheelsched.core.schemas.tenants import TenantPut, TenantSettings
+from wheelsched.model.rows import QueueSettings, RetryDefault
+from wheelsched.model.tenants import TenantRow
+
+Row = TypeVar("Row", bound=Struct)
+Info = TypeVar("Info", bound=Struct)
+Converters = Mapping[str, Callable[[Any], Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsCodec(Generic[Row, Info]):
+    """Converts the settings that the model `request` declares. `store` and `show` have the converters of the exceptions, by name."""
+
+    request: type[Struct]
+    row: type[Row]
+    info: type[Info]
+    store: Converters = field(default_factory=dict)
+    show: Converters = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if missing := [name for name in map(_stored_name, self.settings) if name not in self.row.__struct_fields__]:
+            raise TypeError(f"{self.row.__name__} lacks {', '.join(missing)}; append a field for each setting of {self.request.__name__}")
+
+    @property
+    def settings(self) -> tuple[DeclaredField, ...]:
+        return declared_fields(self.request)
+
+    def to_row(self, model: Struct) -> Row:
+        """Return the row that stores a request's settings."""
+        values = {}
+        for setting in self.settings:
+            if (value := given(getattr(model, setting.name), None)) is not None:
+                convert = self.store.get(setting.name, to_ms if setting.is_duration else None)
+                values[_stored_name(setting)] = value if convert is None else convert(value)
+        return self.row(**values)
+
+    def to_info(self, row: Row, format_version: int) -> Info:
+        """Render a row's settings. Omit the unused ones that need a later format than `format_version`, as older nodes reject them."""
+        usual, values = self.row(), {}
+        for setting in self.settings:
+            name = _stored_name(setting)
+            value = getattr(row, name)
+            is_default = value == getattr(usual, name)
+            if is_default and setting.since > format_version and not setting.always_shown:
+                continue
+            if (convert := self.show.get(setting.name)) is not None:
+                value = convert(value)
+            elif is_default and setting.is_nullable:
+                value = None
+            elif setting.is_duration:
+                value = to_seconds(value)
+            values[setting.name] = value
+        return self.info(**values)
+
+
+def _stored_name(setting: DeclaredField) -> str:
+    return f"{setting.name.removesuffix('_s')}_ms" if setting.is_duration else setting.name
+
+
+def _store_weights(model: Weights) -> tuple[int, int, int]:
+    critical, default, bulk = QueueSettings().weights
+    return given(model.critical, critical), given(model.default, default), given(model.bulk, bulk)
+
+
+def _show_weights(weights: tuple[int, int, int]) -> WeightsInfo:
+    critical, default, bulk = weights
+    return WeightsInfo(critical=critical, default=default, bulk=bulk)
+
+
+def _store_retry(model: Retry) -> RetryDefault | None:
+    values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
+    return values if max(values) >= 0 else None
+
+
+def _show_retry(retry: RetryDefault | None) -> DefaultRetryInfo | UnsetType:
+    if retry is None:
+        return UNSET
+    max_attempts, initial_backoff_ms, max_backoff_ms = retry
+    return DefaultRetryInfo(
+        max_attempts=UNSET if max_attempts < 0 else max_attempts,
+        initial_backoff_s=UNSET if initial_backoff_ms < 0 else to_seconds(initial_backoff_ms),
+        max_backoff_s=UNSET if max_backoff_ms < 0 else to_seconds(max_backoff_ms),
+    )
+
+
+def _show_burst(burst: int) -> int | None:
+    """Render both markers as null: -1, and 0, which stands for a strict rate with the default burst."""
+    return burst if burst > 0 else None
+
+
+QUEUE_SETTINGS: Final = SettingsCodec(
+    QueuePut,
+    QueueSettings,
+    QueueSettingsInfo,
+    store={"weights": _store_weights, "retry": _store_retry},
+    show={"weights": _show_weights, "retry": _show_retry, "rate_burst": _show_burst},
+)
+TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)
