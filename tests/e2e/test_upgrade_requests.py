@@ -1,13 +1,16 @@
-"""Requests that an upgraded node forwards to a leader of the previous release."""
+"""Requests that an upgraded node forwards to a leader of an earlier release."""
 
 from __future__ import annotations
+
+from functools import partial
 
 import pytest
 from http_calls import Http
 
 from tests.formats.story import Caller
 from tests.harness.cluster_process import ClusterProcesses
-from tests.harness.releases import release_tree
+from tests.harness.releases import FORMAT_OF_RELEASE, ROLLING_RELEASES, release_tree
+from wheelsched.api.codec.settings import QUEUE_SETTINGS
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -17,13 +20,24 @@ FLOW = {"queue": "flows", "tasks": {"load": {"queue": "mail"}}}
 ALARM = {"queue": "flows", "tasks": FLOW["tasks"] | {"alarm": {"queue": "mail", "after": ["load"], "when": "failed"}}}
 
 
+def has_format(cluster, name, format_version):
+    return (cluster.ask(name, "/v1/cluster") or {}).get("format") == format_version
+
+
+@pytest.fixture(scope="module", params=ROLLING_RELEASES)
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    """n1 runs the previous release, and the other two nodes run this one."""
+def cluster(tmp_path_factory, release):
+    """n1 runs an earlier release, and the other two nodes run this one."""
     cluster = ClusterProcesses(tmp_path_factory.mktemp("mixed"), group_count=1)
-    cluster.nodes["n1"].release = release_tree("9f19729")
+    cluster.nodes["n1"].release = release_tree(release)
     try:
         cluster.start()
+        for name in ("n2", "n3"):
+            cluster.wait(f"{name} has the release's format", partial(has_format, cluster, name, FORMAT_OF_RELEASE[release]))
         yield cluster
     finally:
         cluster.kill()
@@ -67,7 +81,11 @@ def new(cluster, old):
         ),
     ],
 )
-def test_a_new_feature_gets_a_503_that_names_it(cluster, old, method, path, body, feature):
+def test_a_feature_of_format_2_gets_a_503_that_names_it_only_before_that_format(cluster, release, new, method, path, body, feature):
+    if FORMAT_OF_RELEASE[release] >= 2:
+        assert new.call(method, path, body)[0] in (200, 201)
+        return
+
     def is_named():  # a 503 may also mean that the group has no leader
         with Http(cluster.nodes["n2"].url) as http:
             answer = http.call(method, path, body)
@@ -77,10 +95,10 @@ def test_a_new_feature_gets_a_503_that_names_it(cluster, old, method, path, body
     cluster.wait(f"{feature} is named", is_named, 30)
 
 
-def test_a_patch_that_limits_stored_flows_gets_a_503(cluster, old):
+def test_a_patch_that_limits_stored_flows_needs_format_2(cluster, release, old):
     old.ok("PUT", "/v1/schedules/flows", {"cron": "0 0 1 1 *", "job_template": FLOW})
     with Http(cluster.nodes["n2"].url) as http:
-        assert http.call("PATCH", "/v1/schedules/flows", {"max_concurrency": 1}).status == 503
+        assert http.call("PATCH", "/v1/schedules/flows", {"max_concurrency": 1}).status == (503 if FORMAT_OF_RELEASE[release] < 2 else 200)
 
 
 def test_new_fields_that_are_left_empty_are_accepted(new):
@@ -90,6 +108,11 @@ def test_new_fields_that_are_left_empty_are_accepted(new):
     schedule = new.ok("PUT", "/v1/schedules/empty", {"cron": "0 0 1 1 *", "job_template": template, "skip_dates": []})
     assert schedule["job_template"]["payload"] == {"skip_dates": []}
     assert new.ok("PATCH", "/v1/schedules/empty", {"jitter_s": 5, "skip_dates": None})["jitter_s"] == 5
+
+
+def test_every_queue_setting_is_accepted_with_its_default(new):
+    body = {setting.name: False if setting.kind is bool else setting.default for setting in QUEUE_SETTINGS.settings} | {"weights": {}}
+    assert new.ok("PUT", "/v1/queues/defaults", body)["settings"] == new.ok("PUT", "/v1/queues/defaults", {})["settings"]
 
 
 def test_an_invalid_request_still_gets_a_400(new):
