@@ -26,6 +26,11 @@ DEFAULTS = {
 }
 
 
+def known(queue):
+    """Return a queue's settings without those that are newer than these tests, which have tests of their own."""
+    return {name: value for name, value in queue["settings"].items() if name in (*DEFAULTS, "retry")}
+
+
 async def test_a_queue_exists_from_its_first_job() -> None:
     async with serving() as api:
         assert (await api.call("GET", "/v1/queues/mail")).json["code"] == "not-found"
@@ -52,7 +57,7 @@ async def test_a_queue_exists_from_its_first_job() -> None:
         ]
         assert view["depth"]["SCHEDULED"] == {"critical": 0, "default": 0, "bulk": 1} and view["depth"]["RUNNING"]["default"] == 1
         assert "DISCARDED" not in view["depth"]
-        assert (view["running"], view["paused"], view["settings"]) == (1, False, DEFAULTS)
+        assert (view["running"], view["paused"], known(view)) == (1, False, DEFAULTS)
 
 
 async def test_put_replaces_and_what_is_left_out_returns_to_its_default() -> None:
@@ -70,12 +75,12 @@ async def test_put_replaces_and_what_is_left_out_returns_to_its_default() -> Non
             "weights": {"critical": 1, "default": 1, "bulk": 1},
         }
         answer = await api.call("PUT", "/v1/queues/mail", wanted)
-        assert answer.status == 200 and answer.json["settings"] == wanted and answer.json["paused"] is True
-        assert (await api.call("PUT", "/v1/queues/mail", {"weights": {"bulk": 10}})).json["settings"] == DEFAULTS | {
+        assert answer.status == 200 and known(answer.json) == wanted and answer.json["paused"] is True
+        assert known((await api.call("PUT", "/v1/queues/mail", {"weights": {"bulk": 10}})).json) == DEFAULTS | {
             "weights": {"critical": 70, "default": 25, "bulk": 10}
         }
-        assert (await api.call("PUT", "/v1/queues/mail", DEFAULTS)).json["settings"] == DEFAULTS
-        assert (await api.call("PUT", "/v1/queues/mail", {})).json["settings"] == DEFAULTS
+        assert known((await api.call("PUT", "/v1/queues/mail", DEFAULTS)).json) == DEFAULTS
+        assert known((await api.call("PUT", "/v1/queues/mail", {})).json) == DEFAULTS
 
 
 @pytest.mark.parametrize(
