@@ -45,12 +45,30 @@ def run_in_child(job: Job) -> None:
 
 def run_in_pool(job: Job) -> None:
     """The pool would replace a worker that is killed, and the idle one holds a lock that the pool needs in order to end."""
-    with multiprocessing.get_context("fork").Pool(2) as pool:
+    with job.own(multiprocessing.get_context("fork").Pool(2)) as pool:
         pool.map(os.system, [script(job)])
 
 
 async def await_program(job: Job) -> None:
     await (await asyncio.create_subprocess_shell(script(job))).wait()
+
+
+async def await_program_in_child_tasks(job: Job) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.wait_for(asyncio.gather(await_program(job)), 600))
+
+
+def await_program_in_own_loop(job: Job) -> None:
+    asyncio.run(await_thread(job))
+
+
+def read_from_own_program(job: Job) -> None:
+    with job.own(subprocess.Popen(["sh", "-c", script(job)], stdout=subprocess.PIPE)) as program:
+        program.stdout.read()
+
+
+def leave_own_program(job: Job) -> int:
+    return job.own(subprocess.Popen(["sleep", "600"])).pid
 
 
 async def await_thread(job: Job) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -15,7 +16,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
-from wheelsched.worker.attempts import timeout_of
+from wheelsched.worker.attempts import ABANDON_S, timeout_of
 from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
@@ -118,6 +119,8 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
     shown: list[bytes] = []
     signs = Signs(None if timeout_s is None else mono_ms() + round(timeout_s * 1000), shown.append)
     signs.cancel_requested = cancel_requested
+    if task.soft_timeout_s is not None:
+        signs.soft_deadline_ms = mono_ms() + round(task.soft_timeout_s * 1000)
     job = Job(claimed, signs)
     # One that would have a process to itself gets a thread: what a test has patched holds there, too.
     starter: Starter = Coroutines(hooks) if task.kind is Kind.COROUTINE else TestThreads(hooks)
@@ -127,6 +130,11 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
         if not running.future.done():
             running.stop()
             await asyncio.wait({running.future})
+        if running.scope.is_active():
+            running.scope.stop()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ABANDON_S):
+                    await running.scope.wait_inactive()
     finally:
         running.future.cancel()
         starter.close()

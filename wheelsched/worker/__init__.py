@@ -17,7 +17,8 @@ Guarantees:
 - Outcomes are reported in batches and retried until the server responds, even after an outage longer than the lease. The server decides
   from the lease token whether an outcome still counts.
 - A job whose handler cannot be stopped (a thread) is never released while the handler runs, but only once the process is gone.
-- Stopping a handler stops the tasks and programs that it has started. Code that does not stop gives up its slot, and is counted.
+- Stopping a handler also stops the programs that it is waiting for and what it has passed to `Job.own`, but nothing that other jobs may
+  share. Code that does not stop gives up its slot, and is counted.
 - The worker claims only from queues that have a handler, and releases any other job that it receives.
 
 A handler that returns has succeeded, and the value is the job's result. `Fatal` fails the job permanently. `Retry`, `Snooze` and any other
@@ -30,12 +31,12 @@ thread pool, because the threads of `concurrent.futures` keep a process from exi
 Read `app.py` first, then `task.py` and `runner.py`, which starts and drains the worker. `claims.py` claims jobs from the queues that
 `lanes.py` orders, `attempts.py` runs them, and `reporter.py` reports their outcomes. `leases.py` interprets heartbeats, and `heartbeats.py`
 sends them. `handlers.py` starts coroutines and threads, `pool.py` starts processes, and `hooks.py` wraps them all. For code that does not
-stop, see `scope.py`, `leftovers.py`, `interrupts.py` and `handover.py`.
+stop, see `scope.py`, `waits.py`, `leftovers.py`, `interrupts.py` and `handover.py`.
 """
 
 from wheelsched.worker.app import App, load_app
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, Stopped
+from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, SoftTimeout, Stopped
 from wheelsched.worker.runner import RestartNeeded, WorkerStatistics
 from wheelsched.worker.task import Task
 
@@ -48,6 +49,7 @@ __all__ = [
     "ResultUnavailable",
     "Retry",
     "Snooze",
+    "SoftTimeout",
     "Stopped",
     "Task",
     "WorkerStatistics",

@@ -25,6 +25,7 @@ from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.worker import handover, system
+from wheelsched.worker.default_executor import DefaultExecutor
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.loading import LoadableApp, load
@@ -32,7 +33,6 @@ from wheelsched.worker.registration import Registration, check_task
 from wheelsched.worker.router import check_vacant, joined, members_of
 from wheelsched.worker.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
-from wheelsched.worker.scope import DefaultExecutor
 from wheelsched.worker.settings import Limits, WorkerSettings
 from wheelsched.worker.task import Kind, Producer, Task, kind_of
 
@@ -134,6 +134,7 @@ class App(LoadableApp):
         reserved_slots: int = 0,
         ignore_result: bool = False,
         max_concurrency_per_key: int | None = None,
+        soft_timeout_s: Seconds | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[Callable[[Job[P]], R]], Task[R, P]]:
         """Register the decorated function as a handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
@@ -158,6 +159,7 @@ class App(LoadableApp):
             ignore_result: Discard what the handler returns, instead of storing it as the job's result.
             max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers. A starting worker stores it
                 as a setting of the queue.
+            soft_timeout_s: Raise `SoftTimeout` in the handler after this long, so that it can clean up before `timeout_s` stops it.
         """
         registration = Registration(
             queue,
@@ -166,6 +168,7 @@ class App(LoadableApp):
             reserved_slots=reserved_slots,
             ignore_result=ignore_result,
             max_concurrency_per_key=max_concurrency_per_key,
+            soft_timeout_s=soft_timeout_s,
         )
         check_vacant(self._tasks.get(queue), name)
 
@@ -328,6 +331,8 @@ class App(LoadableApp):
         """Clean up after `run`. If the process is meant to end or restart and Python cannot do that, this does not return."""
         if (runner := self._runner) is None:
             return
+        if self._restart_command is not None or self._signalled or status == os.EX_TEMPFAIL:
+            runner.leftovers.terminate_programs()
         is_clean = loop.run_until_complete(_clean_up(runner)) and not runner.unreleased
         restart = self._restart_command if status == os.EX_TEMPFAIL and not self._signalled else None
         if restart or (not is_clean and (self._signalled or status == os.EX_TEMPFAIL)):

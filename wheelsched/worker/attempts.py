@@ -148,6 +148,8 @@ class Attempts:
             task = self.tasks[claimed.queue]._for_job(claimed)
             timeout_s = timeout_of(claimed, task)
             signs = Signs(None if timeout_s is None else now_ms + round(timeout_s * 1000), partial(report_progress, claimed.lease_token))
+            if task.soft_timeout_s is not None:
+                signs.soft_deadline_ms = now_ms + round(task.soft_timeout_s * 1000)
             attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
         self._by_token.update(attempts)
         # The lease counts from some instant between request and response. If the response took long to arrive, nobody knows how much is
@@ -204,8 +206,8 @@ class Attempts:
                     self._look_at_changed()
         finally:
             for attempt in self._at_work():
-                attempt.future.cancel()
                 attempt.running.scope.kill_programs()
+                attempt.future.cancel()
                 self._mark_ended(attempt)
                 if attempt.span is not None and not attempt.is_ending:
                     attempt.context.run(attempt.span.close)
@@ -233,11 +235,11 @@ class Attempts:
 
     def _end(self, attempt: _Attempt, now_ms: int) -> None:
         """Report the outcome of a handler that has ended by itself, or start a task for whatever takes longer."""
-        if attempt.stop_reason(now_ms) is not None:
+        if attempt.stop_reason(now_ms) is not None or attempt.signs.owned:
             self._finish_later(attempt, self._wind_up(attempt))
             return
         self._mark_ended(attempt)
-        self.leftovers.add(attempt.running.scope, self._loop.time(), abandoned=False)
+        attempt.running.scope.close()
         end = end_of(attempt.claimed.lease_token, attempt.future, None, timeout_s=attempt.timeout_s)
         if type(end) is Completion:
             self._report(attempt, attempt.future, end)
@@ -268,7 +270,7 @@ class Attempts:
             self.idle.set()
 
     async def _wind_up(self, attempt: _Attempt) -> None:
-        """Stop what a stopped handler has started, wait for that until the attempt is abandoned, and then settle the attempt."""
+        """Stop what the attempt still owns, wait for that until the attempt is abandoned, and then settle the attempt."""
         future, scope = attempt.future, attempt.running.scope
         if future.done() and scope.is_active() and not attempt.is_abandoned:
             scope.stop()
@@ -281,7 +283,8 @@ class Attempts:
         self._mark_ended(attempt)
         if is_left := not future.done() or scope.is_active():
             future = self._abandon(attempt)
-        self.leftovers.add(scope, self._loop.time(), abandoned=is_left)
+            self.leftovers.add_abandoned(scope)
+        scope.close()
         end = end_of(attempt.claimed.lease_token, future, attempt.stop_reason(mono_ms()), timeout_s=attempt.timeout_s)
         await self._settle(attempt, future, end, is_left=is_left)
 
@@ -382,7 +385,7 @@ class Attempts:
             self._stop_waiting(attempt)
 
     def kill_programs(self) -> None:
-        """Kill the programs that running handlers have started."""
+        """Kill the programs that running handlers own or are waiting for."""
         for attempt in self._at_work():
             attempt.running.scope.kill_programs()
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from types import CoroutineType
 from typing import Any, Protocol
 
-from wheelsched.worker import system
+from wheelsched.worker import soft_timeout, system
 from wheelsched.worker.hooks import Hooks, resolve
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Stopped
@@ -23,7 +23,7 @@ Handler = Callable[[Job], Any]
 
 @dataclass(slots=True)
 class Running:
-    """A running handler. `future` gets its outcome, `stop` asks it to end, and `scope` holds what it has started in this process."""
+    """A running handler. `future` gets its outcome, `stop` asks it to end, and `scope` holds what it owns in this process."""
 
     future: asyncio.Future[Any]
     stop: Callable[[], object]
@@ -51,6 +51,8 @@ class Coroutines:
         scope.enter()
         with containing():
             result = self._hooks.call(handler, job) if self._hooks.around else handler(job)
+            if job._signs.soft_deadline_ms is not None:
+                return await soft_timeout.in_coroutine(resolve(result), job._signs)
             if type(result) is CoroutineType:  # the usual case, without the cost of `resolve`
                 result = await result
             return None if result is None else await resolve(result)
@@ -58,7 +60,7 @@ class Coroutines:
     def start(self, handler: Handler, job: Job) -> Running:
         scope = Scope(job)
         task = scope.handler_task = self._loop.create_task(self._call(handler, job, scope), name=f"handler {job.job_id}")
-        return Running(task, task.cancel, scope)
+        return Running(task, scope.cancel_handler, scope)
 
     def close(self) -> None:
         pass

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
+import multiprocessing.pool
+import threading
 import time
 from collections.abc import Callable, Generator, Mapping
 from datetime import UTC, datetime
@@ -11,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, overload
 from wheelsched.client import ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PROGRESS_BYTES_MAX
-from wheelsched.worker.outcomes import Stopped
+from wheelsched.worker.outcomes import SoftTimeout, Stopped
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import upstream_result
 from wheelsched.worker.schema import Schema
+from wheelsched.worker.waits import PROGRAMS
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -26,6 +31,9 @@ else:  # Before Python 3.13, a type variable cannot have a default at run time.
     P_co = TypeVar("P_co", covariant=True)
 
 T = TypeVar("T")
+
+_OWNABLE: Final = (asyncio.Future, concurrent.futures.Future, threading.Thread, multiprocessing.pool.Pool, *PROGRAMS)
+_OWNING: Final = threading.Lock()
 
 # Counts suspend, where the system can say so: a lease does not wait for a laptop lid.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -39,7 +47,7 @@ def mono_ms() -> int:
 class Signs:
     """What the worker tells a handler. Written from the loop and the heartbeat thread, read anywhere; each turns true once."""
 
-    __slots__ = ("cancel_requested", "deadline_ms", "lease_lost", "on_progress", "shutting_down")
+    __slots__ = ("cancel_requested", "deadline_ms", "lease_lost", "on_progress", "owned", "shutting_down", "soft_deadline_ms")
 
     def __init__(self, deadline_ms: int | None = None, on_progress: Callable[[bytes], None] | None = None) -> None:
         self.cancel_requested = False
@@ -47,6 +55,18 @@ class Signs:
         self.shutting_down = False
         self.deadline_ms = deadline_ms
         self.on_progress = on_progress
+        self.soft_deadline_ms: int | None = None
+        # What the handler has passed to `Job.own`.
+        self.owned: list[Any] | None = None
+
+    def is_stopping(self) -> bool:
+        is_late = self.deadline_ms is not None and self.deadline_ms <= mono_ms()
+        return self.cancel_requested or self.lease_lost or self.shutting_down or is_late
+
+    def take_soft_timeout(self) -> bool:
+        """Clear the soft deadline, and return whether there was one. `SoftTimeout` is raised only once, so that the cleanup can finish."""
+        deadline_ms, self.soft_deadline_ms = self.soft_deadline_ms, None
+        return deadline_ms is not None
 
 
 class _Told:
@@ -77,7 +97,7 @@ class Job(Generic[P_co]):
         self._state: SimpleNamespace | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return (_copy, (self._claimed, self._signs.deadline_ms))
+        return (_copy, (self._claimed, self._signs.deadline_ms, self._signs.soft_deadline_ms))
 
     def __repr__(self) -> str:
         return f"<Job {self.job_id} of {self.queue}, attempt {self.attempt}>"
@@ -242,12 +262,35 @@ class Job(Generic[P_co]):
     @property
     def should_stop(self) -> bool:
         """True after a cancellation, a lost lease, a timeout, or the end of the worker's shutdown grace period."""
-        return self.cancel_requested or self.lease_lost or self._signs.shutting_down or self.timed_out
+        return self._signs.is_stopping()
 
     def raise_if_stopped(self) -> None:
-        """Raise `Stopped` if `should_stop` is True. Threads cannot be interrupted, so a plain `def` handler should call this regularly."""
+        """Raise `Stopped` if `should_stop` is True. Threads cannot be interrupted, so a plain `def` handler should call this regularly.
+
+        The first call after the task's `soft_timeout_s` raises `SoftTimeout`.
+        """
         if self.should_stop:
             raise Stopped
+        if (soft_ms := self._signs.soft_deadline_ms) is not None and soft_ms <= mono_ms() and self._signs.take_soft_timeout():
+            raise SoftTimeout
+
+    def own(self, work: T) -> T:
+        """Make `work` end with this attempt, however the attempt ends, and return it. Do not pass anything that other jobs share.
+
+        A task or future is cancelled. A program or a `multiprocessing` pool is terminated with its descendants. A thread cannot be
+        stopped. The attempt keeps its slot and its lease until all of them have ended, or until it is abandoned.
+
+        Args:
+            work: An asyncio task, future or subprocess, a `subprocess.Popen`, a `concurrent.futures.Future`, a `threading.Thread`, or a
+                `multiprocessing` process or pool.
+        """
+        if not isinstance(work, _OWNABLE):
+            raise TypeError(f"job.own needs a task, future, thread, process or pool, not {type(work).__name__}")
+        with _OWNING:
+            if self._signs.owned is None:
+                self._signs.owned = []
+            self._signs.owned.append(work)
+        return work
 
     def progress(self, value: Any) -> _Told:
         """Report `value`, any JSON of up to 4 KiB, as the attempt's progress. This never blocks, and awaiting it is optional.
@@ -295,5 +338,7 @@ class Job(Generic[P_co]):
         return self._producer, lambda client: upstream_result(client, flow_run, task, schema)
 
 
-def _copy(claimed: ClaimedJob, deadline_ms: int | None) -> Job:
-    return Job(claimed, Signs(deadline_ms))
+def _copy(claimed: ClaimedJob, deadline_ms: int | None, soft_deadline_ms: int | None = None) -> Job:
+    signs = Signs(deadline_ms)
+    signs.soft_deadline_ms = soft_deadline_ms
+    return Job(claimed, signs)

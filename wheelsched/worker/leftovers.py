@@ -1,42 +1,62 @@
-"""Keeps count of code that is still running although its attempt has ended."""
+"""Keeps count of code that is still running although its attempt has ended, and of what is left when the worker exits."""
 
 from __future__ import annotations
 
+import multiprocessing
+import os
+import signal
+import threading
+import time
+from contextlib import suppress
+
+from wheelsched.worker import system, waits
+from wheelsched.worker.default_executor import GIVEN_UP_AT_S
 from wheelsched.worker.scope import Scope
 
 
 class Leftovers:
-    """The scopes of abandoned handlers, and of finished handlers that have left a thread or a program behind."""
+    """The scopes of abandoned handlers, and the threads and programs that have appeared since the worker began to claim."""
 
     def __init__(self) -> None:
         self._abandoned: list[Scope] = []
-        self._ended_at_s: dict[Scope, float] = {}
+        self._threads_before: set[threading.Thread] | None = None
+        self._processes_before: set[system.ProcessId] | None = None
 
-    def add(self, scope: Scope, now_s: float, *, abandoned: bool) -> None:
-        scope.close()
-        if abandoned:
-            self._abandoned.append(scope)
-        elif scope.outlives_attempt():
-            self._ended_at_s[scope] = now_s
+    def begin(self) -> None:
+        """Note the threads and programs that exist before the first job. They are the application's to end."""
+        self._threads_before = set(threading.enumerate())
+        self._processes_before = system.process_tree([os.getpid()])
 
-    def prune(self) -> None:
+    def add_abandoned(self, scope: Scope) -> None:
+        self._abandoned.append(scope)
+
+    def count_stuck(self, for_s: float) -> int:
+        """Count the abandoned handlers that still run, and the calls of `asyncio.to_thread` that were given up more than `for_s` ago."""
         self._abandoned = [scope for scope in self._abandoned if scope.is_active()]
-        self._ended_at_s = {scope: ended_at_s for scope, ended_at_s in self._ended_at_s.items() if scope.outlives_attempt()}
-
-    def count_stuck(self, ended_before_s: float) -> int:
-        """Count the abandoned handlers, and those that finished before `ended_before_s` but still hold a thread of `asyncio.to_thread`.
-
-        The second kind comes from a handler's own timeout around a blocking call. Enough of them would leave no thread for other jobs.
-        """
-        holding = sum(ended_at_s < ended_before_s and scope.holds_default_executor() for scope, ended_at_s in self._ended_at_s.items())
-        return len(self._abandoned) + holding
-
-    def terminate_programs(self) -> None:
-        for scope in self._ended_at_s:
-            scope.terminate_leftovers()
+        before_s = time.monotonic() - for_s
+        given_up = {call for call, at_s in GIVEN_UP_AT_S.copy().items() if at_s < before_s}
+        return len(self._abandoned) + len(given_up.difference(*(scope.calls for scope in self._abandoned)))
 
     def has_abandoned(self) -> bool:
         return any(scope.is_active() for scope in self._abandoned)
 
     def blocks_exit(self) -> bool:
-        return any(scope.blocks_exit() for scope in self._ended_at_s)
+        """Return True if a thread has been left that Python would wait for when it exits."""
+        if self._threads_before is None:
+            return False
+        busy = waits.threads_by_call().values()
+        threads = set(threading.enumerate()) - self._threads_before
+        return any(not thread.daemon and (thread in busy or not waits.is_executor_thread(thread)) for thread in threads)
+
+    def terminate_programs(self) -> None:
+        """Terminate the programs that have been left, except those in a session of their own. Call this only as the process ends."""
+        if self._processes_before is None:
+            return
+        # Python ends `multiprocessing` children itself, and a pool would deadlock on workers that were killed under it.
+        managed = {child.pid for child in multiprocessing.active_children()}
+        for pid in system.children(os.getpid()):
+            tree = system.process_tree([pid])
+            with suppress(OSError):
+                is_new = system.identify(pid) not in self._processes_before
+                if is_new and os.getsid(pid) != pid and not any(process.pid in managed for process in tree):
+                    system.send_signal(tree, signal.SIGTERM)

@@ -19,7 +19,6 @@ from structlog.typing import EventDict, WrappedLogger
 
 from wheelsched.client import ClaimedJob
 from wheelsched.logformat import LEVELS, configure_structlog, formatter, lasting
-from wheelsched.worker import scope
 from wheelsched.worker.job import Job
 
 # Holds "LEVEL:FORMAT", which is how pool processes learn the command's options. Without it, logging is left alone.
@@ -54,11 +53,9 @@ def _fields_of(job: Job | ClaimedJob) -> dict[str, Any]:
 
 
 def _current_fields() -> dict[str, Any]:
-    """Return the fields of the calling code's job. A thread that a handler starts has no copy of its context, but is in its scope."""
+    """Return the fields of the calling code's job."""
     if (values := _JOB.get()) is not None:
         return dict(zip(_NO_JOB, values, strict=True))
-    if (attempt := scope.current()) is not None and attempt.job is not None:
-        return _fields_of(attempt.job)
     return _NO_JOB
 
 

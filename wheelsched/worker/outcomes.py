@@ -80,6 +80,13 @@ class Stopped(Exception):
     """Raised by `Job.raise_if_stopped`. Let it propagate, and the worker reports the cancellation, timeout or shutdown that caused it."""
 
 
+class SoftTimeout(Exception):
+    """Raised in a handler that has reached its task's `soft_timeout_s`. Catch it to clean up. If it propagates, the attempt fails."""
+
+    def __init__(self, message: str = "the handler has reached its soft_timeout_s") -> None:
+        super().__init__(message)
+
+
 class InvalidPayload(TypeError, ValueError):
     """A payload does not match the type that its task's handler declares. The message names the task and the field."""
 

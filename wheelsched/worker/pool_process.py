@@ -20,13 +20,13 @@ from typing import Any, Final
 
 from wheelsched import tracing
 from wheelsched.client.access import AccessOptions
-from wheelsched.worker import logs, system
+from wheelsched.worker import logs, soft_timeout, system
 from wheelsched.worker.failures import with_origin
 from wheelsched.worker.hooks import HookReference, Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.loading import LoadableApp, load
 from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
-from wheelsched.worker.scope import contain
+from wheelsched.worker.scope import Scope, contain
 
 HEADER: Final = struct.Struct("!Q")
 _PARENT_INTERVAL_S: Final = 0.5
@@ -161,12 +161,18 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
     raised: BaseException | None = None
     try:
         with system.forks_exit(), tracing.continuing(call.traceparent):
-            end = succeeded(job.lease_token, hooks.call_blocking(pickle.loads(call.handler), job, _event_loop))
+            handler = pickle.loads(call.handler)
+            with soft_timeout.in_main_thread(job._signs):
+                result = hooks.call_blocking(handler, job, _event_loop)
+            end = succeeded(job.lease_token, result)
     except Stopped:
         return None, Stopped()
     except BaseException as error:
         raised = contain(error)
         end = failed(job.lease_token, raised)
+    finally:
+        if job._signs.owned:
+            Scope(job).end_blocking()
     match end.outcome:
         case "succeeded":
             return (end.result if (reason := lost_result_reason(end.error)) is None else UnstorableResult(reason)), None

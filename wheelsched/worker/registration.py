@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from wheelsched.client import NewSchedule
+from wheelsched.client.durations import Seconds
 from wheelsched.client.jobs import WorkOptions, work_of
 from wheelsched.core.limits import NAME_PATTERN
 from wheelsched.worker.producer import Producer
 from wheelsched.worker.signature import HandlerTypes, check_callable
 from wheelsched.worker.task import NAME_LABEL, Kind, Task, title_of
-from wheelsched.worker.task_options import checked_task_options
+from wheelsched.worker.task_options import checked_soft_timeout, checked_task_options
 
 _NAME_RULE: Final = "use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit"
 
@@ -29,6 +30,7 @@ class Registration:
         reserved_slots: int,
         ignore_result: bool,
         max_concurrency_per_key: int | None = None,
+        soft_timeout_s: Seconds | None = None,
     ) -> None:
         if not isinstance(queue, str):
             raise TypeError(f'app.task needs the name of a queue, as in @app.task("{getattr(queue, "__name__", "mail")}")')
@@ -53,6 +55,7 @@ class Registration:
         self._fields: dict[str, Any] = {
             "name": name,
             "timeout_s": options.get("timeout_s"),
+            "soft_timeout_s": checked_soft_timeout(title, soft_timeout_s, options.get("timeout_s")),
             "reserved_slots": reserved_slots,
             "ignore_result": ignore_result,
             "options": job_options,

@@ -28,7 +28,7 @@ from wheelsched.worker.pool import Processes
 from wheelsched.worker.pool_process import Setup
 from wheelsched.worker.queue_settings import store_defaults, store_limits
 from wheelsched.worker.schedules import keep_schedules
-from wheelsched.worker.scope import tracking
+from wheelsched.worker.scope import containing_exits
 from wheelsched.worker.settings import WorkerSettings
 from wheelsched.worker.stop_state import RESPONSE_WAIT_S, StopState
 from wheelsched.worker.task import Kind, Task
@@ -136,11 +136,11 @@ class Runner:
         """Run the start hooks, work until stopped, and run the stop hooks."""
         await self._hooks.start()
         try:
-            with tracking(self._loop), watching(self._loop, self._on_blocked), raised_gc_threshold(self._settings.slots):
+            self.leftovers.begin()
+            with containing_exits(self._loop), watching(self._loop, self._on_blocked), raised_gc_threshold(self._settings.slots):
                 await self._work()
         finally:
             await self._hooks.stop()
-            self.leftovers.terminate_programs()
         if self.restart_reason is not None and self._stop_asked_at_ms is None:
             raise RestartNeeded(f"the worker must be restarted, because {self.restart_reason}")
 
@@ -188,8 +188,7 @@ class Runner:
         limits = self._settings.limits
         while not self._stop.stopping.done():
             await self._stop.pause(LIMITS_INTERVAL_S)
-            self.leftovers.prune()
-            if (stuck := self.leftovers.count_stuck(self._loop.time() - attempts.ABANDON_S)) > limits.max_abandoned:
+            if (stuck := self.leftovers.count_stuck(attempts.ABANDON_S)) > limits.max_abandoned:
                 self._stop.begin_restart(f"{stuck} handlers have left code running, and max_abandoned is {limits.max_abandoned}")
             # A worker that is over the limit from the start must still get some work done.
             elif (

@@ -1,31 +1,32 @@
-"""Tracks the tasks, threads and programs that a handler starts inside the worker, so that stopping the handler can stop them too.
+"""What belongs to an attempt, and how it is stopped.
 
-Python has no notion of who started what. While a worker runs, its loop has a task factory, and `install` wraps the few functions of the
-standard library that start threads and programs. The wrappers only take notes, and only when a handler calls them.
+An attempt owns its handler's task or thread, whatever that is waiting for when it is stopped (see `waits.py`), and whatever the handler
+has passed to `Job.own`. It does not own everything that starts while it runs, because libraries start shared tasks, threads and processes
+on first use.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
+import asyncio.subprocess
 import multiprocessing.pool
 import multiprocessing.process
-import os
 import signal
 import subprocess
 import sys
 import threading
+import time
 import traceback
-import weakref
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
-from wheelsched.worker import system
+from wheelsched.worker import system, waits
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Stopped, message_of
+from wheelsched.worker.waits import Waits
 
 T = TypeVar("T")
 
@@ -33,67 +34,33 @@ T = TypeVar("T")
 TERMINATE_S: Final = 2.0
 _FRAMES_MAX: Final = 20
 _STACKS_MAX: Final = 5
-_PRUNE_AT: Final = 64
+_LOOK_AGAIN_S: Final = 0.01
 
 _CURRENT: Final[ContextVar[Scope | None]] = ContextVar("wheelsched_scope", default=None)
-# A new thread starts with an empty context, so its scope is looked up here.
-_OF_THREAD: Final[weakref.WeakKeyDictionary[threading.Thread, Scope]] = weakref.WeakKeyDictionary()
-_OF_EXECUTOR: Final[weakref.WeakKeyDictionary[Executor, Scope]] = weakref.WeakKeyDictionary()
-_UNSET: Final[Any] = object()
 
 
 def current() -> Scope | None:
     """Return the scope of the attempt that the calling code belongs to, or None if there is none or the attempt has ended."""
-    scope = _CURRENT.get(_UNSET)
-    if scope is _UNSET:
-        scope = _OF_THREAD.get(threading.current_thread())
+    scope = _CURRENT.get()
     return None if scope is None or scope.is_closed else scope
 
 
-class DefaultExecutor(ThreadPoolExecutor):
-    """The executor behind `asyncio.to_thread`, in a loop that the worker owns."""
-
-
-class _OnFirstUse(Generic[T]):
-    """A collection of a `Scope` that is created when it is first used, by any thread. Most handlers start nothing, and need none."""
-
-    def __init__(self, make: Callable[[], T]) -> None:
-        self._make = make
-
-    def __set_name__(self, _owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, scope: Scope | None, _owner: type) -> T:
-        if scope is None:  # a tool is inspecting the class
-            raise AttributeError(self._name)
-        scope._has_collections = True
-        collection: T = vars(scope).setdefault(self._name, self._make())
-        return collection
-
-
 class Scope:
-    """Everything that one attempt has started. Any thread may add to it, and the loop stops it."""
+    """The code and programs of one attempt. Most attempts are never stopped and own nothing, so the defaults are class attributes."""
 
     is_closed = False
+    # The task of an `async def` handler, and the thread of a plain one while it runs.
+    handler_task: asyncio.Task[Any] | None = None
+    handler_thread: threading.Thread | None = None
     # The task that runs the coroutine which a handler in a thread has returned, if there is one.
     main_task: asyncio.Task[Any] | None = None
     is_interrupted = False
-    # Whether a program was killed while the handler ran. What the handler makes of that is not a real outcome.
+    # Whether a program was terminated while the handler ran. What the handler makes of that is not a real outcome.
     lost_programs = False
-    # The task of an `async def` handler.
-    handler_task: asyncio.Task[Any] | None = None
-    _has_collections = False
-    _tasks = _OnFirstUse[set[asyncio.Task[Any]]](set)
-    _calls = _OnFirstUse[dict[Future[Any], Executor]](dict)
-    _threads = _OnFirstUse[list[weakref.ref[threading.Thread]]](list)
-    _borrowed_threads = _OnFirstUse[set[int]](set)
-    _programs = _OnFirstUse[dict[system.ProcessId, weakref.ref[Any]]](dict)
-    _pools = _OnFirstUse[list[weakref.ref[multiprocessing.pool.Pool]]](list)
-    # For each thread inside `os.system`, the children that it had before.
-    _shell_calls = _OnFirstUse[dict[int, list[int]]](dict)
-    _terminated = _OnFirstUse[set[system.ProcessId]](set)
-    _prune_at = _PRUNE_AT
-    _interrupted_on: asyncio.AbstractEventLoop | None = None
+    # The executor calls and the programs that the handler was waiting for when it was stopped.
+    calls: tuple[Future[Any], ...] = ()
+    _programs: tuple[Any, ...] = ()
+    _terminated: frozenset[system.ProcessId] = frozenset()
 
     def __init__(self, job: Job | None = None) -> None:
         self.job = job
@@ -103,80 +70,59 @@ class Scope:
         _CURRENT.set(self)
 
     def run(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Call `function` as part of the attempt, in a thread that the attempt has only borrowed from a pool."""
-        token, thread_id = _CURRENT.set(self), threading.get_ident()
-        self._borrowed_threads.add(thread_id)
+        """Call a plain handler in the current thread."""
+        token, self.handler_thread = _CURRENT.set(self), threading.current_thread()
         try:
             return function(*args, **kwargs)
         finally:
-            self._borrowed_threads.discard(thread_id)
+            self.handler_thread = None
             _CURRENT.reset(token)
 
-    def add_task(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
     def close(self) -> None:
-        """Mark the attempt as ended. What its code starts from now on is not tracked."""
+        """Mark the attempt as ended."""
         self.is_closed = True
         if self.handler_task is not None and self.handler_task.done():
             self.handler_task = None  # Its context refers to this scope.
 
-    def _live_tasks(self) -> list[asyncio.Task[Any]]:
-        return [task for task in (self.handler_task, *self._tasks) if task is not None and not task.done()]
-
     def is_active(self) -> bool:
         """Return True if any code or program of the attempt is still running."""
         return bool(
-            self._borrowed_threads
-            or self._calls
+            self.handler_thread is not None
             or self._live_tasks()
-            or self._live_threads()
-            or self._live_programs()
+            or self._live_calls()
+            or any(thread.is_alive() for thread in self._owned(threading.Thread))
+            or self._live_pids()
             or any(map(system.is_running, self._terminated))
+            or any(map(_workers_of, self._owned(multiprocessing.pool.Pool)))
         )
 
-    def blocks_exit(self) -> bool:
-        """Return True if a thread is left that Python would wait for when it exits."""
-        return bool(self._calls) or any(not thread.daemon for thread in self._live_threads())
-
-    def outlives_attempt(self) -> bool:
-        return self._has_collections and (self.blocks_exit() or bool(self._live_programs()))
-
-    def holds_default_executor(self) -> bool:
-        return any(isinstance(executor, DefaultExecutor) and call.running() for call, executor in self._calls.copy().items())
+    def cancel_handler(self) -> None:
+        """Cancel an `async def` handler. What it is waiting for is stopped only after it has ended, so that it can do that itself."""
+        if self.handler_task is not None:
+            self._cancel(self.handler_task)
 
     def interrupt(self) -> None:
-        """Stop whatever a handler in a thread may be waiting for: its programs, and the coroutine that it has returned."""
+        """Stop whatever a handler in a thread may be waiting for: its programs, or the coroutine that it has returned."""
         self.is_interrupted = True
         if self.main_task is not None:
-            self.main_task.cancel()
-        else:
-            self._interrupted_on = asyncio.get_running_loop()
-            pids = self._live_programs()
-            self.lost_programs |= bool(pids)
-            self._terminate(pids)
+            self._cancel(self.main_task)
+        elif self.handler_thread is not None:
+            self._terminate_programs()
 
     def stop(self) -> None:
         """Cancel the tasks and the executor calls that have not begun, and terminate the programs. Threads cannot be stopped."""
         for task in self._live_tasks():
-            task.cancel()
-        for call in self._calls.copy():
+            self._cancel(task)
+        for call in self._live_calls():
             call.cancel()
-        self._terminate(self._live_programs())
+        self._terminate_programs()
 
     def kill_programs(self) -> None:
-        self._terminated |= system.process_tree(self._live_programs())
+        """Kill the attempt's programs at once. This is safe in a signal handler."""
+        for task in self._live_tasks():
+            self._note_waits(task)
+        self._terminated |= system.process_tree([*self._note_threads_waits().pids, *self._live_pids()])
         self._kill_terminated()
-
-    def terminate_leftovers(self) -> None:
-        """Terminate the programs that a finished handler has left, except those that it detached by starting a new session."""
-        for process, handle in self._programs.copy().items():
-            with suppress(OSError):
-                # Python ends `multiprocessing` children itself, and a pool would deadlock on workers that were killed under it.
-                is_managed = isinstance(handle(), multiprocessing.process.BaseProcess)
-                if not is_managed and _is_running(process, handle) and os.getsid(process.pid) != process.pid:
-                    system.send_signal(system.process_tree([process.pid]), signal.SIGTERM)
 
     async def wait_inactive(self) -> None:
         pause_s = 0.001
@@ -184,82 +130,110 @@ class Scope:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, 0.05)
 
+    def end_blocking(self) -> None:
+        """In a pool process, stop what a finished handler owns, and wait until it has ended."""
+        if self.is_active():
+            self.stop()
+        while self.is_active():
+            time.sleep(_LOOK_AGAIN_S)
+
     def stacks(self) -> str:
         """Return where the attempt's threads and tasks are now, in the format of a traceback."""
         frames = sys._current_frames()
-        threads = [*self._borrowed_threads, *(thread.ident for thread in self._live_threads())]
-        stacks = [traceback.extract_stack(frames[thread], _FRAMES_MAX) for thread in threads[:_STACKS_MAX] if thread in frames]
-        stacks += [_stack_of(task) for task in self._live_tasks()[:_STACKS_MAX]]
+        thread_ids = [thread.ident for thread in self._live_threads()[:_STACKS_MAX]]
+        stacks = [traceback.extract_stack(frames[ident], _FRAMES_MAX) for ident in thread_ids if ident in frames]
+        stacks += [_stack_of(task) for task in self._live_tasks()[:_STACKS_MAX] if isinstance(task, asyncio.Task)]
         return "\n".join("Still running (most recent call last):\n" + "".join(stack.format()) for stack in stacks)
 
-    def _terminate(self, pids: list[int]) -> None:
-        if not pids:
-            return
-        # The tree is recorded first, because the children of a program that has exited can no longer be found.
-        tree = system.process_tree(pids)
-        self._terminated |= tree
-        # A pool must end its workers itself. It would replace those that are killed, or deadlock on a lock that one of them held.
-        pools, self._pools = self._pools, []
-        for reference in pools:
-            if (pool := reference()) is not None:
-                threading.Thread(target=_terminate_pool, args=(pool,), name="wheelsched pool terminator", daemon=True).start()
-        workers = {process for process, handle in self._programs.copy().items() if "PoolWorker" in getattr(handle(), "name", "")}
-        system.send_signal(tree - workers, signal.SIGTERM)
-        asyncio.get_running_loop().call_later(TERMINATE_S, self._kill_terminated)
+    def _owned(self, kind: Any) -> list[Any]:
+        return [] if self.job is None else [thing for thing in self.job._signs.owned or () if isinstance(thing, kind)]
+
+    def _live_tasks(self) -> list[asyncio.Future[Any]]:
+        tasks = (self.handler_task, *self._owned(asyncio.Future))
+        return [task for task in tasks if task is not None and not task.done() and not task.get_loop().is_closed()]
+
+    def _live_calls(self) -> list[Future[Any]]:
+        return [call for call in (*self.calls, *self._owned(Future)) if not call.done()]
+
+    def _live_threads(self) -> list[threading.Thread]:
+        calls = self._live_calls()
+        running = waits.threads_by_call() if calls else {}
+        threads = (self.handler_thread, *map(running.get, calls), *self._owned(threading.Thread))
+        return [thread for thread in threads if thread is not None and thread.is_alive()]
+
+    def _live_pids(self) -> list[int]:
+        return [program.pid for program in (*self._programs, *self._owned(waits.PROGRAMS)) if _is_running(program)]
+
+    def _cancel(self, task: asyncio.Future[Any]) -> None:
+        self._note_waits(task)
+        if task.get_loop() is asyncio._get_running_loop():
+            task.cancel()
+        else:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+    def _note_waits(self, task: asyncio.Future[Any]) -> None:
+        found = Waits()
+        found.add_future(task)
+        self.calls += tuple(found.calls)
+        self._programs += tuple(found.programs)
+
+    def _note_threads_waits(self) -> Waits:
+        found, seen = Waits(), set[threading.Thread]()
+        # A thread that runs its own event loop may be waiting for calls in further threads.
+        while threads := set(self._live_threads()) - seen:
+            seen |= threads
+            for thread in threads:
+                found.add_thread(thread)
+            self.calls = tuple({*self.calls, *found.calls})
+        self._programs += tuple(found.programs)
+        return found
+
+    def _terminate_programs(self) -> None:
+        """Terminate the programs that are owned or waited for now. One that the handler starts later may be part of its cleanup."""
+        found = self._note_threads_waits()
+        # The trees are recorded first, because the children of a program that has exited can no longer be found.
+        pools = {pool: workers for pool in self._owned(multiprocessing.pool.Pool) if (workers := _workers_of(pool))}
+        workers = [pid for pids in pools.values() for pid in pids]
+        tree = system.process_tree([*found.pids, *self._live_pids(), *workers]) - self._terminated
+        if tree:
+            self.lost_programs |= self.handler_thread is not None
+            self._terminated |= tree
+            # A pool must end its workers itself. It would replace those that are killed, or deadlock on a lock that one of them held.
+            for pool in pools:
+                _run_later(0, lambda pool=pool: _terminate_pool(pool))  # type: ignore[misc]
+            system.send_signal((process for process in tree if process.pid not in workers), signal.SIGTERM)
+            _run_later(TERMINATE_S, self._kill_terminated)
+        elif found.is_starting_program and not self._terminated:
+            _run_later(_LOOK_AGAIN_S, self._terminate_programs)
 
     def _kill_terminated(self) -> None:
         running = [process.pid for process in self._terminated if system.is_running(process)]
         system.send_signal(self._terminated | system.process_tree(running), signal.SIGKILL)
 
-    def _live_threads(self) -> list[threading.Thread]:
-        return [thread for reference in self._threads[:] if (thread := reference()) is not None and thread.is_alive()]
 
-    def _live_programs(self) -> list[int]:
-        pids = [process.pid for process, handle in self._programs.copy().items() if _is_running(process, handle)]
-        for thread, before in self._shell_calls.copy().items():
-            pids += [pid for pid in system.children_of_thread(thread) if pid not in before]
-        return pids
-
-    @contextmanager
-    def _starting_program(self) -> Iterator[None]:
-        """Repeat an interruption that came too early to find the new program. Programs that a handler starts later may be its cleanup."""
-        was_interrupted = self._interrupted_on is not None
-        yield
-        if not was_interrupted and self._interrupted_on is not None:
-            with suppress(RuntimeError):  # The loop is closed.
-                self._interrupted_on.call_soon_threadsafe(self.interrupt)
-
-    def _add_program(self, handle: Any) -> None:
-        self._programs[system.identify(handle.pid)] = weakref.ref(handle)
-        self._prune()
-
-    def _add_thread(self, thread: threading.Thread) -> None:
-        self._threads.append(weakref.ref(thread))
-        self._prune()
-
-    def _prune(self) -> None:
-        """Forget what has ended, so that a handler may start any number of programs or threads one after another."""
-        if len(self._programs) + len(self._threads) < self._prune_at:
-            return
-        for process, handle in self._programs.copy().items():
-            if not _is_running(process, handle):
-                self._programs.pop(process, None)
-        for reference in self._threads[:]:
-            if (thread := reference()) is None or not thread.is_alive():
-                with suppress(ValueError):
-                    self._threads.remove(reference)
-        self._prune_at = _PRUNE_AT + 2 * (len(self._programs) + len(self._threads))
+def _run_later(delay_s: float, function: Callable[[], None]) -> None:
+    """Call `function` in a thread. A pool process has no event loop for this, and a worker's may be blocked."""
+    timer = threading.Timer(delay_s, function)
+    timer.name, timer.daemon = "wheelsched terminator", True
+    with suppress(RuntimeError):  # No thread can be started. The programs are still killed when the attempt is abandoned.
+        timer.start()
 
 
-def _is_running(process: system.ProcessId, reference: weakref.ref[Any]) -> bool:
-    if process.started is not None:
-        return system.is_running(process)
-    # Without a start time, only the program's Python object can tell that the pid has not been reused.
-    if (handle := reference()) is None:
-        return False
+def _is_running(program: Any) -> bool:
+    if isinstance(program, subprocess.Popen):
+        return program.poll() is None
+    if isinstance(program, asyncio.subprocess.Process):
+        # Its return code is set by its event loop, which may have been closed.
+        process = system.identify(program.pid)
+        return program.returncode is None and (system.is_running(process) or not system.has_proc())
     with suppress(ValueError):  # A closed multiprocessing.Process raises it.
-        return (handle.poll() if isinstance(handle, subprocess.Popen) else handle.exitcode) is None
+        return program.pid is not None and program.exitcode is None
     return False
+
+
+def _workers_of(pool: multiprocessing.pool.Pool) -> list[int]:
+    """Return the pids of a pool's running workers. Those of a `ThreadPool` have none."""
+    return [worker.pid for worker in getattr(pool, "_pool", [])[:] if hasattr(worker, "pid") and _is_running(worker)]
 
 
 def _terminate_pool(pool: multiprocessing.pool.Pool) -> None:
@@ -272,12 +246,7 @@ def _terminate_pool(pool: multiprocessing.pool.Pool) -> None:
 
 
 def _stack_of(task: asyncio.Task[Any]) -> traceback.StackSummary:
-    frames = []
-    awaited: Any = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None)) is not None:
-        frames.append((frame, frame.f_lineno))
-        awaited = awaited.cr_await
-    return traceback.StackSummary.extract(frames[-_FRAMES_MAX:])
+    return traceback.StackSummary.extract([(frame, frame.f_lineno) for frame in waits.awaiting_frames(task)][-_FRAMES_MAX:])
 
 
 def contain(error: BaseException) -> BaseException:
@@ -310,25 +279,21 @@ async def contained(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 @contextmanager
-def tracking(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Attribute new tasks on `loop`, threads and programs to the attempt that starts them."""
-    install()
+def containing_exits(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Keep `sys.exit()` in a task that a handler has created from ending `loop`. The tasks are otherwise left alone."""
     previous: Any = loop.get_task_factory()
 
     def create(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         context = options.get("context")
         scope = _CURRENT.get() if context is None else context.get(_CURRENT)
-        # Even after its attempt has ended, a handler's task must not end the loop with sys.exit().
         wrapped: Any = coroutine
         if scope is not None and asyncio.iscoroutine(coroutine):
             wrapped = contained(coroutine)
             wrapped.__qualname__ = getattr(coroutine, "__qualname__", wrapped.__qualname__)
         task = asyncio.Task(wrapped, loop=loop, **options) if previous is None else previous(loop, wrapped, **options)
-        if scope is not None:
+        if wrapped is not coroutine:
             # A task that is cancelled before its first step never awaits the inner coroutine, which Python would warn about.
             task.add_done_callback(lambda _: coroutine.close())
-            if not scope.is_closed:
-                scope.add_task(task)
         return task
 
     loop.set_task_factory(create)
@@ -337,92 +302,3 @@ def tracking(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     finally:
         if loop.get_task_factory() is create:
             loop.set_task_factory(previous)
-
-
-@contextmanager
-def _outside() -> Iterator[None]:
-    token = _CURRENT.set(None)
-    try:
-        yield
-    finally:
-        _CURRENT.reset(token)
-
-
-def _wraps(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Replace `owner.name`, so that a handler's call goes to the decorated function with the scope and the original in front."""
-
-    def replace(tracked: Callable[..., Any]) -> None:
-        original = getattr(owner, name)
-
-        @functools.wraps(original)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            scope = current()
-            return original(*args, **kwargs) if scope is None else tracked(scope, original, *args, **kwargs)
-
-        if owner is os:
-            wrapper.__module__ = "os"  # Pickle must find it there, and not the original in `posix`.
-        setattr(owner, name, wrapper)
-
-    return replace
-
-
-@functools.cache
-def install() -> None:
-    """Wrap the standard library's ways to start a thread or a program. The wrappers stay, and do nothing outside a handler."""
-
-    @_wraps(subprocess.Popen, "__init__")
-    def popen(scope: Scope, original: Any, program: Any, /, *args: Any, **kwargs: Any) -> None:
-        with scope._starting_program():
-            original(program, *args, **kwargs)
-            scope._add_program(program)
-
-    @_wraps(multiprocessing.process.BaseProcess, "start")
-    def start_process(scope: Scope, original: Any, process: Any) -> None:
-        with scope._starting_program():
-            original(process)
-            scope._add_program(process)
-
-    @_wraps(multiprocessing.pool.Pool, "__init__")
-    def create_pool(scope: Scope, original: Any, pool: multiprocessing.pool.Pool, /, *args: Any, **kwargs: Any) -> None:
-        original(pool, *args, **kwargs)
-        scope._pools = [*(reference for reference in scope._pools if reference() is not None), weakref.ref(pool)]
-
-    @_wraps(os, "system")
-    def shell(scope: Scope, original: Any, command: Any) -> Any:
-        thread = threading.get_native_id()
-        scope._shell_calls[thread] = system.children_of_thread(thread)
-        try:
-            return original(command)
-        finally:
-            del scope._shell_calls[thread]
-
-    @_wraps(threading.Thread, "start")
-    def start_thread(scope: Scope, original: Any, thread: threading.Thread) -> None:
-        _OF_THREAD[thread] = scope
-        original(thread)
-        scope._add_thread(thread)
-
-    @_wraps(ThreadPoolExecutor, "submit")
-    def submit_call(scope: Scope, original: Any, executor: Executor, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-        # The call belongs to the attempt. A thread that the executor starts for it belongs to the executor.
-        with _outside():
-            call = original(executor, scope.run, function, *args, **kwargs)
-        scope._calls[call] = executor
-        call.add_done_callback(scope._calls.pop)
-        return call
-
-    @_wraps(ProcessPoolExecutor, "__init__")
-    def create_executor(scope: Scope, original: Any, executor: Executor, /, *args: Any, **kwargs: Any) -> None:
-        original(executor, *args, **kwargs)
-        _OF_EXECUTOR[executor] = scope
-
-    @_wraps(ProcessPoolExecutor, "submit")
-    def submit_to_process(scope: Scope, original: Any, executor: Executor, /, *args: Any, **kwargs: Any) -> Any:
-        if _OF_EXECUTOR.get(executor) is scope:
-            return original(executor, *args, **kwargs)
-        # A shared executor starts its processes on demand, and killing one would break it for every later job.
-        with _outside():
-            call = original(executor, *args, **kwargs)
-        scope._calls[call] = executor
-        call.add_done_callback(scope._calls.pop)
-        return call

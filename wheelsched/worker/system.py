@@ -16,6 +16,8 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+# The number of the system call behind `waitpid`.
+_WAIT4: Final = {"x86_64": 61, "aarch64": 260}
 
 
 class ProcessId(NamedTuple):
@@ -62,6 +64,25 @@ def send_signal(processes: Iterable[ProcessId], number: signal.Signals) -> None:
                 with suppress(ProcessLookupError, PermissionError):
                     send(process.pid, number)
                     break
+
+
+def children(pid: int) -> list[int]:
+    """Return the pids of a process's own children."""
+    return _children_from_proc(pid) if _proc_lists_children() else _children_from_ps()(pid)
+
+
+def awaited_child(native_id: int | None) -> int | None:
+    """Return the pid that a thread of this process is waiting for in `waitpid`. Only Linux reveals that."""
+    with suppress(OSError, ValueError):
+        number, first_argument, *_ = Path(f"/proc/self/task/{native_id}/syscall").read_text().split()
+        if int(number) == _WAIT4.get(os.uname().machine) and (pid := int(first_argument, 16)) in children(os.getpid()):
+            return pid
+    return None
+
+
+@cache
+def has_proc() -> bool:
+    return os.path.exists("/proc/self/stat")
 
 
 def children_of_thread(native_id: int, pid: int | str = "self") -> list[int]:

@@ -78,6 +78,7 @@ class Task(Generic[R, P]):
         name: Its name among the handlers of that queue, or None.
         handler: The original function.
         timeout_s: The time limit for each attempt of a job that has none of its own.
+        soft_timeout_s: When `SoftTimeout` is raised in the handler, or None.
         reserved_slots: How many slots only this queue may use.
         ignore_result: Whether the handler's return value is discarded.
         options: The default options for jobs created through this task.
@@ -93,6 +94,7 @@ class Task(Generic[R, P]):
         *,
         name: str | None = None,
         timeout_s: float | None = None,
+        soft_timeout_s: float | None = None,
         reserved_slots: int = 0,
         ignore_result: bool = False,
         options: Mapping[str, Any] | None = None,
@@ -106,6 +108,7 @@ class Task(Generic[R, P]):
         self.handler = handler
         self.kind = kind
         self.timeout_s = timeout_s
+        self.soft_timeout_s = soft_timeout_s
         self.reserved_slots = reserved_slots
         self.ignore_result = ignore_result
         self.options = dict(options or {})

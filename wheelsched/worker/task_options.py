@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 from wheelsched.client import RetryPolicy
-from wheelsched.client.durations import in_seconds
+from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.core.limits import TIMEOUT_S_MAX, TIMEOUT_S_MIN
 
@@ -27,7 +27,7 @@ _FROM_CELERY: Final = {
     "expires": "start_deadline_s",
     "max_retries": "retry=RetryPolicy(max_attempts=...)",
     "rate_limit": "the queue's setting rate_per_s",
-    "soft_time_limit": "timeout_s",
+    "soft_time_limit": "soft_timeout_s",
     "time_limit": "timeout_s",
 }
 
@@ -43,7 +43,7 @@ def check_names(task: str, options: Collection[str], known: Collection[str], pre
 
 def checked_task_options(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the job and schedule options of `@app.task`, with durations in seconds. Raise TypeError or ValueError for an invalid one."""
-    own = ("name", "processes", "reserved_slots", "ignore_result", "max_concurrency_per_key")
+    own = ("name", "processes", "reserved_slots", "ignore_result", "max_concurrency_per_key", "soft_timeout_s")
     check_names(task, options, (*ScheduleOptions.__annotations__, *own))
     checked = in_seconds(options)
     for name, value in checked.items():
@@ -53,6 +53,17 @@ def checked_task_options(task: str, options: Mapping[str, Any]) -> dict[str, Any
     if timeout_s is not None and not TIMEOUT_S_MIN <= timeout_s <= TIMEOUT_S_MAX:
         raise ValueError(f"task {task!r}: timeout_s {timeout_s:g} is not between {TIMEOUT_S_MIN} and {TIMEOUT_S_MAX}")
     return checked
+
+
+def checked_soft_timeout(task: str, soft_timeout_s: Seconds | None, timeout_s: float | None) -> float | None:
+    """Return a task's soft time limit in seconds. Raise ValueError unless it comes before the hard one."""
+    if (soft_s := seconds(soft_timeout_s)) is None:
+        return None
+    _check_value(task, "soft_timeout_s", soft_s)
+    hard_s = timeout_s or TIMEOUT_S_MAX
+    if not 0 < soft_s < hard_s:
+        raise ValueError(f"task {task!r}: soft_timeout_s {soft_s:g} must be above 0 and below the timeout_s of {hard_s:g}")
+    return soft_s
 
 
 def _check_value(task: str, name: str, value: Any) -> None:

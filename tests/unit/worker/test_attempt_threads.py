@@ -1,4 +1,4 @@
-"""Threads and programs that a handler starts belong to its attempt."""
+"""The programs and calls that a handler is waiting for belong to its attempt."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -19,7 +18,6 @@ pytestmark = pytest.mark.blocking_allowed
 
 
 async def test_a_program_that_is_starting_when_its_handler_is_stopped_is_terminated():
-    scope.install()
     attempt, starting, stopped = scope.Scope(), threading.Event(), threading.Event()
 
     def arguments():  # Popen reads these while it starts the program
@@ -40,23 +38,17 @@ async def test_a_program_that_is_starting_when_its_handler_is_stopped_is_termina
     assert attempt.lost_programs
 
 
-def test_a_line_from_a_thread_of_a_handler_names_the_job(monkeypatch):
+async def test_a_line_from_a_call_in_another_thread_names_the_job(monkeypatch):
     monkeypatch.setattr(logging.Logger, "makeRecord", logging.Logger.makeRecord)
     logs._add_job_to_records.__wrapped__()
-    scope.install()
-    seen = []
 
     def log():
         record = logging.root.makeRecord("shop", logging.INFO, "", 0, "hello", (), None)
-        seen.append((record.job_id, record.queue, record.attempt))
+        return record.job_id, record.queue, record.attempt
 
-    def handler(executor):
-        executor.submit(log).result()
-        thread = threading.Thread(target=log)
-        thread.start()
-        thread.join()
+    async def handler():
+        logs.bind(SimpleNamespace(job_id="job_1", queue="mail", attempt=2))
+        return await asyncio.to_thread(log)
 
-    with ThreadPoolExecutor(1) as shared:
-        scope.Scope(SimpleNamespace(job_id="job_1", queue="mail", attempt=2)).run(handler, shared)
-        shared.submit(log).result()
-    assert seen == [("job_1", "mail", 2), ("job_1", "mail", 2), (None, None, None)]
+    assert await asyncio.create_task(handler()) == ("job_1", "mail", 2)
+    assert await asyncio.to_thread(log) == (None, None, None)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import multiprocessing
+import os
 import signal
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -22,7 +24,8 @@ from tests.support import unruly_tasks, worker_tasks
 from tests.support.fake_server import FakeJob, FakeServer
 from tests.unit.worker.test_hooks import worker_command
 from tests.unit.worker.test_worker import WAIT_S, Run, app_of, running, wait
-from wheelsched.worker import App, Job, RestartNeeded, attempts, pool, runner, scope, system
+from wheelsched.worker import App, Job, RestartNeeded, attempts, leftovers, pool, runner, scope, system
+from wheelsched.worker.default_executor import DefaultExecutor
 
 pytestmark = pytest.mark.blocking_allowed
 
@@ -92,6 +95,10 @@ def test_a_coroutine_behind_a_plain_wrapper_is_cancelled_at_its_timeout(server: 
         (unruly_tasks.run_in_pool, False),
         (unruly_tasks.await_program, False),
         (unruly_tasks.await_thread, False),
+        (unruly_tasks.await_program_in_child_tasks, False),
+        (unruly_tasks.await_program_in_own_loop, False),
+        (unruly_tasks.passing_through(unruly_tasks.await_program), False),
+        (unruly_tasks.read_from_own_program, False),
         (unruly_tasks.run_program, True),
         (unruly_tasks.run_in_new_session, True),
     ],
@@ -130,20 +137,64 @@ def test_stopping_a_handler_spares_a_shared_executor(server: FakeServer) -> None
         assert server.wait_report(server.add("mail")).get("result") == job.progress[0]
 
 
-def test_stopping_a_handler_cancels_its_tasks_and_no_others(server: FakeServer) -> None:
+def test_an_attempt_cancels_the_tasks_that_it_owns_and_no_others(server: FakeServer) -> None:
     app, tasks = app_of(server), dict[str, asyncio.Task[None]]()
 
     @app.task("mail")
     async def work(job: Job) -> Any:
         if job.payload == "look":
-            return {name: task.cancelled() for name, task in tasks.items()}
-        tasks[job.payload] = asyncio.create_task(asyncio.sleep(600))
-        return await asyncio.sleep(600 if job.payload == "stopped" else 0)
+            return sorted(name for name, task in tasks.items() if task.cancelled())
+        tasks[f"{job.payload} shared"] = asyncio.create_task(asyncio.sleep(600))
+        tasks[f"{job.payload} own"] = job.own(asyncio.create_task(asyncio.sleep(600)))
+        return await asyncio.shield(tasks["stopped shared"]) if job.payload == "stopped" else None
 
     with running(app):
-        server.wait_report(server.add("mail", "finished"))
+        assert server.wait_report(server.add("mail", "finished"))["outcome"] == "succeeded"
         server.wait_report(server.add("mail", "stopped", timeout_s=0.5))
-        assert server.wait_report(server.add("mail", "look"))["result"] == {"finished": False, "stopped": True}
+        assert server.wait_report(server.add("mail", "look"))["result"] == ["finished own", "stopped own"]
+
+
+@pytest.mark.parametrize("processes", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_program_that_a_handler_owns_is_gone_when_its_success_is_reported(server: FakeServer, processes: bool) -> None:
+    app = app_of(server)
+    app.task("mail", processes=processes)(unruly_tasks.leave_own_program)
+    with running(app):
+        assert is_gone(server.wait_report(server.add("mail"))["result"])
+
+
+def test_a_handler_cannot_own_what_the_worker_cannot_stop(server: FakeServer) -> None:
+    app = app_of(server)
+    app.task("mail")(lambda job: job.own([]))
+    with running(app):
+        assert server.wait_report(server.add("mail"))["error"]["message"].endswith("process or pool, not list")
+
+
+def test_a_running_worker_leaves_the_standard_library_unchanged(server: FakeServer) -> None:
+    """A wrapper around `submit` breaks `InterpreterPoolExecutor`, which must be able to send the function to another interpreter."""
+    app = app_of(server)
+    starters = [subprocess.Popen.__init__, os.system, threading.Thread.start, ThreadPoolExecutor.submit, ProcessPoolExecutor.submit]
+    names = [starter.__qualname__ for starter in starters]
+
+    @app.task("mail")
+    def look(job: Job) -> list[str]:
+        now = [subprocess.Popen.__init__, os.system, threading.Thread.start, ThreadPoolExecutor.submit, ProcessPoolExecutor.submit]
+        return [starter.__qualname__ for starter in now if not hasattr(starter, "__wrapped__")]
+
+    with running(app):
+        assert server.wait_report(server.add("mail"))["result"] == names
+
+
+async def test_a_call_that_its_caller_has_given_up_counts_as_stuck_until_it_ends() -> None:
+    left, started, end = leftovers.Leftovers(), threading.Event(), threading.Event()
+    with DefaultExecutor(1) as executor:
+        call = asyncio.get_running_loop().run_in_executor(executor, lambda: (started.set(), wait(end)))
+        wait(started)
+        assert left.count_stuck(-1) == 0
+        call.cancel()
+        await asyncio.sleep(0)
+        assert (left.count_stuck(-1), left.count_stuck(600)) == (1, 0)
+        end.set()
+    assert left.count_stuck(-1) == 0
 
 
 def test_an_exit_in_a_child_task_fails_only_its_job(server: FakeServer) -> None:
@@ -172,7 +223,7 @@ def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monk
         await asyncio.to_thread(stuck_here, job)
 
     async def in_thread(job: Job) -> None:
-        threading.Thread(target=stuck_here, args=(job,)).start()
+        job.own(threading.Thread(target=stuck_here, args=(job,))).start()
         await asyncio.sleep(600)
 
     async def stuck_here_too(job: Job) -> None:
