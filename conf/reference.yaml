@@ -21,6 +21,8 @@ cluster:
   format_max: 0
   # File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.
   secret_file: ""
+  # File with a second secret that this node accepts from others, for a rotation. The file may be empty.
+  extra_secret_file: ""
   # Mutual TLS between nodes.
   tls:
     # This node's certificate and chain (PEM), which must list its id. Empty disables TLS.
@@ -29,6 +31,8 @@ cluster:
     key_file: ""
     # The CA certificate (PEM) that signed every node's certificate.
     ca_file: ""
+    # For turning TLS on. accept: connect without TLS, and accept both. prefer: connect with TLS, and accept both. (require or accept or prefer)
+    mode: require
 
 node:
   # This node's name. (1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit)
@@ -41,6 +45,8 @@ node:
   zone: ""
   # The machine that this node shares with others. Replicas are spread over machines too. (1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit)
   machine: ""
+  # With an empty data directory, wait to join an existing cluster and never found a new one. (true or false)
+  join_only: false
 
 http:
   # Address to listen on. A non-loopback address requires auth.mode token, and tls or behind_proxy.

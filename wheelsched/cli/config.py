@@ -52,15 +52,15 @@ def check(output: Output, file: Path) -> None:
 
 def _unusable_files(settings: Settings) -> Iterator[tuple[str, str]]:
     """Yield (setting name, message) for each configured file or directory that cannot be used, and so would stop the node at startup."""
-    from wheelsched.cluster.transport.setup import read_secret, read_tls  # slow to import
+    from wheelsched.cluster.transport.setup import read_secrets, read_tls  # slow to import
     from wheelsched.cron import ZoneData
 
     cluster = settings.cluster
     if cluster.nodes and cluster.secret_file:
         try:
-            read_secret(cluster.secret_file)
+            read_secrets(cluster)
         except ValueError as error:
-            yield "cluster.secret_file", str(error)
+            yield str(error).partition(" ")[0], str(error)
     if cluster.nodes and cluster.tls.cert_file and cluster.tls.key_file and cluster.tls.ca_file:
         try:
             read_tls(cluster.tls)

@@ -76,6 +76,10 @@ class PeerTlsSettings(_Section, frozen=True):
     cert_file: Annotated[str, _doc("This node's certificate and chain (PEM), which must list its id. Empty disables TLS.")] = ""
     key_file: Annotated[str, _doc("The certificate's private key (PEM), without a password.")] = ""
     ca_file: Annotated[str, _doc("The CA certificate (PEM) that signed every node's certificate.")] = ""
+    mode: Annotated[
+        Literal["accept", "prefer", "require"],
+        _doc("For turning TLS on. accept: connect without TLS, and accept both. prefer: connect with TLS, and accept both."),
+    ] = "require"
 
 
 class ClusterSettings(_Section, frozen=True):
@@ -117,6 +121,9 @@ class ClusterSettings(_Section, frozen=True):
     secret_file: Annotated[
         str, _doc("File with a shared secret that nodes use to authenticate each other without TLS. Empty disables it.")
     ] = ""
+    extra_secret_file: Annotated[
+        str, _doc("File with a second secret that this node accepts from others, for a rotation. The file may be empty.")
+    ] = ""
     tls: Annotated[PeerTlsSettings, _doc("Mutual TLS between nodes.")] = PeerTlsSettings()
 
 
@@ -134,6 +141,7 @@ class NodeSettings(_Section, frozen=True):
     ] = ""
     zone: Annotated[PlaceName, _doc("This node's availability zone. Each group's replicas are spread over the zones.")] = ""
     machine: Annotated[PlaceName, _doc("The machine that this node shares with others. Replicas are spread over machines too.")] = ""
+    join_only: Annotated[bool, _doc("With an empty data directory, wait to join an existing cluster and never found a new one.")] = False
 
 
 class HttpTlsSettings(_Section, frozen=True):
@@ -322,7 +330,7 @@ class Settings(_Section, frozen=True):
 
 # Nodes compare the `_SHARED` settings in their handshake (`cluster/transport/handshake.py`), except those in `_OWN`, such as file paths.
 _SHARED = ("cluster.", "blobs.", "archive.", "feed.", "limits.", "scheduler.")
-_OWN = ("cluster.format_max", "cluster.secret_file", "cluster.tls.")
+_OWN = ("cluster.format_max", "cluster.secret_file", "cluster.extra_secret_file", "cluster.tls.")
 
 
 def shared_settings(settings: Settings) -> dict[str, str]:
@@ -365,6 +373,15 @@ def raft_id_of(node_id: str) -> int:
     """Return a node's Raft id, a nonzero 64-bit hash of its name. It is stored and sent to peers, so the hash must never change."""
     # In votes, 0 means nobody. One name in 2^64 would hash to it.
     return int.from_bytes(hashlib.blake2b(node_id.encode(), digest_size=8, person=b"ws-raft-id").digest(), "big") or 1
+
+
+def raft_id_of_generation(name: str, generation: int) -> int:
+    """Return the raft id of the `generation`-th node to have this name. Each replacement of a node starts a new generation.
+
+    The first generation's id is a hash of the name alone. Later ids are hashes of `name/generation`. That string cannot be another node's
+    name, because names have no slash.
+    """
+    return raft_id_of(name) if generation == 1 else raft_id_of(f"{name}/{generation}")
 
 
 def raft_ids(node_ids: Iterable[str], *, id_of: Callable[[str], int] = raft_id_of) -> dict[str, int]:

@@ -14,7 +14,7 @@ import msgspec
 import structlog
 
 from wheelsched import __version__
-from wheelsched.cluster.membership.bootstrap import BootstrapHandler, bootstrap
+from wheelsched.cluster.membership.bootstrap import LISTEN_FIRST_MS, BootstrapHandler, bootstrap
 from wheelsched.cluster.membership.identity import LocalIdentityStore, check_single_node
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.membership.member_table import MemberTable
@@ -26,6 +26,7 @@ from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.cluster.replication.peer_outbox import NullPeerSender
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import Transport, TransportCallbacks, follow_tls, make_transport
+from wheelsched.cluster.transport.setup import follow_secrets
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.instants import parse_instant
 from wheelsched.core.invariants import InvariantBroken
@@ -166,7 +167,7 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
             use_members(transport, MemberTable(store), identity, settings.cluster.nodes, roster)
         await transport.listen()
         running = asyncio.create_task(transport.run(), name="transport")
-        await _unless_ended(running, bootstrap(identity, settings, transport, clock, without=without))
+        await _unless_ended(running, bootstrap(identity, settings, transport, clock, without=without, listen_first_ms=LISTEN_FIRST_MS))
         peers = {peer.node: peer.name for peer in transport.statistics().peers}
         await _unless_ended(running, format0.settle_sources(store, identity.raft_id, peers, transport.request, clock))
         guard = ClockSkewMonitor(clock, transport.offsets)
@@ -176,6 +177,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
         node = _build_member(settings, store, clock, fast_rng, metrics, identity, transport, running, guard, roster, archive_line)
         if settings.cluster.tls.cert_file:
             follow_tls(transport, node.files, settings.cluster.tls)
+        if settings.cluster.secret_file:
+            follow_secrets(transport, node.files, settings.cluster)
         await node.start()
         membership = MembershipService(
             store,

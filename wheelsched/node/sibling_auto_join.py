@@ -20,7 +20,7 @@ log = structlog.get_logger()
 async def add_sibling_processes(node: Node) -> None:
     """Add this machine's other node processes to the cluster. This does nothing except in the machine's first process.
 
-    Only processes that have never been members are added, so a process that an operator has removed stays removed.
+    A process that an operator has removed stays removed, unless this process has been added again since, as a whole machine is.
     """
     name, membership = node.settings.node.id, node.membership
     siblings = [entry for entry in node.settings.cluster.nodes if entry.id != name and split_process_name(entry.id)[0] == name]
@@ -35,7 +35,8 @@ async def add_sibling_processes(node: Node) -> None:
             continue
         sibling = siblings[0]
         try:
-            if all(row.name != sibling.id for row in table.members.values()):
+            earlier = [row for row in table.members.values() if row.name == sibling.id]
+            if all(row.state == MemberState.REMOVED and row.generation < own.generation for row in earlier):
                 await membership.admin.add(sibling.id, sibling.http, sibling.peer, standby=own.standby)
                 log.info("process_added", node=sibling.id)
         except (Unavailable, OutcomeUnknown):

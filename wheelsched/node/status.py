@@ -67,6 +67,7 @@ def _peer_status(peer: PeerStatistics) -> dict[str, Any]:
         "node": peer.name,
         "connected": peer.connected,
         "accepted": peer.accepted,
+        "tls": peer.uses_tls,
         "connects": peer.connects,
         "sent_messages": peer.sent_messages,
         "sent_bytes": peer.sent_bytes,

@@ -108,7 +108,8 @@ def _peer_security_errors(settings: Settings) -> Iterator[tuple[str, str]]:
     Whoever can connect to that port can do anything, and read every row.
     """
     cluster, listener = settings.cluster, peer_listener(settings)
-    if not listener or cluster.secret_file or cluster.tls.cert_file or is_loopback(split_address(listener)[0]):
+    requires_tls = cluster.tls.cert_file and cluster.tls.mode == "require"
+    if not listener or cluster.secret_file or requires_tls or is_loopback(split_address(listener)[0]):
         return
     ids = [node.id for node in cluster.nodes]
     place = "node.peer_listen" if settings.node.peer_listen else f"cluster.nodes[{ids.index(settings.node.id)}]"
@@ -125,6 +126,12 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
     if any(tls.values()) and not all(tls.values()):
         empty = [f"cluster.tls.{name}" for name, value in tls.items() if not value]
         yield empty[0], f"{' and '.join(empty)} {'is' if len(empty) == 1 else 'are'} empty; mutual TLS needs all three files"
+    if cluster.tls.mode != "require" and not any(tls.values()):
+        yield "cluster.tls.mode", f"cluster.tls.mode {cluster.tls.mode} has no effect without a certificate; set cluster.tls.cert_file"
+    if cluster.extra_secret_file and not cluster.secret_file:
+        yield "cluster.extra_secret_file", "cluster.extra_secret_file has no effect without cluster.secret_file; set both"
+    if settings.node.join_only and len(cluster.nodes) < 2:
+        yield "node.join_only", "node.join_only needs another node to join; list the cluster's nodes in cluster.nodes"
     if 0 < cluster.standby_lag_max_s < 5:
         yield (
             "cluster.standby_lag_max_s",

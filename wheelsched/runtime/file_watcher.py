@@ -26,8 +26,9 @@ class WatchedFile(Generic[T]):
     `value` is the result of the last successful load. Read it on each use instead of keeping a copy.
     """
 
-    def __init__(self, paths: Sequence[str], make: Callable[[], T]) -> None:
+    def __init__(self, paths: Sequence[str], make: Callable[[], T], on_reload: Callable[[T], None] | None = None) -> None:
         self.paths = paths
+        self._on_reload = on_reload
         self._make = make
         self._seen = self._contents()
         self.value = make()
@@ -53,6 +54,8 @@ class WatchedFile(Generic[T]):
 
     def _use(self, value: T) -> None:
         self.value = value
+        if self._on_reload is not None:
+            self._on_reload(value)
         log.info("file_reloaded", files=self.paths)
 
     def _contents(self) -> list[bytes | None]:
@@ -66,12 +69,13 @@ class FileWatcher:
         self._watched: list[WatchedFile[Any]] = []
         self._reload_requested = asyncio.Event()
 
-    def follow(self, paths: Sequence[str], make: Callable[[], T]) -> WatchedFile[T]:
+    def follow(self, paths: Sequence[str], make: Callable[[], T], *, on_reload: Callable[[T], None] | None = None) -> WatchedFile[T]:
         """Watch `paths`, and load a value from them with `make`, now and after each change.
 
-        An `OSError` or `ValueError` from `make` propagates from the first load. On later loads it is only logged.
+        An `OSError` or `ValueError` from `make` propagates from the first load. On later loads it is only logged. Later loads run on a
+        thread, and `on_reload` is then called with the new value on the event loop.
         """
-        watched = WatchedFile(paths, make)
+        watched = WatchedFile(paths, make, on_reload)
         self._watched.append(watched)
         return watched
 

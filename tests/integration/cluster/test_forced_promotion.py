@@ -6,11 +6,13 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from tests.harness.virtual_regions import VirtualRegions, open_regions
 from tests.sim.promotion_sim import Load, check_jobs, promote
 from wheelsched.cluster.promotion import coordinator
 from wheelsched.core.errors import CursorExpired, InvalidRequest, Unavailable
+from wheelsched.core.settings import NodeSettings
 
 pytestmark = pytest.mark.virtual_time
 
@@ -230,3 +232,56 @@ async def test_a_new_node_is_not_taken_for_the_old_side_by_a_member_that_has_not
         assert "n1" not in regions.ended
         regions.links.heal()
         await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 4)
+
+
+async def lose_the_old_side(regions: VirtualRegions) -> None:
+    """Promote the standby nodes by force, and empty the old nodes' disks. Their settings still list only each other."""
+    await regions.kill(*OLD)
+    await promote(regions, "s1")
+    await regions.settle("s1")
+    for name in OLD:
+        regions.wipe(name)
+
+
+async def add_again(regions: VirtualRegions, *names: str) -> None:
+    for name in names:
+        address = regions.address(name)
+        await regions.call("s1", "POST", "/v1/cluster/nodes", {"id": name, "http": address.http, "peer": address.peer, "standby": True})
+
+
+async def test_empty_nodes_that_list_only_each_other_join_the_cluster_that_added_them() -> None:
+    async with open_regions(group_count=1) as regions:
+        await lose_the_old_side(regions)
+        await add_again(regions, *OLD)
+        await asyncio.sleep(5)
+        await regions.start(*OLD)
+        assert [regions.identity(name).era for name in OLD] == [1, 1, 1]
+        await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 6)
+
+
+async def test_a_second_cluster_of_emptied_nodes_stops_when_the_real_one_reaches_it() -> None:
+    async with open_regions(group_count=1) as regions:
+        await lose_the_old_side(regions)
+        await regions.start(*OLD)
+        await add_again(regions, "n1")
+        await regions.until(lambda: "n1" in regions.ended, "the_duplicate_stops", within_s=5)
+        assert "has continued without this copy of n1" in regions.ended["n1"]
+        # The two others were never added, but learn it from their former peer.
+        regions.wipe("n1")
+        await regions.start("n1")
+        await regions.until(lambda: {"n2", "n3"} <= regions.ended.keys(), "the_duplicate_stops", within_s=10)
+        await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 4)
+
+
+async def test_nodes_with_join_only_found_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_regions(group_count=1) as regions:
+        await lose_the_old_side(regions)
+        settings = regions.settings
+        # One such node is enough, because founding needs the consent of all.
+        monkeypatch.setattr(regions, "settings", lambda name: replace(settings(name), node=NodeSettings(id=name, join_only=name == "n1")))
+        for name in OLD:
+            regions.launch(name)
+        await asyncio.sleep(10)
+        assert all(regions.identity(name).is_blank for name in OLD)
+        await add_again(regions, *OLD)
+        await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 6)

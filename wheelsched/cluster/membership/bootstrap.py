@@ -8,7 +8,7 @@ If no node knows a different data directory for it, the node becomes a *founder*
 coordination, because the cluster id, the first members and the start of each log are derived from the list.
 
 A node that is added later (`wheelsched cluster add`) has a row in the member table instead. Before it takes part, that row is bound to its
-data directory through the meta group's log.
+data directory through the meta group's log. The members dial such a node, so it joins them even if its own list names none of them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import structlog
 from wheelsched.cluster.membership.identity import LocalIdentityStore, lost_data
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.cluster.routing.rpc import BareRpc, Result, Rpc, RpcServer
-from wheelsched.cluster.transport.peer import PeerAddress
+from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
@@ -38,6 +38,8 @@ log = structlog.get_logger(__name__)
 REQUEST_TIMEOUT_MS, RETRY_MS, REPORT_MS = 2_000, 100, 5_000
 # How long a rejection is retried. A row that an operator has just added reaches every node within one pass of its reconciler.
 RETRY_FOR_MS: Final = 3_000
+# How long a node listens before it founds a cluster. The members of a cluster that has added it dial it within this time.
+LISTEN_FIRST_MS: Final = 750
 
 
 class BootstrapRefused(DataDirectoryUnusable):
@@ -54,6 +56,11 @@ class BootstrapTransport(Protocol):
     def adopt(self, cluster_id: bytes, *, era: int) -> None: ...
 
     def set_peers(self, peers: Mapping[int, PeerAddress]) -> None: ...
+
+    def add_peer(self, node: int, address: PeerAddress) -> None: ...
+
+    @property
+    def invitation(self) -> ClusterInvitation | None: ...
 
     @property
     def offered_raft_id(self) -> int: ...
@@ -146,6 +153,8 @@ class BootstrapHandler:
 
     async def _describe(self, catch_up: Callable[[], Awaitable[None]] | None, request: BootstrapRequest) -> BootstrapResponse:
         identity, table = self._identity, self.table
+        if identity.is_blank and not identity.may_found:
+            raise Unavailable(f"{identity.name} is waiting to join an existing cluster", retry_after_s=1)
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
         if not identity.is_blank and request.raft_id not in founders:
             # The requester may have just been added, and a rejection would make it exit. So only a node with a current table may reject it.
@@ -177,6 +186,7 @@ async def bootstrap(
     without: Collection[str] = (),
     report_ms: int = REPORT_MS,
     patience_ms: int = RETRY_FOR_MS,
+    listen_first_ms: int = 0,
 ) -> None:
     """Create a new cluster or join an existing one, and return once this node belongs to it. Raise `BootstrapRefused` if it must not start.
 
@@ -185,6 +195,7 @@ async def bootstrap(
     `without`: the names of nodes not to wait for. The operator guarantees that they have never taken part in the cluster.
     `report_ms`: how often to log which nodes are still missing.
     `patience_ms`: how long to keep retrying after a rejection before treating it as final.
+    `listen_first_ms`: how long to wait for a call from an existing cluster before founding a new one.
     """
     if not identity.is_blank:
         return
@@ -193,7 +204,9 @@ async def bootstrap(
         raise BootstrapRefused(f"--without lists {', '.join(unknown)}, which is not in cluster.nodes")
     if identity.name in without:
         raise BootstrapRefused(f"--without cannot list {identity.name}, because it is this node")
-    await _Bootstrap(identity, identity.wanted_founding(settings), transport, clock, frozenset(without), report_ms, patience_ms).run()
+    await _Bootstrap(identity, identity.wanted_founding(settings), transport, clock, frozenset(without), report_ms, patience_ms).run(
+        listen_first_ms
+    )
 
 
 class _Bootstrap:
@@ -217,20 +230,29 @@ class _Bootstrap:
         self._report_ms = report_ms
         self._patience_ms = patience_ms
         self._missing = {node.raft_id: node.name for node in founding.nodes if node.name != identity.name and node.name not in without}
-        self._done = asyncio.Event()
+        self._done = asyncio.Event()  # this node has joined, or all listed nodes have agreed to found the cluster
+        self._joined = asyncio.Event()
+        self._errors: dict[int, str] = {}  # the last error that each connected node responded with
 
-    async def run(self) -> None:
+    async def run(self, listen_first_ms: int) -> None:
+        identity, found_from_ms = self._identity, self._clock.mono_ms() + listen_first_ms
         if not self._missing:
             self._done.set()
         try:
             async with asyncio.TaskGroup() as tasks:
-                helpers = [
-                    tasks.create_task(self._query_until_accepted(node, name), name=f"bootstrap {name}")
-                    for node, name in self._missing.items()
-                ]
-                helpers.append(tasks.create_task(self._report(), name="bootstrap report"))
-                helpers.append(tasks.create_task(self._take_offers(), name="bootstrap offers"))
+
+                def query(node: int, name: str) -> None:
+                    helpers.append(tasks.create_task(self._query_until_accepted(node, name), name=f"bootstrap {name}"))
+
+                helpers = [tasks.create_task(self._report(), name="bootstrap report")]
+                helpers.append(tasks.create_task(self._take_offers(query), name="bootstrap offers"))
+                for node, name in self._missing.items():
+                    query(node, name)
                 await self._done.wait()
+                while identity.is_blank and (not identity.may_found or self._clock.mono_ms() < found_from_ms):
+                    await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
+                if not identity.is_blank:
+                    await self._joined.wait()
                 for task in helpers:
                     task.cancel()
         except* BootstrapRefused as group:
@@ -255,7 +277,8 @@ class _Bootstrap:
                     raise
                 await self._clock.sleep_until(now_ms + RETRY_MS)
                 continue
-            except (Unavailable, OutcomeUnknown):
+            except (Unavailable, OutcomeUnknown) as error:
+                self._errors[node] = error.detail
                 # The peer disconnected or is not ready. The request is idempotent, so retry it.
                 await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
                 continue
@@ -277,8 +300,8 @@ class _Bootstrap:
         identity = self._identity
         if response.recorded not in (b"", identity.incarnation):
             raise BootstrapRefused(lost_data(identity.name, recorder=response.name, recorder_is_blank=not response.cluster_id))
-        if identity.raft_id not in {node.raft_id for node in self._founding.nodes}:
-            return False  # this node replaces an earlier one, which may have voted
+        if not identity.may_found or identity.raft_id not in {node.raft_id for node in self._founding.nodes}:
+            return False  # this node may replace an earlier one, which may have voted
         if response.cluster_id:
             # The responder has already founded the cluster, either after hearing from this node or with `--without` this node.
             # One that joined later cannot vouch that this node has never voted.
@@ -320,22 +343,34 @@ class _Bootstrap:
             others = (row for row in joined.members if row.raft_id != identity.raft_id)
             self._transport.set_peers({row.raft_id: PeerAddress(row.name, *split_address(row.peer)) for row in others})
             log.info("cluster_joined", cluster_id=joined.cluster_id.hex(), by=response.name)
+            self._joined.set()
             self._done.set()
         return False
 
-    async def _take_offers(self) -> None:
-        """Switch to a different raft id whenever a peer's handshake tells this node to. Run until cancelled.
+    async def _take_offers(self, query: Callable[[int, str], None]) -> None:
+        """Act on what the peers' handshakes tell this node: to use a different raft id, or to join through an unlisted member.
 
-        A peer does so if this node replaces an earlier node with the same name. Switching to a wrong id is harmless, because this node has
-        not joined under that id yet and keeps asking its peers.
+        A peer offers an id if this node replaces an earlier node with the same name. Switching to a wrong id is harmless, because this node
+        has not joined under that id yet and keeps asking its peers. `query(node, name)` starts to ask another node. Run until cancelled.
         """
+        identity, transport = self._identity, self._transport
         while True:
-            await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS)
-            offered = self._transport.offered_raft_id
-            if offered and self._identity.is_blank:
-                log.info("raft_id_offered", node=self._identity.name, raft_id=offered)
-                self._identity.take_raft_id(offered)
-                self._transport.take_raft_id(offered)
+            await self._clock.sleep_until(self._clock.mono_ms() + RETRY_MS // 2)
+            if not identity.is_blank:
+                return
+            offered = transport.offered_raft_id
+            # A restored node founds a new cluster, whatever is left of the old one.
+            if (invitation := transport.invitation) is not None and identity.restored is None:
+                identity.may_found, offered = False, invitation.own_raft_id
+                if invitation.node not in self._missing:
+                    log.info("cluster_invites", node=identity.name, by=invitation.address.name)
+                    self._missing[invitation.node] = invitation.address.name
+                    transport.add_peer(invitation.node, invitation.address)
+                    query(invitation.node, invitation.address.name)
+            if offered and offered != identity.raft_id:
+                log.info("raft_id_offered", node=identity.name, raft_id=offered)
+                identity.take_raft_id(offered)
+                transport.take_raft_id(offered)
 
     async def _report(self) -> None:
         """Periodically log which nodes have not responded. Usually they have not been started, or their address is wrong."""
@@ -343,6 +378,8 @@ class _Bootstrap:
             notify_systemd(f"STATUS=waiting for {', '.join(self._missing.values())}")
             await self._clock.sleep_until(self._clock.mono_ms() + self._report_ms)
             reasons = {peer.node: peer.last_refusal for peer in self._transport.statistics().peers}
-            missing = {name: reasons.get(node) or "no response yet" for node, name in self._missing.items()}
+            missing = {name: reasons.get(node) or self._errors.get(node, "no response yet") for node, name in self._missing.items()}
             advice = "start the missing nodes, or use --without to skip one that has never run"
+            if not self._identity.may_found:
+                advice = "this node only joins an existing cluster; add it there, and list that cluster's nodes in cluster.nodes"
             log.info("bootstrap_waits", node=self._identity.name, missing=missing, advice=advice)

@@ -57,6 +57,7 @@ class LocalIdentityStore:
         self._store = store
         self._row = row
         self._durable: set[int] = set(row.known)
+        self.may_found = True  # if False, a node without a cluster can only join one, and helps no other node to found one
 
     @classmethod
     def load(cls, store: Store) -> LocalIdentityStore | None:
@@ -95,6 +96,7 @@ class LocalIdentityStore:
         cluster, name = settings.cluster, settings.node.id
         identity = cls.load(store) or cls.create(store, cluster_name=cluster.name, group_count=cluster.group_count, node_id=name, rng=rng)
         identity.check_not_superseded()
+        identity.may_found = not settings.node.join_only or identity.restored is not None
         if identity.is_blank:
             if identity.restored is not None:
                 identity._check_restored(settings)

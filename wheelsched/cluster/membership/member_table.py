@@ -15,7 +15,7 @@ import msgspec
 from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import BY_CODE, InvalidRequest, NameTaken, NotFound, Unavailable, WheelschedError
-from wheelsched.core.settings import raft_id_of, split_address
+from wheelsched.core.settings import raft_id_of_generation, split_address
 from wheelsched.model import cluster
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import ClusterIdentityRow, GroupPlacementRow, MemberRow, MemberState
@@ -344,12 +344,3 @@ def state_name(row: MemberRow) -> str:
 
 def group_name(group: int) -> str:
     return "meta" if group == META_GROUP else str(group)
-
-
-def raft_id_of_generation(name: str, generation: int) -> int:
-    """Return the raft id of the `generation`-th node to have this name. Each replacement of a node starts a new generation.
-
-    The first generation's id is a hash of the name alone. Later ids are hashes of `name/generation`. That string cannot be another node's
-    name, because names have no slash.
-    """
-    return raft_id_of(name) if generation == 1 else raft_id_of(f"{name}/{generation}")

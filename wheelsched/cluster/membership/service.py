@@ -18,6 +18,7 @@ from wheelsched.cluster.transport.handshake import PromotionPeerDenylist
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock
 from wheelsched.core.settings import NodeAddress, NodeSettings, Settings, shared_settings
+from wheelsched.model.cluster import MemberState
 from wheelsched.model.keys import META_GROUP
 from wheelsched.store import Store
 
@@ -149,6 +150,7 @@ def use_members(
         transport.tombstones = table.removed()
         peers = table.peers(identity.raft_id, {node.id: node.peer for node in nodes})
         transport.set_peers({node: address for node, address in peers.items() if node not in excluded})
+        transport.set_awaited([row.raft_id for row in table.live() if row.state == MemberState.JOINING and not row.incarnation])
         roster.update(table.members, table.groups, identity.raft_id)
         transport.offsets.left_out = roster.left_out.intersection(row.raft_id for row in table.live())
     elif identity.founding is not None and len(identity.founding.nodes) == 1:

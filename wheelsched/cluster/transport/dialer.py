@@ -18,6 +18,9 @@ from wheelsched.core.clock import Clock, Rng
 
 log = structlog.get_logger(__name__)
 
+# The backoff stops growing after this many attempts for a node that is expected to join, which must be reached before it founds a cluster.
+AWAITED_ATTEMPTS_MAX = 3
+
 
 class Dialer:
     """Opens this node's outbound connections: a permanent one to each peer, and one for each snapshot."""
@@ -57,7 +60,7 @@ class Dialer:
                 attempt = 0
                 await connection.wait_ended()
             attempt += 1
-            await self.back_off(attempt)
+            await self.back_off(min(attempt, AWAITED_ATTEMPTS_MAX) if peer.is_awaited else attempt)
 
     async def back_off(self, attempt: int) -> None:
         """Sleep before the next attempt. The delay doubles with each attempt, up to `backoff_ms_max`.
@@ -96,6 +99,8 @@ class Dialer:
 
     async def _connect(self, connection: PeerConnection, host: str, port: int) -> None:
         tls = self._tls()
+        if tls is not None and tls.mode == "accept":
+            tls = None
         try:
             async with asyncio.timeout(self._options.connect_ms / 1_000):
                 await asyncio.get_running_loop().create_connection(

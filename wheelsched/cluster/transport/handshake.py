@@ -12,6 +12,9 @@ Anyone can connect to a node's port, or listen at the address of a node that is 
 secret is proven: it only logs such a refusal and retries. The listener checks the caller's membership after the caller's proof. By then the
 listener has given its own proof, so the caller can trust a reply that it was removed or has a different raft id.
 
+A caller that has reached the wrong node still gives its proof if the listener has given one. The listener does so only if one of the two
+must learn that it has been superseded, or that it is expected to join (`is_superseded_by`, `is_invitation`).
+
 Identities, protocol versions, and group and partition counts must be compatible. Any other difference in the cluster-wide settings is only
 a warning on both sides, so that settings can be changed one node at a time.
 """
@@ -28,10 +31,11 @@ import msgspec
 
 from wheelsched.cluster.transport.frames import MAGIC, HandshakeHello, HandshakeRefusal
 from wheelsched.core.node_process_layout import split_process_name
-from wheelsched.core.settings import NodeAddress, raft_id_of, split_address
+from wheelsched.core.settings import NodeAddress, raft_id_of, raft_id_of_generation, split_address
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 
 NONCE_BYTES: Final = 16
+_GENERATIONS_MAX: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +64,8 @@ class HandshakeIdentity:
     # The secret as release 0.1 reads it from the file, including any byte order mark. Empty if unknown.
     earlier_secret: bytes = field(default=b"", repr=False)
     era: int = 0
+    # A second secret that peers may prove instead, during a rotation. This node never proves it. Empty if there is none.
+    extra_secret: bytes = field(default=b"", repr=False)
 
     def secret_for(self, peer_release: str) -> bytes:
         """Return the shared secret as a peer that runs `peer_release` reads it from the secret file.
@@ -180,6 +186,27 @@ def is_expected_by_name(newcomer: HandshakeHello, member: HandshakeHello) -> boo
     nodes, every member may have a new id.
     """
     return not newcomer.cluster_id and bool(member.cluster_id) and newcomer.expects == raft_id_of(member.name)
+
+
+def is_invitation(mine: HandshakeHello, caller: HandshakeHello) -> bool:
+    """Return whether this node has no cluster yet, and `caller` belongs to one that has a member with this node's name."""
+    return not mine.cluster_id and bool(caller.cluster_id) and bool(_generation(mine.name, caller.expects))
+
+
+def is_superseded_by(mine: HandshakeHello, caller: HandshakeHello) -> bool:
+    """Return whether `caller`, which this node does not know as a member, shows that the cluster has moved on without this node.
+
+    It does if it has had a later forced promotion, or expects a successor of this node. This node is then either left over from the old
+    side, or belongs to an empty duplicate that was founded again from the cluster's first list of nodes, and so got the same id.
+    """
+    if not mine.cluster_id or caller.cluster_id != mine.cluster_id or caller.expects == mine.raft_id or caller.era < mine.era:
+        return False
+    return caller.era > mine.era or _generation(mine.name, caller.expects) > _generation(mine.name, mine.raft_id)
+
+
+def _generation(name: str, raft_id: int) -> int:
+    """Return which of the successive nodes with this name has the raft id, counting from 1, or 0 if none has."""
+    return next((number for number in range(1, _GENERATIONS_MAX) if raft_id_of_generation(name, number) == raft_id), 0)
 
 
 def _is_format_0(hello: HandshakeHello) -> bool:

@@ -28,13 +28,15 @@ from wheelsched.cluster.transport.handshake import (
     certificate_refusal,
     differing_settings,
     find_refusal,
+    is_invitation,
     is_proof,
+    is_superseded_by,
     make_hello,
     proof_of,
     secret_refusal,
 )
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks
-from wheelsched.cluster.transport.peer import PeerTransportState
+from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress, PeerTransportState
 from wheelsched.core.clock import Rng
 
 log = structlog.get_logger(__name__)
@@ -49,6 +51,7 @@ class HandshakeTransportState(Protocol):
     fence: PromotionPeerDenylist
     removed_because: str
     offered_raft_id: int
+    invitation: ClusterInvitation | None
 
 
 class HandshakeExchange:
@@ -73,12 +76,15 @@ class HandshakeExchange:
         mine = self._hello(expects=peer.node, bulk=link.bulk is not None)
         connection.version = mine.protocol_max
         connection.write(FrameKind.HELLO, encode_body(mine))
-        theirs = decode_body(FrameKind.WELCOME, await self._expect_frame(connection, FrameKind.WELCOME), HandshakeHello)
+        theirs = link.hello = decode_body(FrameKind.WELCOME, await self._expect_frame(connection, FrameKind.WELCOME), HandshakeHello)
         refusal = find_refusal(mine, theirs)
-        if refusal is None and not is_proof(theirs.proof, self._proof(mine, theirs, by_caller=False)):
-            refusal = secret_refusal(theirs)
-        await self._admit(link, theirs, refusal, node=peer.node)
-        connection.write(FrameKind.CONFIRM, encode_body(HandshakeConfirm(self._proof(mine, theirs, by_caller=True))))
+        unproven = self._authentication_refusal(connection, theirs, theirs.proof, caller=mine, listener=theirs)
+        confirm = encode_body(HandshakeConfirm(self._proof(mine, theirs, by_caller=True)))
+        if refusal is not None and refusal.code == "wrong-node" and unproven is None:
+            connection.write(FrameKind.CONFIRM, confirm)
+            await self._expect_frame(connection, FrameKind.CONFIRM, is_proven=True)
+        await self._admit(link, theirs, refusal or unproven, node=peer.node)
+        connection.write(FrameKind.CONFIRM, confirm)
         await self._expect_frame(connection, FrameKind.CONFIRM, is_proven=True)
         _check_open(connection)
         self._note_settings(peer, mine, theirs)
@@ -99,12 +105,15 @@ class HandshakeExchange:
         theirs = link.hello = decode_body(FrameKind.HELLO, await self._expect_frame(connection, FrameKind.HELLO), HandshakeHello)
         mine = self._hello(expects=theirs.raft_id, bulk=theirs.bulk)
         connection.version = mine.protocol_max
-        self._reject(connection, find_refusal(mine, theirs))
+        refusal = find_refusal(mine, theirs)
+        if refusal is not None and not (refusal.code == "wrong-node" and self._must_hear_out(mine, theirs)):
+            self._reject(connection, refusal)
         mine = msgspec.structs.replace(mine, proof=self._proof(theirs, mine, by_caller=False))
         connection.write(FrameKind.WELCOME, encode_body(mine))
         confirm = decode_body(FrameKind.CONFIRM, await self._expect_frame(connection, FrameKind.CONFIRM), HandshakeConfirm)
-        proven = is_proof(confirm.proof, self._proof(theirs, mine, by_caller=True))
-        await self._admit(link, theirs, None if proven else secret_refusal(theirs), node=theirs.raft_id)
+        self._reject(connection, self._authentication_refusal(connection, theirs, confirm.proof, caller=theirs, listener=mine))
+        await self._learn_from_stranger(theirs)
+        await self._admit(link, theirs, refusal and (self._fence_refusal(theirs) or refusal), node=theirs.raft_id)
         peer = self._peers[theirs.raft_id]
         _check_open(connection)
         connection.write(FrameKind.CONFIRM, encode_body(HandshakeConfirm()))
@@ -128,6 +137,43 @@ class HandshakeExchange:
     def _proof(self, caller: HandshakeHello, listener: HandshakeHello, *, by_caller: bool) -> bytes:
         theirs = listener if caller.raft_id == self._local.identity.raft_id else caller
         return proof_of(self._local.identity.secret_for(theirs.release), caller=caller, listener=listener, by_caller=by_caller)
+
+    def _authentication_refusal(
+        self, connection: PeerConnection, theirs: HandshakeHello, proof: bytes, *, caller: HandshakeHello, listener: HandshakeHello
+    ) -> HandshakeRefusal | None:
+        """Return a refusal unless the peer has proven one of the accepted secrets and, if it uses TLS, has a certificate for its name."""
+        identity = self._local.identity
+        secrets = [identity.secret_for(theirs.release), *filter(None, [identity.extra_secret])]
+        if not any(is_proof(proof, proof_of(secret, caller=caller, listener=listener, by_caller=theirs is caller)) for secret in secrets):
+            return secret_refusal(theirs)
+        tls = self._local.tls
+        if tls is not None and (tls.mode == "require" or connection.extra("ssl_object") is not None):
+            return certificate_refusal(theirs, connection.extra("peercert"))
+        return None
+
+    def _is_stranger(self, theirs: HandshakeHello) -> bool:
+        return theirs.raft_id not in self._peers and all(peer.address.name != theirs.name for peer in self._peers.values())
+
+    def _fence_refusal(self, theirs: HandshakeHello) -> HandshakeRefusal | None:
+        return self._local.fence.refusal(self._local.identity.era, theirs, is_peer=theirs.raft_id in self._peers)
+
+    def _must_hear_out(self, mine: HandshakeHello, theirs: HandshakeHello) -> bool:
+        """Return whether to exchange proofs with a caller that expects another node, because one of the two has something to learn."""
+        is_news = self._is_stranger(theirs) and (is_invitation(mine, theirs) or is_superseded_by(mine, theirs))
+        return is_news or self._fence_refusal(theirs) is not None
+
+    async def _learn_from_stranger(self, theirs: HandshakeHello) -> None:
+        """Act on the call of an authenticated node that is not a peer. This node never dials it, so it could not find out otherwise."""
+        if not self._is_stranger(theirs):
+            return
+        mine = make_hello(self._local.identity, expects=theirs.raft_id, nonce=b"", bulk=False)
+        if is_superseded_by(mine, theirs):
+            await self._on_superseded(
+                f"the cluster has continued without this copy of {mine.name}, as its member {theirs.name} shows (era {theirs.era}); "
+                f"start {mine.name} with an empty data directory and node.join_only, and list {theirs.name} in its cluster.nodes"
+            )
+        elif is_invitation(mine, theirs) and (address := advertised_address(theirs)) is not None:
+            self._local.invitation = ClusterInvitation(theirs.raft_id, PeerAddress(theirs.name, *address), theirs.expects)
 
     def _membership_refusal(self, theirs: HandshakeHello, known_as: int) -> HandshakeRefusal | None:
         """Return a refusal unless the name and raft id in the peer's `HandshakeHello` are those of a current member of the cluster."""
@@ -163,15 +209,13 @@ class HandshakeExchange:
         return None
 
     async def _admit(self, link: PeerConnectionState, theirs: HandshakeHello, refusal: HandshakeRefusal | None, *, node: int) -> None:
-        """Check the peer's certificate and membership, and call the `admit` handler, which may wait for the disk.
+        """Check the peer's membership, and call the `admit` handler, which may wait for the disk.
 
         If a check fails or `refusal` is already set, send the refusal and raise `ConnectionEnded`. `node` is the raft id under which this
         node knows the peer. It differs from the peer's actual id only if this node has no cluster yet, and so had to derive the id from the
         peer's name.
         """
         link.hello = theirs
-        if refusal is None and self._local.tls is not None:
-            refusal = certificate_refusal(theirs, link.connection.extra("peercert"))
         refusal = refusal or self._membership_refusal(theirs, node)
         if refusal is None and (reason := await self._admit_peer(theirs)) is not None:
             refusal = HandshakeRefusal("not-admitted", reason)

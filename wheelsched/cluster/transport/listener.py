@@ -71,6 +71,7 @@ class PeerSocketListener:
             lambda: cast(PeerTlsContexts, self._tls()).listener,
             capacity=lambda: options.handshakes_max,
             handshake_timeout_s=options.handshake_ms / 1_000,
+            make_plain=None if cast(PeerTlsContexts, self._tls()).mode == "require" else self._new_connection,
         )
 
     @property

@@ -79,7 +79,11 @@ class TransportOptions:
 
 @dataclass(frozen=True, slots=True)
 class PeerTlsContexts:
-    """The TLS contexts for dialing and for listening. Both hold this node's certificate and the cluster's certificate authority."""
+    """The TLS contexts for dialing and for listening. Both hold this node's certificate and the cluster's certificate authority.
+
+    `mode` is the setting `cluster.tls.mode`.
+    """
 
     caller: ssl.SSLContext
     listener: ssl.SSLContext
+    mode: str = "require"

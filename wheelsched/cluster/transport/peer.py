@@ -44,6 +44,15 @@ class PeerAddress:
     fallback: tuple[str, int] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class ClusterInvitation:
+    """A call from a member of a cluster that expects this node to join as `own_raft_id`. The member is `node`, and listens at `address`."""
+
+    node: int
+    address: PeerAddress
+    own_raft_id: int
+
+
 @dataclass(slots=True)
 class PendingPeerRpc:
     """A request that is waiting for its response. `frame` holds the encoded request until it is sent, and is empty afterwards."""
@@ -63,6 +72,7 @@ class PeerTransportState:
         self.address = address
         self.advertised: tuple[str, int] | None = None  # the address in the peer's own settings, from its last inbound handshake
         self._misses = 0
+        self.is_awaited = False  # it has been added to the cluster, but has not joined yet
         self.connection: PeerConnection | None = None  # the established outbound connection
         self.accepted: PeerConnection | None = None  # the established inbound connection
         self.has_cluster = False  # whether both ends of `connection` have joined the cluster

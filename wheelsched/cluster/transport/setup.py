@@ -6,8 +6,10 @@ These functions read certificate, key and secret files, so call them before the 
 from __future__ import annotations
 
 import ssl
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from wheelsched import __version__
 from wheelsched.cluster.transport.handshake import HandshakeIdentity
@@ -16,7 +18,7 @@ from wheelsched.cluster.transport.peer import PeerAddress
 from wheelsched.cluster.transport.transport import Transport
 from wheelsched.core.clock import Clock, Rng
 from wheelsched.core.ids import PARTITION_COUNT
-from wheelsched.core.settings import PeerTlsSettings, Settings, peer_listener, raft_ids, shared_settings, split_address
+from wheelsched.core.settings import ClusterSettings, PeerTlsSettings, Settings, peer_listener, raft_ids, shared_settings, split_address
 from wheelsched.core.text_files import SMALL_FILE_BYTES_MAX, TextFileReadError, read_bytes
 from wheelsched.core.tokens import secret_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
@@ -58,10 +60,10 @@ def make_transport(
         partition_count=PARTITION_COUNT,
         release=__version__,
         settings=shared_settings(settings),
-        secret=read_secret(cluster.secret_file) if cluster.secret_file else b"",
         versions=formats,
-        earlier_secret=Path(cluster.secret_file).read_bytes().strip() if cluster.secret_file else b"",
     )
+    if cluster.secret_file:
+        identity = _with_secrets(identity, read_secrets(cluster))
     peers = {ids[node.id]: PeerAddress(node.id, *split_address(node.peer)) for node in cluster.nodes if node.id != own.id}
     tls = read_tls(cluster.tls) if cluster.tls.cert_file else None
     options = TransportOptions(snapshot_bytes_per_s=cluster.snapshot_mib_per_s * 1024 * 1024)
@@ -82,7 +84,7 @@ def read_tls(settings: PeerTlsSettings) -> PeerTlsContexts:
         load_authority(context, "cluster.tls.ca_file", settings.ca_file)
         load_certificate(context, "cluster.tls", settings.cert_file, settings.key_file)
         contexts.append(context)
-    return PeerTlsContexts(caller=contexts[0], listener=contexts[1])
+    return PeerTlsContexts(caller=contexts[0], listener=contexts[1], mode=settings.mode)
 
 
 def follow_tls(transport: Transport, files: FileWatcher, settings: PeerTlsSettings) -> None:
@@ -94,14 +96,43 @@ def follow_tls(transport: Transport, files: FileWatcher, settings: PeerTlsSettin
     files.follow([settings.cert_file, settings.key_file, settings.ca_file], reload)
 
 
-def read_secret(file: str) -> bytes:
+def follow_secrets(transport: Transport, files: FileWatcher, cluster: ClusterSettings) -> None:
+    """Watch the secret files, and use their new contents for new connections."""
+
+    def use(secrets: ClusterSecrets) -> None:
+        transport.identity = _with_secrets(transport.identity, secrets)
+
+    paths = [path for path in (cluster.secret_file, cluster.extra_secret_file) if path]
+    use(files.follow(paths, partial(read_secrets, cluster), on_reload=use).value)
+
+
+class ClusterSecrets(NamedTuple):
+    """The contents of the secret files. See `HandshakeIdentity` for what each is used for."""
+
+    secret: bytes
+    earlier_secret: bytes
+    extra_secret: bytes
+
+
+def read_secrets(cluster: ClusterSettings) -> ClusterSecrets:
+    """Read the secret files. Raise a `ValueError` that starts with the setting's name if one is unusable."""
+    secret, extra = read_secret(cluster.secret_file), cluster.extra_secret_file
+    extra_secret = read_secret(extra, setting="cluster.extra_secret_file", may_be_empty=True) if extra else b""
+    return ClusterSecrets(secret, Path(cluster.secret_file).read_bytes().strip(), extra_secret)
+
+
+def _with_secrets(identity: HandshakeIdentity, secrets: ClusterSecrets) -> HandshakeIdentity:
+    return replace(identity, secret=secrets.secret, earlier_secret=secrets.earlier_secret, extra_secret=secrets.extra_secret)
+
+
+def read_secret(file: str, *, setting: str = "cluster.secret_file", may_be_empty: bool = False) -> bytes:
     """Return the secret in `file` without surrounding whitespace. Raise `ValueError` if it is unreadable or too short."""
     try:
         secret = secret_of(read_bytes(file, bytes_max=SMALL_FILE_BYTES_MAX))
     except OSError as error:
-        raise ValueError(f"cluster.secret_file {file} cannot be read: {error.strerror}") from error
+        raise ValueError(f"{setting} {file} cannot be read: {error.strerror}") from error
     except TextFileReadError as error:
-        raise ValueError(f"cluster.secret_file {file} cannot be read: {error}") from error
-    if len(secret) < SECRET_BYTES_MIN:
-        raise ValueError(f"cluster.secret_file {file} has only {len(secret)} bytes; use at least {SECRET_BYTES_MIN} random bytes")
+        raise ValueError(f"{setting} {file} cannot be read: {error}") from error
+    if len(secret) < SECRET_BYTES_MIN and (secret or not may_be_empty):
+        raise ValueError(f"{setting} {file} has only {len(secret)} bytes; use at least {SECRET_BYTES_MIN} random bytes")
     return secret

@@ -35,6 +35,7 @@ class PeerStatistics:
     clock_offset_ms: int | None
     last_refusal: str
     settings_differ: tuple[str, ...]
+    uses_tls: bool = False  # the connections in both directions are established and encrypted
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,4 +76,5 @@ def peer_statistics(
         clock_offset_ms=offsets.offset_ms(peer.node, wall_ms=wall_ms, mono_ms=mono_ms),
         last_refusal=peer.last_refusal,
         settings_differ=peer.settings_differ,
+        uses_tls=all(each is not None and each.extra("ssl_object") is not None for each in (peer.connection, peer.accepted)),
     )

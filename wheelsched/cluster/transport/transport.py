@@ -43,7 +43,7 @@ from wheelsched.cluster.transport.inbound_rpc import InboundRpcs
 from wheelsched.cluster.transport.listener import PeerSocketListener
 from wheelsched.cluster.transport.options import PeerTlsContexts, TransportCallbacks, TransportOptions
 from wheelsched.cluster.transport.outbound_rpc import OutboundRpcs
-from wheelsched.cluster.transport.peer import PeerAddress, PeerTransportState
+from wheelsched.cluster.transport.peer import ClusterInvitation, PeerAddress, PeerTransportState
 from wheelsched.cluster.transport.snapshot_stream import OutgoingSnapshot, SnapshotRateLimiter, SnapshotStreamReceiver
 from wheelsched.cluster.transport.stats import PeerStatistics, TransportStatistics, peer_statistics
 from wheelsched.core.clock import Clock, Rng
@@ -104,6 +104,7 @@ class Transport:
         self.fence = PromotionPeerDenylist()
         self.removed_because = ""  # set when a peer reports that this node was removed from the cluster
         self.offered_raft_id = 0  # the raft id that the cluster has for this node's name, if it differs and this node has not joined yet
+        self.invitation: ClusterInvitation | None = None  # from a member that is not a peer, while this node has not joined yet
         self._outbound_rpcs = OutboundRpcs(self._peers, self._numbers, clock)
         self._handshake = HandshakeExchange(self, self._peers, handlers, rng)
         self._dialer = Dialer(
@@ -206,6 +207,15 @@ class Transport:
         """Replace the set of peers. Close the connections to nodes that left or changed address, and dial the new ones."""
         self._set_peers(peers)
         self._dial_new_peers()
+
+    def add_peer(self, node: int, address: PeerAddress) -> None:
+        """Add one peer, and dial it."""
+        self.set_peers({**{other: peer.address for other, peer in self._peers.items()}, node: address})
+
+    def set_awaited(self, nodes: Collection[int]) -> None:
+        """Name the peers that have been added to the cluster but have not joined yet. They are dialed several times a second."""
+        for node, peer in self._peers.items():
+            peer.is_awaited = node in nodes
 
     def drop_peers(self, nodes: Collection[int]) -> None:
         """Close the connections to these nodes, and no longer treat them as peers."""
