@@ -30,6 +30,7 @@ HOOK = {"type": "http", "url": "http://127.0.0.1:9/"}
 CONTENTS = {
     "/payload": {"payload": {"deep": [KEY_ID]}},
     "/labels/key": {"labels": {"key": KEY_ID}},
+    "/labels/quoted": {"labels": {"quoted": f"\u201c{KEY_ID}\u201d"}},
     "/labels": {"labels": {KEY_ID: "x"}},
     "/target/headers/X-Key": {"target": HOOK | {"headers": {"X-Key": KEY_ID}}},
     "/target/body": {"target": HOOK | {"body": f"key={KEY_ID}&a=1"}},
@@ -45,6 +46,20 @@ def test_a_credential_is_found_however_json_escapes_it(name: str) -> None:
         assert find_credential(text.encode()) == find_credential(json.dumps(text).encode()) == kind
 
 
+@pytest.mark.parametrize("name", SECRETS)
+def test_a_credential_is_found_after_any_character_outside_ascii(name: str) -> None:
+    secret, kind = SECRETS[name]
+    for letter in map(chr, (*range(0x80, 0x100), 0x201C, 0xFF1A, 0x94A5, 0x1F511)):
+        for ensure_ascii in (True, False):
+            assert find_credential(json.dumps(letter + secret + letter, ensure_ascii=ensure_ascii).encode()) == kind
+
+
+@pytest.mark.parametrize("host", ["/db?host=/tmp", "%2Ftmp%2Fs.sock", "über.example", "[::1]:5432", "(db:3306)/shop", ":5432/db", ""])
+def test_a_password_is_found_before_any_host(host: str) -> None:
+    for ensure_ascii in (True, False):
+        assert find_credential(json.dumps("db://u:pw" + "@" + host, ensure_ascii=ensure_ascii).encode()) == "a URL with a password"
+
+
 def test_lookalikes_are_not_credentials() -> None:
     harmless: list[Any] = [
         PEM("PUBLIC KEY"),
@@ -53,6 +68,8 @@ def test_lookalikes_are_not_credentials() -> None:
         KEY_ID + "X",
         "X" + KEY_ID,
         "wst_short",
+        "https://example.com:8443,bob@example.com",
+        "jdbc:x://h:1;user=a@b",
         "ASIAPACIFICREGION001",
     ]
     harmless += [URL("app"), URL("app:"), "https://h:8080/a@b", "https://h:1?to=a@b", "https://[::1]:80", ["https://h:8080", "a@b.example"]]

@@ -26,16 +26,17 @@ _KINDS: Final = {
     "a PEM private key": re.compile(rb"-----BEGIN [A-Z0-9 ]{0,40}PRIVATE KEY(?: BLOCK)?-----"),
     "an AWS access key id": re.compile(rb"A(?:KIA[A-Z0-9]{16}|SIA[A-Z2-7]{16})(?<![A-Za-z0-9].{20})(?![A-Za-z0-9])"),
     "a wheelsched token": re.compile(rb"wst_(?<![A-Za-z0-9].{4})[A-Za-z0-9_-]{43}(?![A-Za-z0-9])"),
-    "a URL with a password": re.compile(rb'://[^\s/?#"<>:\[]*+:[^\s/?#"<>@]++@[\w\[]'),
+    # The host may be empty, as for a Unix socket. Digits before a comma or a semicolon are a port, not the start of a password.
+    "a URL with a password": re.compile(rb'://[^\s/?#"<>:\[]*+:(?![0-9]{1,5}[,;])[^\s/?#"<>@]++@'),
 }
 # JSON inside a JSON string has its backslashes doubled, so any number of them introduces an escape.
-_ESCAPE: Final = re.compile(rb"\\+(u00[0-7][0-9A-Fa-f]|[/bfnrt])?")
+_ESCAPE: Final = re.compile(rb"\\+(u[0-9A-Fa-f]{4}|[/bfnrt])?")
 
 
 def _unescape(match: re.Match[bytes]) -> bytes:
     escape = match[1] or b"\\"
     if len(escape) > 1:
-        return bytes.fromhex(escape[3:].decode())
+        return bytes([min(int(escape[1:], 16), 0x80)])  # the patterns treat all bytes outside ASCII alike
     return escape if escape in b"/\\" else b" "
 
 
