@@ -64,6 +64,8 @@ SHARED_MS: Final = 10_000
 OWN_ROUTES, ROUTES_MAX = 2, 32
 # A URL leaves a shared route if it caused this many of the failures that opened the route's breaker.
 SPLIT_AFTER: Final = 4
+# For choosing its probes, a shared route remembers this many URLs that have failed, and parked jobs of this many URLs that have not.
+FAILED_URLS_MAX, UNTRIED_URLS_MAX = 256, 32
 # A host is taken to be down, and gets no trial calls, once this many of its routes have failed or are waiting for a response.
 SUSPECT_ROUTES_MAX: Final = 8
 # The epoch of a call that a breaker did not admit.
@@ -120,6 +122,43 @@ class CallbackHostState:
         return max((self.breaker, *(route.breaker for route in self.routes.values())), key=lambda one: (one.state, one.failures))
 
 
+class ProbeCandidates:
+    """Remembers which parked jobs of a shared route are the most likely to succeed: the latest ones whose URLs have not failed.
+
+    Probes are seconds apart. If they only took the parked jobs in turn, a healthy URL would wait for a probe of every broken one before it.
+    """
+
+    __slots__ = ("_failed", "_untried")
+
+    def __init__(self) -> None:
+        # Both are keyed by the hash of a URL, oldest first.
+        self._failed: dict[int, None] = {}
+        self._untried: dict[int, tuple[ReadyQueueRef, bytes]] = {}
+
+    def on_parked(self, url: str, ref: ReadyQueueRef, record: bytes) -> None:
+        if (key := hash(url)) not in self._failed:
+            self._untried.pop(key, None)
+            self._untried[key] = ref, record
+            if len(self._untried) > UNTRIED_URLS_MAX:
+                del self._untried[next(iter(self._untried))]
+
+    def on_call_ended(self, url: str, *, has_failed: bool) -> None:
+        self._failed.pop(key := hash(url), None)
+        if has_failed:
+            self._untried.pop(key, None)
+            self._failed[key] = None
+            if len(self._failed) > FAILED_URLS_MAX:
+                del self._failed[next(iter(self._failed))]
+
+    def unpark_best(self, parked: LimitBlockedJobs) -> QueueState | None:
+        """Move the best candidate from `parked` to its ready queue, and return its queue. Return None if there is no candidate."""
+        while self._untried:
+            _, (ref, record) = self._untried.popitem()
+            if ref.queue.may_take() and parked.unpark_record(ref, record):
+                return ref.queue
+        return None
+
+
 class CallbackRouteState:
     """A callback endpoint, with its circuit breaker and the jobs that are waiting to call it. It is also called a *route*.
 
@@ -134,6 +173,7 @@ class CallbackRouteState:
         "answers",
         "breaker",
         "called_at_ms",
+        "candidates",
         "failed_urls",
         "has_responded",
         "host",
@@ -153,6 +193,7 @@ class CallbackRouteState:
         self.host = host or CallbackHostState(name)
         self.key = self.pattern = ""
         self.failed_urls: tuple[str, ...] = ()
+        self.candidates: ProbeCandidates | None = None  # only for a route that several URLs share
         self.has_responded = False  # whether the most recently ended call got a response
         self.breaker = CircuitBreaker()
         self.answers = answers
@@ -263,6 +304,8 @@ class CallbackTargetLimiter:
             tenant, host.name, self._now_ms(), answers=any(route.answers for route in host.routes.values()), host=host
         )
         target.key, target.pattern = key, pattern
+        if key == pattern:
+            target.candidates = ProbeCandidates()
         host.routes = {key: target} | host.routes
         self._known[target] = None
         return target
@@ -380,6 +423,8 @@ class CallbackTargetLimiter:
         now_ms = target.called_at_ms = self._now_ms()
         counts = target.breaker.end(call.epoch, endpoint, now_ms, retry_after_ms)
         counts &= host.breaker.end(call.host_epoch, endpoint, now_ms, retry_after_ms)
+        if target.candidates is not None and endpoint is not CircuitBreakerCallOutcome.UNKNOWN:
+            target.candidates.on_call_ended(call.url, has_failed=endpoint is CircuitBreakerCallOutcome.FAILURE)
         if endpoint is CircuitBreakerCallOutcome.FAILURE:
             counts &= not call.is_trial
             host.failed.add(target.key)
@@ -473,6 +518,8 @@ class CallbackTargetLimiter:
         """Set a callback job aside because its endpoint has no capacity. `unpark` later returns its `record` to the ready queue `ref`."""
         target = self._route(tenant, origin, url)
         target.parked.add(ref, record)
+        if target.candidates is not None:
+            target.candidates.on_parked(url, ref, record)
         self._parked[target] = None
         self._parked_count += 1
         for oldest in (self._oldest, self._next_oldest):
@@ -536,9 +583,12 @@ class CallbackTargetLimiter:
     def _unpark_probe(target: CallbackRouteState, queues: dict[QueueState, None]) -> int:
         """Requeue one of a target's waiting jobs to probe its half-open circuit breaker. Return 1, or 0 if no job's queue has capacity.
 
-        Successive probes come from different ready queues in turn. Otherwise a job that itself makes the receiver fail could be used for
-        every probe.
+        A shared route first tries a URL that has not failed. Apart from that, successive probes come from different ready queues in turn.
+        Otherwise a job that itself makes the receiver fail could be used for every probe.
         """
+        if target.candidates is not None and (queue := target.candidates.unpark_best(target.parked)) is not None:
+            queues[queue] = None
+            return 1
         for ref in list(target.parked):
             if ref.queue.may_take():
                 count = target.parked.unpark(ref, 1)

@@ -47,6 +47,18 @@ class LimitBlockedJobs(dict[ReadyQueueRef, bytearray]):
         ref.queue.requeue(ref.lane, ref.ready_index, taken)
         return len(taken) // TIMER_BYTES
 
+    def unpark_record(self, ref: ReadyQueueRef, record: bytes) -> bool:
+        """Move one given record back to the ready queue `ref`. Return False if it is not here. The search begins with the latest."""
+        records = self.get(ref, bytearray())
+        start = records.rfind(record)
+        if start < 0 or start % TIMER_BYTES:
+            return False
+        del records[start : start + TIMER_BYTES]
+        if not records:
+            del self[ref]
+        ref.queue.requeue(ref.lane, ref.ready_index, record)
+        return True
+
     def first(self, ref: ReadyQueueRef) -> tuple[int, int]:
         """Return (fire_at, serial) of the job that was set aside first, among those that came from the ready queue `ref`."""
         at_ms, serial, _, _ = TIMER.unpack_from(self[ref])

@@ -654,3 +654,47 @@ def test_failed_probes_are_recorded_without_the_response_body(monkeypatch: pytes
             assert len(probes) > 3 and all(probe == {"type": "http-status", "message": "no"} for probe in probes)
 
     on_virtual_loop(story())
+
+
+def test_a_failed_probe_or_trial_call_does_not_meet_the_start_deadline() -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: FAILS if now < 9 else OK) as calling:
+            await calling.create(count=10, max_attempts=1)
+            await asyncio.sleep(0.5)
+            jobs = [(await calling.create(path=f"/{name}", start_deadline_ms=2_000, max_attempts=1))[0] for name in "abcd"]
+            await asyncio.sleep(8)
+            assert set(jobs) <= {call.job_id for call in calling.calls}
+            assert await calling.statuses(jobs) == {"SKIPPED": 4}
+
+    on_virtual_loop(story())
+
+
+@pytest.mark.parametrize("open_s", [1, pytest.param(120, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("broken_count", [7, 40, 300])
+def test_many_broken_urls_do_not_hold_up_the_healthy_ones_of_their_route(broken_count: int, open_s: int) -> None:
+    async def story() -> None:
+        bad: set[bytes] = set()
+        async with open_calling(lambda host, job, now: FAILS if job in bad else OK) as calling:
+            for number in range(broken_count):
+                bad.update(await calling.create(path=f"/orders/{number}/paid", delay_s=1, max_attempts=100, max_backoff_ms=100))
+            await asyncio.sleep(1 + open_s)
+            jobs = [(await calling.create(path=f"/orders/{number}/paid"))[0] for number in range(1_000, 1_005)]
+            await asyncio.sleep(MINUTE_S)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 5}
+
+    on_virtual_loop(story())
+
+
+def test_a_broken_url_that_cannot_get_a_route_of_its_own_does_not_take_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callback_targets, "ROUTES_MAX", 0)
+
+    async def story() -> None:
+        bad: set[bytes] = set()
+        async with open_calling(lambda host, job, now: FAILS if job in bad else OK) as calling:
+            bad.update(await calling.create(count=200, path="/broken", delay_s=1))
+            await asyncio.sleep(MINUTE_S)
+            jobs = await calling.create(path="/fine")
+            await asyncio.sleep(20)
+            assert await calling.statuses(jobs) == {"SUCCEEDED": 1}
+
+    on_virtual_loop(story())

@@ -112,7 +112,7 @@ class CallbackExecutorSession:
         """Record the results of callbacks and return the replies in order.
 
         A probe is a callback sent to test whether a target with an open circuit breaker has recovered. A failed probe does not count as an
-        attempt, so its job is released instead of completed.
+        attempt, so its job is released instead of completed, and keeps its start deadline.
         """
         if all(end.endpoint is CircuitBreakerCallOutcome.FAILURE for end in ends):
             await self._callbacks.yield_to_due_jobs()  # failures come in thousands and only lead to a backoff, so they can wait
@@ -133,7 +133,7 @@ class CallbackExecutorSession:
                     )
                 )
             else:
-                commands.append(ReleaseLease(end.job_id, end.attempt, end.fencing, error=_probe_error(end)))
+                commands.append(ReleaseLease(end.job_id, end.attempt, end.fencing, undelivered=True, error=_probe_error(end)))
         replies = await self._proposer.propose_many(commands)
         for end, reply in zip(ends, replies, strict=True):
             if reply.refusal in ("", StaleLease.code, NotFound.code):  # otherwise the executor reports the result again
@@ -168,10 +168,10 @@ class CallbackExecutorSession:
         return counts
 
     async def release(self, job_id: bytes, attempt: int, fencing: int) -> Reply:
-        """Release a job whose request was aborted or never sent, without using up an attempt."""
+        """Release a job whose request was aborted or never sent, without using up an attempt or meeting the start deadline."""
         self._finish_request(job_id, fencing)
         self._metrics.callbacks[Outcome.RELEASED] += 1
-        (reply,) = await self._proposer.propose_many((ReleaseLease(job_id, attempt, fencing),))
+        (reply,) = await self._proposer.propose_many((ReleaseLease(job_id, attempt, fencing, undelivered=True),))
         return reply
 
     def give_back(self, jobs: Sequence[ClaimedJob]) -> None:
