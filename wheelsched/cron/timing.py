@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from wheelsched.cron.calendar import text_of
 from wheelsched.cron.expression import CronExpression
@@ -46,6 +46,9 @@ class ScheduleTiming:
     start_at_ms: int = -1
     end_at_ms: int = -1
     skip_days: tuple[int, ...] = ()
+    # The longest series of skipped runs seen so far, as [its first run, the run after it or -1]. Without it, every read of a schedule
+    # would walk through up to 1,000 skipped days.
+    _last_gap: list[int] = field(default_factory=list, init=False, repr=False, compare=False)
 
     @classmethod
     def of_cron(cls, expression: CronExpression, zone: TimeZoneOffsets, start_at_ms: int = -1, end_at_ms: int = -1) -> ScheduleTiming:
@@ -68,9 +71,13 @@ class ScheduleTiming:
 
     def next_after(self, after_ms: int) -> int:
         """Return the first run strictly after `after_ms`, or -1 if there is none."""
-        at_ms = self._next_match(after_ms)
+        first_ms = at_ms = self._next_match(after_ms)
+        if self._last_gap and self._last_gap[0] <= at_ms and (at_ms < self._last_gap[1] or self._last_gap[1] == -1):
+            return self._last_gap[1]
         while self.skip_days and (span := self._skipped_span(at_ms)) is not None:
             at_ms = self._next_match(span[1] - 1)
+        if at_ms != first_ms and (not self._last_gap or at_ms == -1 or at_ms - first_ms >= self._last_gap[1] - self._last_gap[0] >= 0):
+            self._last_gap[:] = first_ms, at_ms
         return at_ms
 
     def _next_match(self, after_ms: int) -> int:

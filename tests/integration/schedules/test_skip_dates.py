@@ -121,3 +121,14 @@ def test_the_sdk_takes_dates_and_strings() -> None:
     assert NewSchedule("s", "q", skip_dates=(date(2027, 12, 25), "2027-12-26")).body()["skip_dates"] == ["2027-12-25", "2027-12-26"]
     with pytest.raises(TypeError, match="list of dates"):
         NewSchedule("s", "q", skip_dates="2027-12-25").body()
+
+
+@pytest.mark.parametrize("end_day", [-1, 900])
+def test_a_long_series_of_skipped_days_is_walked_only_once(end_day: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    day_ms, days = 86_400_000, {3, *range(10, 1_000), 1_005}
+    timing = ScheduleTiming.of_interval(day_ms, 0, -1, max(end_day * day_ms, -1)).skipping(days)
+    for day in (0, 2, 9, 500, 2, 999, 1_004, 8, 1_100):
+        wanted = next(later for later in range(day + 1, 2_000) if later not in days)
+        assert timing.next_after(day * day_ms) == (-1 if 0 <= end_day <= wanted else wanted * day_ms)
+    monkeypatch.setattr(ScheduleTiming, "_skipped_span", lambda *_: pytest.fail("the skipped days were walked again"))
+    assert timing.next_after(9 * day_ms) == (1_000 * day_ms if end_day < 0 else -1)
