@@ -110,8 +110,10 @@ export async function request(method, path, { body, signal, headers: extra } = {
 /** The same call as a command for a shell. */
 export function curl(path, ...options) {
   const tenant = address().query.get("tenant");
+  // The tenant comes from the page's address, so anybody who sends a link can choose it.
+  const header = tenant && `-H 'Wheelsched-Tenant: ${encodeURIComponent(tenant).replaceAll("'", "%27")}'`;
   const token = state.session.auth === "token" && `-H "Authorization: Bearer $WHEELSCHED_TOKEN"`;
-  return [`curl -s ${API}${path}`, token, tenant && `-H 'Wheelsched-Tenant: ${tenant}'`, ...options].filter(Boolean).join(" \\\n  ");
+  return [`curl -s ${API}${path}`, token, header, ...options].filter(Boolean).join(" \\\n  ");
 }
 
 async function parse(response) {
