@@ -159,7 +159,7 @@ class NodeComponents:
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
-        self.queue_deleter = QueueDeleter(store, queues, leaders)
+        self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
@@ -184,7 +184,7 @@ class NodeComponents:
         self.quotas = QuotaEnforcer(leaders, self.access, dispatcher)
 
         # Bulk selection and diagnostics.
-        self.selections = BulkJobSelector(store, replicas, jobs, leaders)
+        self.selections = BulkJobSelector(store, replicas, jobs, dispatcher.timetable, leaders)
         self.recent_jobs = RecentJobLister(store, jobs, leaders)
         self.job_search = JobSearchService(store, dispatcher.queues, jobs, leaders)
         self.waits = WaitExplainer(dispatcher, jobs, queues, leaders, clock)

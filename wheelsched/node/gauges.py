@@ -128,7 +128,7 @@ class GaugeCollector:
         metrics = self._node.metrics
         others: dict[tuple[str, tuple[str, ...]], float] = {}
         for queue in list(self._dispatcher.queues):
-            if queue.tenant == SYSTEM:
+            if queue.tenant == SYSTEM or self._dispatcher.queues.by_number(queue.number) is None:  # deleted during this scrape
                 continue
             labels = metrics.queue_labels.label(queue.tenant, queue.name)
             # Export the counter at 0. Prometheus sees no increase in a counter that first appears at 40, so the first dead jobs would raise

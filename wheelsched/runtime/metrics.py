@@ -119,7 +119,7 @@ Labels = tuple[str, str]  # tenant, queue
 class QueueLabelLimiter:
     """Limits the cardinality of the tenant and queue labels, since clients choose queue names.
 
-    The first 1,000 queues are labelled by name, and all further ones as "other".
+    Up to 1,000 queues at a time are labelled by name, and all further ones as "other".
     """
 
     def __init__(self, labels_max: int = QUEUE_LABELS_MAX) -> None:
@@ -134,6 +134,9 @@ class QueueLabelLimiter:
             return OTHER
         self._known.add(labels)
         return labels
+
+    def release(self, tenant: str, queue: str) -> None:
+        self._known.discard((tenant, queue))
 
 
 class CounterByQueue:
@@ -156,6 +159,10 @@ class CounterByQueue:
                 return
             row = self._rows.setdefault(self._labels.label(tenant, queue), [0] * self._width)
         row[index] += count
+
+    def drop(self, tenant: str, queue: str) -> None:
+        if (tenant, queue) != OTHER:
+            self._rows.pop((tenant, queue), None)
 
     def rows(self) -> list[tuple[Labels, list[int]]]:
         return list(self._rows.items())
@@ -204,6 +211,11 @@ class Metrics:
 
     def __post_init__(self) -> None:
         self.jobs_finished = CounterByQueue(self.queue_labels, len(Status))
+
+    def forget_queue(self, tenant: str, queue: str) -> None:
+        """Drop a deleted queue's series, and free its label for another queue."""
+        self.queue_labels.release(tenant, queue)
+        self.jobs_finished.drop(tenant, queue)
 
     async def render(self, *more: Samples) -> bytes:
         """Return all metrics in Prometheus' text format: this object's fields, the samples from the `sources` callbacks, and `more`."""

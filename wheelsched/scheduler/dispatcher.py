@@ -406,7 +406,7 @@ class Dispatcher:
     def _queue_changed(self, tenant: str, name: str) -> None:
         row = self._store.get(keys.META, keys.queue_row_key(tenant, name))
         if row is None:
-            self.queues.forget(tenant, name)
+            self._forget_queue(tenant, name)
             return
         queue = self.queues.ensure(tenant, name)
         self._set_settings(queue, decode_queue(row))
@@ -418,7 +418,11 @@ class Dispatcher:
             self._set_settings(queue, QueueSettings())
             self.claims.on_settings(queue)
             if not any(queue.cells) and not queue.waiters:
-                self.queues.forget(tenant, name)
+                self._forget_queue(tenant, name)
+
+    def _forget_queue(self, tenant: str, name: str) -> None:
+        self.queues.forget(tenant, name)
+        self._metrics.forget_queue(tenant, name)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
         """Apply a queue's new settings. If `max_concurrency_per_key` has changed, reconsider which jobs belong in its ready queues."""

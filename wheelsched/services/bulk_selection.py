@@ -13,10 +13,12 @@ from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.paging import in_slices, merged
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
-from wheelsched.core.ids import group_of, order_of
+from wheelsched.core.ids import group_of, occurrence_id, order_of
 from wheelsched.model import keys
 from wheelsched.model.rows import JobState, decode_attempt, due_at_ms, place_of
+from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import FINAL, Status
+from wheelsched.scheduler.occurrence_calculator import OccurrenceCalculator
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.result_types import JobFilter
@@ -42,10 +44,11 @@ LOOK_UP: Final[Rpc[_Named]] = Rpc("bulk_look_up", tuple[str, list[int], list[byt
 class BulkJobSelector:
     """Finds and counts the jobs that a bulk change, such as cancelling every job that matches a filter, applies to in all groups."""
 
-    def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, leaders: LeaderRouter) -> None:
+    def __init__(self, store: Store, replicas: MultiRaft, jobs: JobService, timetable: OccurrenceCalculator, leaders: LeaderRouter) -> None:
         self._store = store
         self._replicas = replicas
         self._jobs = jobs
+        self._timetable = timetable
         self._leaders = leaders
         self._group_count = leaders.group_count
         leaders.serve(MARKS, self._marks_here)
@@ -113,7 +116,9 @@ class BulkJobSelector:
     async def _count_here(self, wanted: JobFilter, group: int, mark: Mark, cursor: bytes | None, most: int) -> tuple[int, bool]:
         count = scanned = 0
         async for record in self._jobs.each(wanted, [group], SortKeyRange.of(wanted, cursor)):
-            count += record is not None and (cursor is None or self._matched_at(mark, record.state, wanted))
+            count += record is not None and (
+                not self._was_created_ahead(mark, record.state) if cursor is None else self._matched_at(mark, record.state, wanted)
+            )
             scanned += 1
             if count > most or scanned > _SCANNED_MAX:
                 return count, False
@@ -127,6 +132,8 @@ class BulkJobSelector:
         order, event_count, watermark_ms, fencing = mark
         if order_of(state.serial) > order or not _could_be(wanted.statuses, state, watermark_ms, fencing):
             return False
+        if self._was_created_ahead(mark, state):
+            return False
         if state.version == 1:
             return True
         prefix = keys.state_key(group_of(state.job_id, self._group_count), state.job_id)
@@ -134,6 +141,29 @@ class BulkJobSelector:
         rows = [decode_attempt(row) for _, row in self._store.scan(keys.ATTEMPTS, start, keys.prefix_end(prefix), _TRANSITIONS_MAX + 1)]
         later = [row for row in rows if row.event_count >= event_count]
         return all(row.before in wanted.statuses and row.cause not in ("update", "run", "redrive") for row in later)
+
+    def _was_created_ahead(self, mark: Mark, state: JobState) -> bool:
+        """Return whether a job existed at `mark` only because its schedule's previous occurrence had been decided ahead of its time.
+
+        A filter must not match such a job. Otherwise its result would depend on how many other schedules are due in the same second.
+        """
+        run = state.run
+        if run is None or not run.schedule_id or run.phase != ScheduleRunPhase.NEXT or state.status != Status.SCHEDULED:
+            return False
+        group = group_of(state.job_id, self._group_count)
+        if (found := self._timetable.read(group, state.tenant, run.schedule)) is None:
+            return False
+        definition, course = found
+        _, event_count, watermark_ms, _ = mark
+        if course.ahead is not None:
+            return course.ahead.fire_at_ms > watermark_ms
+        # An earlier request of this bulk change may have cancelled or run the previous occurrence, which clears `course.ahead`. That
+        # occurrence's first transition then comes after the mark.
+        previous_ms = self._timetable.timing(definition).last_before(run.scheduled_for_ms)
+        if previous_ms + definition.offset_ms <= watermark_ms:
+            return False
+        row = self._store.get(keys.ATTEMPTS, keys.attempt_key(group, occurrence_id(run.schedule_id, previous_ms), 2))
+        return row is not None and decode_attempt(row).event_count >= event_count
 
     async def _look_up_here(self, tenant: str, groups: Sequence[int], job_ids: list[bytes]) -> _Named:
         found = {}

@@ -14,6 +14,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import AuditAuthor
 from wheelsched.model.commands import DropQueue
 from wheelsched.services import queue_deletion
+from wheelsched.services.tenants.service import PASSES_ALONE
 from wheelsched.testing import open_test_node
 
 
@@ -126,10 +127,66 @@ async def test_a_private_queue_is_kept_because_it_hides_more_than_its_own_jobs(t
         reader = await callers.token("read")
         await callers.ok("PUT", "/v1/queues/payroll", {"private": True}, tenant="acme")
         flow = {"queue": "flows", "delay_s": 3_600, "payload": "hush", "tasks": {"pay": {"queue": "payroll"}}}
-        await callers.ok("POST", "/v1/jobs", flow, tenant="acme")
+        created = await callers.ok("POST", "/v1/jobs", flow, tenant="acme")
+        await callers.ok("DELETE", f"/v1/jobs/{created['job_id']}", tenant="acme")
         deletion = await callers.call("DELETE", "/v1/queues/payroll", tenant="acme")
         (listed,) = (await callers.ok("GET", "/v1/jobs?view=preview", token=reader))["jobs"]
         assert "payload_preview" not in listed
         assert deletion.status == 409
         await callers.ok("PUT", "/v1/queues/payroll", {}, tenant="acme")
         assert (await callers.call("DELETE", "/v1/queues/payroll", tenant="acme")).status == 204
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("delay_s", [0, 30 * 86_400], ids=("running", "scheduled"))
+@pytest.mark.parametrize("node_count", [1, 3])
+async def test_a_queue_is_kept_while_an_unfinished_flow_has_a_task_for_it(node_count: int, delay_s: int) -> None:
+    async with open_test_cluster(node_count) as cluster:
+        await cluster.call(1, "POST", "/v1/queues/later:pause")
+        body = {"queue": "flows", "delay_s": delay_s, "tasks": {"first": {}, "later": {"after": ["first"]}}}
+        flow_id = (await cluster.call(1, "POST", "/v1/jobs", body))["job_id"]
+        with pytest.raises(QueueInUse, match=f"flow {flow_id} has a task"):
+            await cluster.call(node_count, "DELETE", "/v1/queues/later")
+        await cluster.call(1, "DELETE", f"/v1/jobs/{flow_id}")
+        await cluster.call(node_count, "DELETE", "/v1/queues/later")
+
+
+@pytest.mark.parametrize("path", ["/v1/schedules/secret", "/v1/jobs"])
+async def test_a_restricted_token_is_not_told_which_schedule_or_flow_uses_the_queue(tmp_path: Path, path: str) -> None:
+    async with open_callers(tmp_path) as callers:
+        flow = {"queue": "other", "tasks": {"first": {}, "own": {"after": ["first"]}}}
+        request = ("POST", path, flow) if path == "/v1/jobs" else ("PUT", path, {"cron": "@daily", "job_template": flow})
+        name = (await callers.ok(*request, tenant="acme")).get("job_id", "secret")
+        await callers.ok("PUT", "/v1/queues/own", {}, tenant="acme")
+        response = await callers.call("DELETE", "/v1/queues/own", token=await callers.token("operate", queues=["own*"]))
+        assert response.status == 409 and name not in response.text
+
+
+@pytest.mark.parametrize("path", ["/v1/queues/old", "/v1/tenants/acme"])
+async def test_a_deleted_queue_frees_its_metric_label(tmp_path: Path, path: str) -> None:
+    async with open_callers(tmp_path) as callers:
+        metrics = callers.node.node.metrics
+        metrics.queue_labels._labels_max = 1
+        await callers.ok("PUT", "/v1/queues/old", {}, tenant="acme")
+        assert 'queue="old"' in (await callers.call("GET", "/metrics")).text
+        await callers.ok("DELETE", path, tenant="acme")
+        for _ in range(1 + PASSES_ALONE):
+            await callers.node.node.tenants.wipe()
+        await callers.ok("PUT", "/v1/queues/new", {}, tenant="bolt")
+        text = (await callers.call("GET", "/metrics")).text
+        assert ('queue="old"' in text, 'queue="new"' in text) == (False, True)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("node_count", [1, 3])
+async def test_a_new_queue_does_not_inherit_the_strict_rate_of_a_deleted_one(node_count: int) -> None:
+    async with open_test_cluster(node_count) as cluster:
+        await cluster.wait_for_format(2)
+        for _ in range(2):
+            await cluster.call(1, "PUT", "/v1/queues/q", {"rate_per_s": 1 / 86_400})
+            await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"})
+            (job,) = (await cluster.call(node_count, "POST", "/v1/queues/q:claim", {"wait_s": 20}))["jobs"]
+            await cluster.call(1, "POST", f"/v1/attempts/{job['lease_token']}:complete", {"outcome": "succeeded"})
+            await cluster.call(1, "POST", f"/v1/jobs/{job['job_id']}:discard", {"finished": True})
+            await asyncio.sleep(1)
+            await cluster.call(1, "DELETE", "/v1/queues/q")

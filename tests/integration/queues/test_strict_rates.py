@@ -198,3 +198,11 @@ async def test_a_deleted_tenant_leaves_no_record_of_its_starts():
         async with asyncio.timeout(120):
             while records():  # noqa: ASYNC110
                 await asyncio.sleep(1)
+
+
+async def test_a_burst_without_a_rate_is_rejected_but_the_rate_can_be_removed() -> None:
+    async with open_test_node() as node:
+        with pytest.raises(InvalidRequest, match="no effect without rate_per_s"):
+            await node.client.queues.put("q", rate_burst=5)
+        await node.client.queues.put("q", rate_per_s=1, rate_burst=5)
+        assert (await node.client.queues.set("q", rate_per_s=None)).settings.rate_per_s is None

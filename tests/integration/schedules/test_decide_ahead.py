@@ -11,6 +11,7 @@ import pytest
 
 from tests.harness.checks import all_rows, check_audit, check_rows, check_schedules
 from tests.harness.cluster import open_test_cluster
+from tests.harness.http import call, open_api
 from tests.harness.node import START_MS, DirectNode, make_settings, open_test_node
 from tests.harness.zones import ZoneFiles
 from tests.support.backups import back_up, restored_node
@@ -353,3 +354,21 @@ async def test_deciding_ahead_does_not_wait_for_a_gap_between_due_jobs_beyond_it
         await cluster.call(1, "POST", "/v1/schedules:batch", {"schedules": [{"name": f"s{number}", **body} for number in range(10)]})
         await asyncio.sleep(4.7)  # of virtual time
         assert len((await cluster.call(1, "GET", "/v1/jobs?queue=q&limit=100"))["jobs"]) == 20
+
+
+@pytest.mark.parametrize("limit", [1, 1_000])
+@pytest.mark.parametrize("action", ["cancel", "run"])
+async def test_a_bulk_action_takes_only_the_run_that_was_decided_ahead(action: str, limit: int) -> None:
+    results = []
+    for is_ahead in (False, True):
+        async with Story() as story:
+            assert not is_ahead or await story.decide() == 1
+            open_api(story.node.node)
+            path, body = f"/v1/jobs:{action}", {"filter": {"queue": "q"}, "limit": limit}
+            assert (await call(story.node.node, "POST", path, body | {"dry_run": True}))["matched"] == 1
+            pages = [await call(story.node.node, "POST", path, body)]
+            while cursor := pages[-1]["next_cursor"]:
+                pages.append(await call(story.node.node, "POST", path, body | {"cursor": cursor}))
+            assert sum(page["changed"] for page in pages) == 1
+            results.append(await story.shown())
+    assert results[0] == results[1]

@@ -587,6 +587,10 @@ class LimitCoordinator:
         asks, self._asks = self._asks, {}
         return {node: list(names) for node, names in asks.items()}
 
+    def forget(self, tenant: str, queue: str) -> None:
+        """Drop the records of a queue that no longer has limits, so that a later queue of that name starts afresh."""
+        self._ledgers.pop((tenant, queue), None)
+
     def bound(self, tenant: str, queue: str) -> int:
         """Return the most jobs of a queue that may be running according to this coordinator's records."""
         ledger = self._ledgers.get((tenant, queue))

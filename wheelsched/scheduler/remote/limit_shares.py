@@ -140,6 +140,8 @@ class LimitShareClient:
 
     def on_settings(self, limits: StartLimits) -> None:
         if limits.max_concurrency < 0 and limits.rate_per_s < 0:
+            if self._coordinator is not None:
+                self._coordinator.forget(*limits.key)
             if self._uses.pop(limits, None) is not None:
                 self._due.pop(limits, None)
                 limits.allowance, limits.is_recalled = 0, False
