@@ -85,6 +85,8 @@ class Writer:
             for group in (META, DATA):
                 self.enter(group, c.RaiseFormat(self._format))
         for command in self._of_meta():
+            if self._format > 2 and hasattr(command, "author"):  # with the same author, it would count as a resent command
+                command = msgspec.structs.replace(command, author=self._author())
             self.enter(META, command)
         for _ in range(1_200):
             self._now_ms += self._rng.choice((0, 5, 1_000, 20_000))
@@ -104,6 +106,10 @@ class Writer:
             self._succeed_without_result()
             self._decide_ahead()
             self._claim_on_create()
+        if self._format > 2:
+            self._replace_and_keep()
+            self._repair_flow()
+            self._resend_pause()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -111,6 +117,49 @@ class Writer:
         self.enter(META, c.DropTenant("b", self._author()))
         for group in (DATA, DATA, DATA, META):
             self.enter(group, c.WipeTenant("b"))
+
+    def _run(self, job_id: bytes, outcome: Outcome, retry_after_ms: int = -1) -> None:
+        self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
+        (job,) = [job for job in self._jobs(Status.RUNNING) if job.job_id == job_id]
+        self.enter(DATA, c.Complete(job_id, job.attempt, job.fencing, outcome, 0, retry_after_ms=retry_after_ms))
+
+    def _replace_and_keep(self) -> None:
+        """Replace a job that is overdue and one that waits for a retry. Keep a job with a short-lived key, but not a cancelled one."""
+
+        def create(on_conflict: int, fingerprint: bytes = b"") -> bytes:
+            job_id, spec = self._rng.randbytes(16), encode_spec(JobSpec(start_deadline_ms=60_000))
+            self.enter(
+                DATA, c.CreateWithKey(job_id, "a", "keys", 1, -1, 0, 0, 0, spec, b"1", fingerprint, job_key="k", on_conflict=on_conflict)
+            )
+            self._now_ms += 40_000
+            return job_id
+
+        create(3)
+        self._run(create(3), Outcome.RETRYABLE_FAILURE, 50_000)
+        job_id = create(3, bytes(16) + b"r")
+        create(1, bytes(16) + b"r")
+        self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"), c.Cancel(job_id, "a"))
+        create(1)
+        self.enter(DATA, c.Complete(job_id, 1, self.replica.states[DATA].fencing, Outcome.CANCELLED, 0))
+
+    def _repair_flow(self) -> None:
+        """Redrive a task while its failure handler waits, and try to purge the tasks of the running flow."""
+        spec = encode_spec(JobSpec())
+        tasks = [FlowTaskDefinition("ship", "ship", spec), FlowTaskDefinition("refund", "refund", spec, (0,), True, when_failed=True)]
+        self.enter(
+            DATA, c.CreateFlow(self._rng.randbytes(16), "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec(graph=encode_graph(tasks))), b"1")
+        )
+        (ship,) = [job.job_id for job in self._jobs(Status.QUEUED) if job.queue == "ship"]
+        self._run(ship, Outcome.FATAL_FAILURE)
+        self.enter(DATA, c.Redrive(ship, "a", 0, self._author()))
+        self.enter(DATA, c.PurgeFinishedJobs("a", "refund", Status.CANCELLED, self._now_ms + 1))
+        self._run(ship, Outcome.SUCCEEDED)
+        self.enter(DATA, c.PurgeFinishedJobs("a", "refund", Status.CANCELLED, self._now_ms + 1))
+
+    def _resend_pause(self) -> None:
+        """Apply a pause again after another operator's resume."""
+        pause = c.PauseQueue("a", "resent", True, self._author())
+        self.enter(META, pause, c.PauseQueue("a", "resent", False, self._author()), pause)
 
     def _delete_queue(self) -> None:
         """Delete a queue whose discarded job has left a tombstone."""

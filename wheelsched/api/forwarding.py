@@ -10,6 +10,7 @@ import msgspec
 
 from wheelsched.api import rolling_upgrade
 from wheelsched.api.context.request import Request, Response
+from wheelsched.api.context.retry_safety import one_try
 from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.api.handlers import claims
 from wheelsched.api.routes import ROUTES, Route, find
@@ -42,6 +43,7 @@ class ForwardedRequest(msgspec.Struct, array_like=True, frozen=True):
     traceparent: str
     dedup_id: int
     author: AuditAuthor
+    is_resent: bool = False
 
 
 class ForwardedResponse(msgspec.Struct, array_like=True, frozen=True):
@@ -92,7 +94,12 @@ class RequestForwarder:
             return Response(response.status, response.body, response.content_type, response.headers, payload_ref=response.payload_ref)
 
         try:
-            return await node.leaders.at_leader(group, lambda: self._run_handler(route, request), forward_to, is_safe=route.is_safe)
+            return await node.leaders.at_leader(
+                group,
+                lambda: one_try(request, self._run_handler(route, request)),
+                lambda leader: one_try(request, forward_to(leader)),
+                is_safe=route.is_safe,
+            )
         except InvalidRequest:
             if not is_forwarded or (body := await rolling_upgrade.body_to_resend(node, route, request)) is None:
                 raise
@@ -139,6 +146,7 @@ class RequestForwarder:
             forwarded.traceparent,
             forwarded.dedup_id,
             forwarded.author,
+            is_resent=forwarded.is_resent,
         )
         self._node.leaders.require(route.group(self._node, request))
         if route.is_gated:
@@ -164,4 +172,5 @@ def _to_forwarded(route: Route, request: Request) -> ForwardedRequest:
         request.traceparent,
         request.dedup_id,
         request.author,
+        request.is_resent,
     )

@@ -451,7 +451,9 @@ class Jobs:
         return await self._calls.ask("POST", _path(job_id) + ":clear", Job, body=body, repeat=Repeat.REFUSED)
 
     async def task_result(self, flow_run: str, task: str) -> Any:
-        """Return the result of a flow's task, or None if it has none or it has expired. Raises `NotFound` for an unknown flow or task.
+        """Return the result of a flow's task, or None if it has none.
+
+        Raises `NotFound` for an unknown flow or task, and if the task succeeded but its job has since been deleted.
 
         Args:
             flow_run: The id of the flow's job.
@@ -465,6 +467,8 @@ class Jobs:
         try:
             return (await self.get(found.job_id, fetch_blob=False)).result
         except NotFound:
+            if found.status == "SUCCEEDED":
+                raise NotFound(f"task {task} of {flow_run} succeeded, but its job and result have been deleted") from None
             return None
 
     async def discard(self, job_id: str, *, finished: bool = False) -> None:

@@ -26,7 +26,8 @@ class QueueOptions(TypedDict, total=False):
         max_concurrency: How many jobs may run at once, across all workers.
         max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers.
         rate_per_s: How many jobs may start per second, across all workers. The lowest rate is one a day.
-        rate_burst: How many jobs may start at once under `rate_per_s`. With 1, starts are evenly spaced. The default is one second's worth.
+        rate_burst: How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced. The default is
+            one second's worth.
         lease_s: The length of a lease if the claim does not specify one. The default is 45.
         retention_s: How long finished jobs are kept. The default is 30 days.
         weights: The share of claims for each of the priorities `critical`, `default` and `bulk`. The default is 70, 25 and 5.

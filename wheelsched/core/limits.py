@@ -47,6 +47,7 @@ PAYLOAD_BYTES_DEFAULT, PAYLOAD_BYTES_MAX = 64 * 1024, 256 * 1024
 REQUEST_BYTES_MAX = 1024 * 1024
 BLOB_BYTES_MAX = 64 * 1024 * 1024
 BATCH_BYTES_MAX, BATCH_ITEMS_MAX = 32 * 1024 * 1024, 1_000
+BATCH_EXISTING_BYTES_MAX = 8 * 1024 * 1024  # the kept and replayed jobs that a batch's response shows with their content
 HEADER_BYTES_MAX = 16 * 1024
 DEPTH_MAX = 128
 # One command may start all tasks of a flow, which blocks the event loop for 5 to 10 ms at this size.

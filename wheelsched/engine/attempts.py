@@ -19,7 +19,7 @@ from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import Claim, Complete, ExpireAttempt, ExtendLease, ReleaseLease, Reply
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
-from wheelsched.model.rows import JobState, decode_attempt
+from wheelsched.model.rows import JobState, decode_attempt, decode_spec, split_job
 from wheelsched.model.states import Outcome, Status
 
 _O_RUNNING: Final = int(Outcome.RUNNING)
@@ -76,7 +76,7 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int
     before = context.txn.state(job_id)
     if before is None or (version and version != before.version) or context.visible_status(before) is not Status.QUEUED:
         return None
-    if _start_deadline_passed(context, before):
+    if start_deadline_passed(context, before):
         _skip(context, before)
         return None
     group_state, now_ms = context.group_state, context.time_ms
@@ -162,7 +162,7 @@ def expire(context: ApplyContext, command: ExpireAttempt) -> Reply:
 
 def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
     before = context.txn.state(job_id)
-    if before is None or before.status != SCHEDULED or not _start_deadline_passed(context, before):
+    if before is None or before.status != SCHEDULED or not start_deadline_passed(context, before):
         return Reply(state=before, replayed=True)
     if before.held and before.run is not None:
         return Reply(state=before, replayed=True)  # its schedule has yet to fire it, and the deadline counts from then
@@ -173,7 +173,7 @@ def _expire_start(context: ApplyContext, job_id: bytes) -> Reply:
 def release(context: ApplyContext, command: ReleaseLease) -> Reply:
     """Return a leased job to its queue without counting the attempt, or make it CANCELLED if cancellation was requested.
 
-    A job that reached a worker has met its start deadline, so the deadline no longer applies. If the claim never reached a worker
+    A job that reached a worker has met its start deadline, so the deadline no longer applies. If the job did not start
     (`command.undelivered`), the deadline stays.
     """
     before = _leased(context, command, command.tenant)
@@ -346,15 +346,18 @@ def _expiry_error(before: JobState, outcome: int) -> bytes:
     return msgspec.json.encode({"code": code, "message": message})
 
 
-def _start_deadline_passed(context: ApplyContext, state: JobState) -> bool:
+def start_deadline_passed(context: ApplyContext, state: JobState) -> bool:
     """Return whether the job has missed its start deadline. The deadline applies only until an attempt has been counted."""
     deadline_ms = state.start_deadline_ms
     return deadline_ms >= 0 and state.attempt == 0 and context.stamp_ms > state.fire_at_ms + deadline_ms
 
 
 def _skip(context: ApplyContext, before: JobState) -> JobState:
-    bound, late = _seconds(before.start_deadline_ms), _seconds(context.stamp_ms - before.fire_at_ms)
-    message = f"not started within start_deadline_s {bound} of fire_at; {late} s had passed"
+    # A job that took over a past `fire_at` from the job that it replaced has had its deadline extended.
+    asked_ms = decode_spec(split_job(context.job_row(before))[0]).start_deadline_ms if before.job_key else before.start_deadline_ms
+    extension_ms = before.start_deadline_ms - asked_ms
+    bound, late = _seconds(asked_ms), _seconds(context.stamp_ms - before.fire_at_ms - extension_ms)
+    message = f"not started within start_deadline_s {bound} of {'created_at' if extension_ms else 'fire_at'}; {late} s had passed"
     error = msgspec.json.encode({"code": "start_deadline", "message": message})
     after = replace(
         before, status=SKIPPED, version=before.version + 1, held=False, finished_at_ms=context.time_ms, updated_at_ms=context.time_ms

@@ -18,7 +18,7 @@ from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.flows import flow_key, is_flow
-from wheelsched.model.idempotency import is_same_request
+from wheelsched.model.idempotency import is_extended, is_same_request
 from wheelsched.model.rows import (
     AttemptRow,
     FinishedJobRow,
@@ -289,7 +289,7 @@ class ApplyContext:
         job = self._read_job(before, job_key)
         txn.delete(keys.JOBS, job_key)
         txn.delete(keys.INDEX, index_key_of(group, before))
-        if after.fingerprint:
+        if after.fingerprint and not is_extended(after.fingerprint):
             after = replace(after, keep_until_ms=max(after.keep_until_ms, after.finished_at_ms + limits.KEEP_KEYED_MS))
         if error or result:
             after = replace(after, stored_bytes=after.stored_bytes + len(error) + len(result))

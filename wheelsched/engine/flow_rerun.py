@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
 from wheelsched.engine import schedules
-from wheelsched.engine.context import SCHEDULED, SUCCEEDED, ApplyContext, not_found
+from wheelsched.engine.context import CANCELLED, DEAD, RETRYING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext, not_found
 from wheelsched.engine.flow_concurrency import slots_of
 from wheelsched.engine.flows import FlowUpdater, flow_of, next_status
 from wheelsched.engine.rules import rule
@@ -26,7 +27,9 @@ from wheelsched.model.flows import (
 )
 from wheelsched.model.rows import JobState, is_final
 from wheelsched.model.schedules import FLOW_PARKED, FLOW_RUNS
-from wheelsched.model.states import Status
+from wheelsched.model.states import LEASED, Status
+
+_FAILED: Final = (DEAD, CANCELLED, SKIPPED)
 
 
 @rule(ClearTasks)
@@ -46,9 +49,13 @@ def clear(context: ApplyContext, command: ClearTasks) -> Reply:
         detail = f"task {flow.graph.tasks[min(running)].name} of {name} has not finished; wait for it, or cancel its job"
         return Reply("task-running", detail, before)
     as_they_were = list(flow.tasks)
-    ready = _block(flow, chosen)
+    rerun = _plan_rerun(context, flow, chosen)
+    if rerun.obstacle:
+        return Reply("task-running", rerun.obstacle, before)
+    ready = rerun.ready
     if not ready and flow.tasks == as_they_were:
         return Reply(state=before, replayed=True)
+    _withdraw(context, flow, rerun.withdrawn, command.author.name)
     # A flow that has no task left to run ends at once, so it does not wait for a slot.
     if ready and _lacks_slot(context, before):
         _resume(context, flow, command.author.name, command.dedup_id, FLOW_PARKED)
@@ -84,9 +91,13 @@ def task_redriven(context: ApplyContext, job: JobState, actor: str) -> Reply | N
         )
         return Reply("concurrency-limit", detail, job)
     flow.tasks[index] = FlowTaskProgressRecord(STARTED, job.job_id)
+    rerun = _plan_rerun(context, flow, ())
+    if rerun.obstacle:
+        return Reply("task-running", rerun.obstacle, job)
+    _withdraw(context, flow, rerun.withdrawn, actor)
     if not is_running_flow(flow.state):
         _resume(context, flow, actor, flow.state.change)
-    flow.advance(_block(flow, ()))
+    flow.advance(rerun.ready)
     return None
 
 
@@ -121,6 +132,55 @@ def _chosen(flow: FlowUpdater, command: ClearTasks) -> set[int]:
             chosen.add(index)
             left += flow.graph.following[index] if command.following else ()
     return chosen
+
+
+class _Rerun(NamedTuple):
+    """What running part of a flow again entails.
+
+    `ready`: the indexes of the tasks that may start now.
+    `withdrawn`: the waiting jobs that must be cancelled, because their tasks have to wait for their dependencies again.
+    `obstacle`: why the rerun must be rejected, or empty.
+    """
+
+    ready: list[int]
+    withdrawn: list[JobState]
+    obstacle: str = ""
+
+
+def _plan_rerun(context: ApplyContext, flow: FlowUpdater, chosen: Collection[int]) -> _Rerun:
+    """Reset the chosen tasks, and from format 3 on also the tasks whose `when` condition no longer holds. Nothing is stored.
+
+    A task that waits for its dependencies to end must wait again if one of them runs again, unless a worker already has it. A failure
+    handler must not run, or count as failed, once no dependency has failed. One that has succeeded is left alone.
+    """
+    ready, withdrawn = _block(flow, chosen), []
+    while context.group_state.format >= 3:
+        outdated = set()
+        for index, task in enumerate(flow.graph.tasks):
+            status, before = flow.tasks[index].status, {flow.tasks[earlier].status for earlier in task.after}
+            is_needless = task.when_failed and before <= NOT_FAILED
+            if status in _FAILED and is_needless:
+                outdated.add(index)
+            elif status == STARTED and (is_needless or (task.when_ended and not before.isdisjoint(UNENDED))):
+                job = context.txn.state(flow.tasks[index].job_id)
+                if job is not None and job.status in (SCHEDULED, RETRYING):
+                    outdated.add(index)
+                    withdrawn.append(job)
+                elif job is not None and job.status in LEASED and is_needless:
+                    name = format_job_id(flow.state.job_id)
+                    return _Rerun([], [], f"task {task.name} of {name} is handling this failure right now; retry once it has finished")
+        if not outdated:
+            break
+        ready = _block(flow, outdated)
+    return _Rerun(ready, withdrawn)
+
+
+def _withdraw(context: ApplyContext, flow: FlowUpdater, jobs: list[JobState], actor: str) -> None:
+    """Cancel the waiting jobs of tasks that were reset. If such a task starts again, it continues as the same job."""
+    if jobs:
+        flow.detach()
+    for job in jobs:
+        context.cancel(job, actor=actor, detail="a task before it runs again")
 
 
 def _block(flow: FlowUpdater, chosen: Collection[int]) -> list[int]:

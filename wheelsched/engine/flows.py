@@ -109,8 +109,7 @@ def cancel(context: ApplyContext, state: JobState, *, actor: str, detail: str) -
     Waiting tasks become CANCELLED and running tasks CANCEL_REQUESTED. The flow ends when its last task does.
     """
     flow = FlowUpdater(context, state)
-    # Delete the flow's row for now. Otherwise each cancelled task would notify the flow, which reads and writes all of it.
-    context.txn.delete(keys.SCHEDULES, flow_key(context.group, state.job_id))
+    flow.detach()
     for index, task in enumerate(flow.tasks):
         # While a tenant is being deleted, a task's job may be gone before the flow's job.
         job = context.txn.state(task.job_id) if task.status == STARTED else None
@@ -199,6 +198,10 @@ class FlowUpdater:
                 self.tasks[index] = FlowTaskProgressRecord(status, self.tasks[index].job_id)
                 left += self.graph.following[index]
         return sorted(ready)
+
+    def detach(self) -> None:
+        """Delete the flow's row until the next `store`, so that the tasks that the caller cancels do not notify the flow."""
+        self._context.txn.delete(keys.SCHEDULES, self._key)
 
     def store(self) -> None:
         self._context.txn.put(keys.SCHEDULES, self._key, encode_flow(self._row))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
+from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 import msgspec
@@ -11,35 +12,38 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, key_digest
 from wheelsched.engine import jobs
+from wheelsched.engine.attempts import start_deadline_passed
 from wheelsched.engine.blobs import refuse_old_blobs
-from wheelsched.engine.context import DISCARDED, ApplyContext, created_again
+from wheelsched.engine.context import DISCARDED, RETRYING, SCHEDULED, ApplyContext, created_again
 from wheelsched.engine.idempotency import keep_answer
 from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
 from wheelsched.model.flows import is_flow
-from wheelsched.model.idempotency import is_same_request
+from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
 from wheelsched.model.job_keys import OnConflict
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NO_RUN
 from wheelsched.model.states import Status
 
 _WAITING: Final = (Status.SCHEDULED, Status.QUEUED, Status.RETRYING)
+# `keep` looks at this many of a key's newest jobs. If all of them are being cancelled, it creates a job.
+_KEEP_CANDIDATES_MAX: Final = 100
 
 
 @rule(CreateWithKey)
 def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     """Create a job that has a job key, and apply `command.on_conflict` if unfinished jobs already have that key.
 
-    KEEP creates nothing, and the two REPLACE policies cancel the jobs that are waiting. A rejected command changes nothing, so no job is
-    cancelled without a replacement.
+    KEEP creates nothing if one of them can still run, and the two REPLACE policies cancel the jobs that are waiting. A rejected command
+    changes nothing, so no job is cancelled without a replacement.
     """
     existing = context.txn.state(command.job_id) if command.fingerprint else None
     if existing is not None and jobs.holds_idempotency_key(context, existing):
         return _replay(context, existing, command)
     digest = key_digest(command.tenant, command.queue, command.job_key)
     row = context.key_index().row(digest)
-    if command.on_conflict == OnConflict.KEEP and row.job_count:
-        return _keep(context, command, row.newest)
+    if command.on_conflict == OnConflict.KEEP and row.job_count and (kept := _job_to_keep(context, digest)) is not None:
+        return _keep(context, command, kept)
     waiting: list[JobState] = []
     if command.on_conflict >= OnConflict.REPLACE:
         if row.job_count > limits.REPLACED_JOBS_MAX:
@@ -49,7 +53,7 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
         return refusal
     state = replace(jobs.first_state(context, command), run=replace(NO_RUN, flow_task=command.job_key))
     if waiting and command.on_conflict == OnConflict.REPLACE_PAYLOAD:
-        state = _at_time_of(context, state, min(waiting, key=attrgetter("fire_at_ms")))
+        state = _at_time_of(context, state, waiting)
     if refusal := jobs.count_in_minute(context, command, state):
         return refusal
     detail = f"replaced by {format_job_id(state.job_id)}"
@@ -61,13 +65,26 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     return replace(reply, others=tuple(job.job_id for job in waiting))
 
 
-def _keep(context: ApplyContext, command: CreateWithKey, kept_id: bytes) -> Reply:
+def _job_to_keep(context: ApplyContext, digest: bytes) -> JobState | None:
+    """Return the key's newest job that can still do the requested work, or None if a new job is needed."""
+    for job in islice(context.key_index().newest_first(digest), _KEEP_CANDIDATES_MAX):
+        if context.group_state.format < 3:
+            return job
+        is_too_late = job.status == SCHEDULED and start_deadline_passed(context, job)
+        if context.visible_status(job) is not Status.CANCEL_REQUESTED and not is_too_late:
+            return job
+    return None
+
+
+def _keep(context: ApplyContext, command: CreateWithKey, kept: JobState) -> Reply:
     if command.fingerprint:
         # Without this record, a retry that arrives after the kept job has finished would create a job.
-        keep_answer(
-            context, PutIdempotentBulkResponse(command.job_id, command.tenant, command.queue, command.fingerprint, kept_id.hex().encode())
-        )
-    return Reply(others=(kept_id,))
+        answer = kept.job_id.hex().encode()
+        record = keep_answer(context, PutIdempotentBulkResponse(command.job_id, command.tenant, command.queue, command.fingerprint, answer))
+        if context.group_state.format >= 3 and record.state is not None:
+            # A retry is answered with the kept job, so that job must outlive the record.
+            context.txn.put_state(kept.job_id, kept_at_least_until(kept, kept_until_ms(record.state)))
+    return Reply(others=(kept.job_id,))
 
 
 def _replay(context: ApplyContext, existing: JobState, command: CreateWithKey) -> Reply:
@@ -79,14 +96,30 @@ def _replay(context: ApplyContext, existing: JobState, command: CreateWithKey) -
     return Reply(replayed=True, others=(bytes.fromhex(kept.decode()),))
 
 
-def _at_time_of(context: ApplyContext, state: JobState, replaced: JobState) -> JobState:
-    """Return a new job's state with the due time of the job that it replaces.
+def _at_time_of(context: ApplyContext, state: JobState, replaced: list[JobState]) -> JobState:
+    """Return a new job's state with the earliest due time that the jobs that it replaces pass on.
 
-    The time is copied even if it has passed, so that the new job takes the old one's place in the queue.
+    The time is copied even if it has passed, so that the new job takes the old one's place in the queue. From format 3 on, the start
+    deadline is extended by the time that has passed, because the job did not exist then.
     """
-    _, held = context.settle_due(replaced.fire_at_ms)
-    context.wants_fire |= replaced.fire_at_ms <= context.stamp_ms
-    return replace(state, run_at_ms=replaced.run_at_ms, fire_at_ms=replaced.fire_at_ms, held=held)
+    fire_at_ms, run_at_ms = min((_inherited_times(context, state, job) for job in replaced), key=itemgetter(0))
+    _, held = context.settle_due(fire_at_ms)
+    context.wants_fire |= fire_at_ms <= context.stamp_ms
+    deadline_ms = state.start_deadline_ms
+    if deadline_ms >= 0 and context.group_state.format >= 3:
+        deadline_ms += max(context.stamp_ms - fire_at_ms, 0)
+    return replace(state, run_at_ms=run_at_ms, fire_at_ms=fire_at_ms, held=held, start_deadline_ms=deadline_ms)
+
+
+def _inherited_times(context: ApplyContext, state: JobState, replaced: JobState) -> tuple[int, int]:
+    """Return the `(fire_at_ms, run_at_ms)` that a replaced job passes on to the new job `state`.
+
+    A job that has already run has used its own time. The new job then waits for both that job's backoff and its own delay. It starts again
+    at attempt 1, so the backoff alone would stay short however long the handler keeps failing.
+    """
+    if replaced.status != RETRYING or context.group_state.format < 3:
+        return replaced.fire_at_ms, replaced.run_at_ms
+    return max((replaced.next_attempt_at_ms, replaced.next_attempt_at_ms), (state.fire_at_ms, state.run_at_ms))
 
 
 def _too_many(count: int) -> Reply:

@@ -142,7 +142,7 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
         after = replace(after, held=True)
     new_payload = payload if command.payload is None else command.payload
     if after == before and new_spec == spec and new_payload == payload:
-        return Reply(state=before, replayed=True)
+        return Reply(state=before, replayed=True, content=(spec_bytes, payload))
     if _has_moved(before, after) and schedules.is_ahead(context, before):
         before, waits_for_schedule = schedules.detach_ahead(context, before, _SET), True
     # `max_due_per_minute` never rejects an occurrence of a schedule.
@@ -165,7 +165,7 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
     context.put_job(after, spec_bytes, new_payload)
     context.record_event("update", before, after, actor=command.actor)
     context.change("update", before, after)
-    return Reply(state=flows.begin_if_due(context, after))
+    return Reply(state=flows.begin_if_due(context, after), content=(spec_bytes, new_payload))
 
 
 def _other_version(job: JobState, wanted: int) -> Reply:

@@ -8,7 +8,7 @@ from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import PurgeFinishedJobs, Reply
-from wheelsched.model.flows import is_flow
+from wheelsched.model.flows import is_flow, needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_done
 
@@ -22,7 +22,8 @@ _RANGE_ROWS_MIN: Final = 8
 def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     """Examine up to `command.limit` finished jobs, and delete those that ended before `command.before_ms`.
 
-    A job stays while its idempotency key must be remembered. The reply's `cursor` says where to continue, and is empty at the end.
+    A job stays while its idempotency key must be remembered, or its flow needs it. The reply's `cursor` says where to continue, and is
+    empty at the end.
     """
     assert command.limit > 0
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, command.status)
@@ -36,6 +37,8 @@ def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
         state = done.state
         if state.finished_at_ms >= command.before_ms or kept_until_ms(state) > context.stamp_ms:
             continue
+        if _is_needed_by_flow(context, state):
+            continue
         if only is not None and only.get(state.job_id) != state.version:
             continue
         forget_finished(context, done)
@@ -45,6 +48,13 @@ def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     _delete_done(context, removed, head, start)
     cursor = rows[-1][0][len(prefix) :] if len(rows) == command.limit else b""
     return Reply(count=len(removed), cursor=cursor)
+
+
+def _is_needed_by_flow(context: ApplyContext, state: JobState) -> bool:
+    run = state.run
+    if run is None or not run.flow_run or context.group_state.format < 3:
+        return False
+    return needs_task_job(context.txn.state(run.flow_run), state)
 
 
 def drop_attempts(context: ApplyContext, state: JobState) -> None:

@@ -26,6 +26,7 @@ from wheelsched.engine import (  # noqa: F401 (importing a module registers its 
     tenants,
 )
 from wheelsched.engine.context import ApplyContext
+from wheelsched.engine.resends import RECOGNISED, reply_if_applied
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP, follow_clock, jump_to_clock
 from wheelsched.engine.rules import RULES, require_all_rules
 from wheelsched.engine.transaction import Transaction
@@ -73,7 +74,8 @@ class GroupStateMachine:
                 txn.read_ahead(_unread(commands[start:], txn.job_cache.by_id))
             else:
                 command = commands[start]
-                replies.append(RULES[type(command)](context, command))
+                reply = reply_if_applied(context, command) if type(command) in RECOGNISED else None
+                replies.append(reply or RULES[type(command)](context, command))
         if context.wants_fire and entry.may_fire:
             jobs.fire(context, c.Fire(entry.stamp_ms))
         if context.touched_keys is not None:

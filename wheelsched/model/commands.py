@@ -261,7 +261,7 @@ class ReleaseLease(Command, frozen=True, tag="r"):
     job_id: bytes
     attempt: int
     fencing: int
-    undelivered: bool = False  # the claim never reached a worker, so the job has not started
+    undelivered: bool = False  # the job has not started: the claim never reached a worker, or was a callback that does not count
     error: bytes = b""  # JSON that explains why an attempt was made but should not count
     tenant: str = ""
     delay_ms: int = 0  # a snooze: the job is RETRYING for this long (format 2)
@@ -758,6 +758,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     counts: tuple[int, ...] = ()  # Backfill: (runs created, occurrences skipped, occurrences that already had a job)
     pointer: str = ""  # for a rejection, the JSON pointer of the offending field
     others: tuple[bytes, ...] = ()  # CreateWithKey: the ids of the jobs that it replaced or, without `state`, of the one it kept
+    content: tuple[bytes, bytes] | None = None  # UpdateJob: the job's encoded spec and its payload, as of `state`
 
 
 class EntryPayload(msgspec.Struct, array_like=True, frozen=True, gc=False):

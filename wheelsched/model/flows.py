@@ -42,7 +42,7 @@ class FlowTaskDefinition(msgspec.Struct, array_like=True, frozen=True, gc=False)
 class FlowTaskProgressRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The progress of one task of a flow.
 
-    The flow keeps this record even after the task's job is purged, which happens according to the retention of the task's own queue.
+    The flow keeps this record even after the task's job is purged, which can happen once `needs_task_job` is False.
     """
 
     status: int = BLOCKED
@@ -141,3 +141,13 @@ def is_parked_flow(state: JobState) -> bool:
 def is_running_flow(state: JobState) -> bool:
     """Return whether a job is a flow that has started and has not ended."""
     return state.run is not None and state.run.flow >= FLOW_RUNS
+
+
+def needs_task_job(flow: JobState | None, task: JobState) -> bool:
+    """Return whether a flow may still need the finished job of one of its tasks, for its result or to run it again (format 3).
+
+    That is so until the flow has finished, and for as long as it is a dead letter. `flow` is the job that now has the flow's id, if any.
+    """
+    if flow is None or not is_flow(flow) or flow.created_at_ms > task.created_at_ms:
+        return False  # the flow was deleted, and its idempotency key may have been used again
+    return flow.status in (Status.SCHEDULED, Status.DEAD)

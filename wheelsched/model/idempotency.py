@@ -8,15 +8,23 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from wheelsched.core.limits import KEEP_RETRY_KEYED_MS
 from wheelsched.model.rows import JobState
 
 _DIGEST_BYTES: Final = 16
 SHORT_LIVED_MARK: Final = b"r"
+# Replaces `SHORT_LIVED_MARK` on a job that another request's key refers to as well. Its `keep_until_ms` then applies (format 3).
+_EXTENDED_MARK: Final = b"e"
 
 
 def is_short_lived(fingerprint: bytes) -> bool:
     return fingerprint[_DIGEST_BYTES:] == SHORT_LIVED_MARK
+
+
+def is_extended(fingerprint: bytes) -> bool:
+    return fingerprint[_DIGEST_BYTES:] == _EXTENDED_MARK
 
 
 def is_same_request(fingerprint: bytes, other: bytes) -> bool:
@@ -34,3 +42,11 @@ def kept_until_ms(job: JobState) -> int:
     Until then its idempotency key must be remembered, even if its queue's retention is shorter.
     """
     return job.created_at_ms + KEEP_RETRY_KEYED_MS if is_short_lived(job.fingerprint) else job.keep_until_ms
+
+
+def kept_at_least_until(job: JobState, until_ms: int) -> JobState:
+    """Return a job's state, changed if necessary so that the job is not purged before `until_ms`."""
+    if kept_until_ms(job) >= until_ms:
+        return job
+    fingerprint = job.fingerprint[:_DIGEST_BYTES] + _EXTENDED_MARK if is_short_lived(job.fingerprint) else job.fingerprint
+    return replace(job, fingerprint=fingerprint, keep_until_ms=until_ms)

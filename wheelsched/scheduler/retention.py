@@ -18,8 +18,9 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.limits import DEAD_RETENTION_MS, KEEP_KEYED_MS
 from wheelsched.model import keys
 from wheelsched.model.commands import PurgeFinishedJobs
+from wheelsched.model.flows import needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
-from wheelsched.model.rows import JobState, decode_done
+from wheelsched.model.rows import JobState, decode_done, decode_state
 from wheelsched.model.states import FINAL, Status
 from wheelsched.scheduler.inflight_proposals import InflightProposals
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -33,6 +34,8 @@ SLICES_MAX = 10
 # Rows are ordered by `fire_at`, so a job that finishes very late lands among rows that were already scanned. Those are scanned again after
 # the retention period or this long, whichever is longer.
 STRETCH_MS_MIN: Final = 3_600_000
+# How often the expired tasks of a running flow are checked for whether that flow has finished.
+RUNNING_FLOW_RECHECK_MS: Final = 60_000
 # How long to wait for a purge to be applied. Purging is not urgent, so a slower group is skipped until it responds.
 PATIENCE_S: Final = 1.0
 QUEUES_PER_ITERATION: Final = 1_000
@@ -73,6 +76,7 @@ class JobPurger:
     ) -> None:
         self._queues = queues
         self._store = store
+        self._replicas = replicas
         self._clock = clock
         self._led = led
         self._interval_ms = int(interval_s * 1000)
@@ -206,7 +210,10 @@ class JobPurger:
         while empty_slices < SLICES_MAX or self.is_thorough:
             start = prefix + command.after + b"\0" if command.after else prefix
             rows = self._store.scan(keys.DONE, start, prefix + end + b"\0", SLICE_JOBS)
-            ends = _over_at_ms(rows, retention_ms)
+            ends = [
+                (state, at_ms if at_ms > now_ms else self._needed_until_ms(group, state, now_ms))
+                for state, at_ms in _over_at_ms(rows, retention_ms)
+            ]
             left_ms = [at_ms for _, at_ms in ends if at_ms > now_ms]
             if over := [state for state, at_ms in ends if at_ms <= now_ms]:
                 count = await self._remove(group, command, over)
@@ -226,6 +233,17 @@ class JobPurger:
             await asyncio.sleep(0)  # yield, since there may be millions of rows
         _append(stretches, _ScannedRange(end, now_ms, 0))  # the next sweep continues here
         return removed
+
+    def _needed_until_ms(self, group: int, state: JobState, now_ms: int) -> int:
+        """Return when to look at an expired job again if it is a task that its flow still needs, or `now_ms` if it can be purged."""
+        run = state.run
+        if run is None or not run.flow_run or self._replicas.group_state(group).format < 3:
+            return now_ms
+        row = self._store.get(keys.STATE, keys.state_key(group, run.flow_run))
+        flow = None if row is None else decode_state(row)
+        if flow is None or not needs_task_job(flow, state):
+            return now_ms
+        return now_ms + (STRETCH_MS_MIN if flow.status == Status.DEAD else RUNNING_FLOW_RECHECK_MS)
 
     @staticmethod
     def _retention_ms(queue: QueueState, status: Status) -> int:

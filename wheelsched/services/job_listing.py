@@ -75,8 +75,13 @@ class JobScanner:
         self._watermark_ms = watermark_ms
 
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
-        """Return the sort keys of the first `count` jobs after `cursor` that may match the filter, in the filter's sort order."""
+        """Return the sort keys of the first `count` jobs after `cursor` that may match the filter, in the filter's sort order.
+
+        For a filter with a job key, this reads the key's index without yielding to the event loop.
+        """
         span = SortKeyRange.of(wanted, cursor)
+        if wanted.job_key:
+            return self._first_of_key(wanted, groups, span, count)
         best: list[bytes] = []
         known: set[bytes] = set()
         sorted_count = 0
@@ -127,6 +132,15 @@ class JobScanner:
                     if cost >= _ROWS_AT_ONCE:
                         cost = 0
                         await asyncio.sleep(0)
+
+    def _first_of_key(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, count: int) -> list[bytes]:
+        sort_keys: list[bytes] = []
+        for rows in self._of_key(wanted, groups, span):
+            # A short batch is in ascending order, even in a descending scan.
+            sort_keys += sorted((key[-keys.PLACE_BYTES :] for key, _ in rows), reverse=wanted.descending)
+            if len(sort_keys) >= count:
+                break
+        return sort_keys[:count]
 
     def _of_key(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> Iterator[Rows]:
         """Yield batches of index entries for the unfinished jobs that have the filter's job key (`wanted.job_key`)."""

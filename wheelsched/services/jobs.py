@@ -10,16 +10,16 @@ from msgspec.structs import replace
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.cluster.routing.paging import PageByteBudget, merged
-from wheelsched.cluster.routing.router import LeaderRouter
+from wheelsched.cluster.routing.router import NO_LEADER, LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.clock import Clock
-from wheelsched.core.errors import Unavailable
+from wheelsched.core.errors import NotLeader, Unavailable
 from wheelsched.core.ids import format_job_id, group_of, key_digest
 from wheelsched.core.invariants import invariant
 from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import Cancel, Fire, Reply, RunNow, UpdateJob
 from wheelsched.model.flows import STARTED, FlowTaskProgressRecord, decode_graph, flow_key, flow_row
 from wheelsched.model.rows import (
     AttemptRow,
@@ -55,6 +55,7 @@ TRIES_MAX: Final = 50
 _JOBS_AT_ONCE: Final = 50
 
 LIST_JOBS: Rpc[JobPage] = Rpc("list_jobs", tuple[JobFilter, list[int], bytes | None, int], JobPage, is_safe=True)
+HOLDS_KEY: Rpc[bool] = Rpc("holds_idempotency_key", tuple[bytes], bool, is_safe=True)
 
 
 class JobService:
@@ -71,6 +72,7 @@ class JobService:
         self._group_count = leaders.group_count
         self.listing = JobScanner(store, heads, dispatcher, replicas.watermark_ms, leaders.group_count)
         leaders.serve(LIST_JOBS, self.page_here)
+        leaders.serve(HOLDS_KEY, self._holds_key_here)
 
     # Reading one job.
 
@@ -97,6 +99,23 @@ class JobService:
         row = self._store.get(keys.STATE, keys.state_key(group_of(job_id, self._group_count), job_id))
         state = None if row is None else decode_state(row)
         return None if state is None or state.tenant != tenant or state.status == Status.DISCARDED else state
+
+    async def is_key_used(self, job_id: bytes) -> bool:
+        """Return whether the idempotency key from which `job_id` was derived is in use, so that a create with it makes no new job.
+
+        Raise `Unavailable`, without retrying, if the group has no leader or its leader runs a release that cannot tell.
+        """
+        leader = self._leaders.leader_of(group_of(job_id, self._group_count))
+        if leader is None:
+            raise NotLeader(NO_LEADER)
+        return await self._leaders.ask_node(leader, HOLDS_KEY, job_id)
+
+    async def _holds_key_here(self, job_id: bytes) -> bool:
+        group = group_of(job_id, self._group_count)
+        await self._replicas.read_barrier(group)
+        row = self._store.get(keys.STATE, keys.state_key(group, job_id))
+        state = None if row is None else decode_state(row)
+        return state is not None and (state.status != Status.DISCARDED or state.keep_until_ms > self._clock.wall_ms())
 
     def status_here(self, state: JobState) -> Status:
         return status_of(state, self._replicas.watermark_ms(group_of(state.job_id, self._group_count)))
@@ -215,6 +234,21 @@ class JobService:
             reply = await self._leaders.propose_led(group, replace(command, successor=successor))
         raise schedule_busy()
 
+    async def read_after_pending(self, tenant: str, job_id: bytes) -> JobRecord | None:
+        """Return a job once every command that is already queued for its group has been applied. This node must lead that group."""
+        await self._leaders.propose_led(group_of(job_id, self._group_count), Fire(0))  # this command changes nothing
+        return self.read_here(tenant, job_id)
+
+    def as_left_by(self, reply: Reply, record: JobRecord) -> JobRecord:
+        """Return a job as the command with this reply left it. `record` was read afterwards, and may show later changes."""
+        state = reply.state
+        assert state is not None
+        if state.version == record.state.version:
+            return record
+        spec, payload = (record.spec, record.payload) if reply.content is None else (decode_spec(reply.content[0]), reply.content[1])
+        errors = [row.error for version, row in self.transitions(state.job_id) if row.error and version <= state.version]
+        return JobRecord(state, self.status_here(state), spec, payload, errors[-1] if errors else b"", tasks=record.tasks)
+
     def _successor(self, group: int, state: JobState | None) -> SuccessorOccurrence | None:
         """Compute a schedule's occurrence after next. A command that may remove the next occurrence needs it as a replacement.
 
@@ -253,7 +287,9 @@ class JobService:
             sort_keys = await self.listing.first(wanted, groups, cursor, count)
             self._leaders.require(*groups)
             for index, place in enumerate(sort_keys):
-                if index % _JOBS_AT_ONCE == 0:
+                # A key's first jobs are read in the same step as its index. Otherwise a job that is replaced in between would be missing,
+                # and so would its replacement.
+                if index % _JOBS_AT_ONCE == 0 and (index or not wanted.job_key):
                     await asyncio.sleep(0)
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)

@@ -312,8 +312,8 @@ class Job(Generic[P_co]):
     async def upstream(self, task: str, kind: Any = Any) -> Any:
         """Return the result of another task of this job's flow, or None if that task has no result. This needs the `read` scope.
 
-        Raises `NotFound` for an unknown task, `ResultUnavailable` if the result was not stored or is not a `kind`, and RuntimeError if
-        the job is not part of a flow.
+        Raises `NotFound` for an unknown task, `ResultUnavailable` if the result was not stored, has been deleted or is not a `kind`, and
+        RuntimeError if the job is not part of a flow.
 
         Args:
             task: The task's name in the flow.

@@ -21,17 +21,16 @@ def result_of(job: Job, schema: Schema) -> Any:
 
 
 async def upstream_result(client: AsyncClient, flow_run: str, task: str, schema: Schema) -> Any:
-    """Return the result of a flow's task. A task that has not succeeded, or whose job has expired, counts as having returned None."""
+    """Return the result of a flow's task. A task that has not succeeded counts as having returned None."""
     tasks = (await client.jobs.get(flow_run, fetch_blob=False)).tasks
     if (found := tasks.get(task)) is None:
         raise NotFound(f"the flow {flow_run} has no task {task!r}; it has {', '.join(tasks)}")
-    why = f"it is {found.status}"
     if found.job_id is not None and found.status == "SUCCEEDED":
         try:
             return result_of(await client.jobs.get(found.job_id, fetch_blob=False), schema)
         except NotFound:
-            why = "its job has expired"
+            raise ResultUnavailable(f"task {task!r} of the flow {flow_run} succeeded, but its job has been deleted") from None
     try:
         return schema.decode(b"null")
     except ValueError:
-        raise ResultUnavailable(f"task {task!r} of the flow {flow_run} has no result, because {why}") from None
+        raise ResultUnavailable(f"task {task!r} of the flow {flow_run} has no result, because it is {found.status}") from None

@@ -14,8 +14,9 @@ from wheelsched.api.forwarding import REQUEST
 from wheelsched.cluster.routing import router as leaders_module
 from wheelsched.cluster.routing.router import PROPOSE
 from wheelsched.core.errors import NotFound, NotLeader, OutcomeUnknown, Unavailable
-from wheelsched.core.ids import format_job_id, group_of, keyed_job_id
+from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.model.commands import Create
+from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.states import Outcome
 from wheelsched.node import Node
@@ -70,8 +71,11 @@ async def work_on(face: Node, outcome: Outcome) -> None:
     await end(face, job, outcome)
 
 
-async def ask_and_lose_the_answer(face: Node, *asked: Any, is_worked_on: bool = False, **headers: str) -> Any:
-    """The first answer is lost. `is_worked_on`: before the request is passed on again the job has run, and succeeded."""
+async def ask_and_lose_the_answer(face: Node, *asked: Any, is_worked_on: bool = False, meanwhile: Any = None, **headers: str) -> Any:
+    """The first answer is lost. `is_worked_on`: before the request is passed on again the job has run, and succeeded.
+
+    `meanwhile` is another client's request, as the arguments of `call`, which takes effect at the same point.
+    """
     request = face.leaders._request
 
     async def lose(node: int, method: str, body: bytes, timeout_ms: int) -> bytes:
@@ -81,6 +85,8 @@ async def ask_and_lose_the_answer(face: Node, *asked: Any, is_worked_on: bool = 
         face.leaders._request = request
         if is_worked_on:
             await work_on(face, Outcome.SUCCEEDED)
+        if meanwhile:
+            await call(face, *meanwhile)
         raise OutcomeUnknown("the connection broke")
 
     face.leaders._request = lose
@@ -117,11 +123,10 @@ async def test_a_change_that_was_made_is_not_refused_when_it_is_sent_again(
         assert told["status"] == ("SUCCEEDED" if is_due else "SCHEDULED")
 
 
-async def test_whether_a_job_was_discarded_is_not_known_when_it_is_gone_the_second_time() -> None:
+async def test_a_discard_that_took_effect_succeeds_when_it_is_sent_again() -> None:
     async with open_test_cluster() as cluster:
         face, job_id = await a_job(cluster, is_dead=True)
-        with pytest.raises(OutcomeUnknown):
-            await ask_and_lose_the_answer(face, "POST", f"/v1/jobs/{format_job_id(job_id)}:discard")
+        assert await ask_and_lose_the_answer(face, "POST", f"/v1/jobs/{format_job_id(job_id)}:discard") == {"discarded": 1}
         assert not await is_there(face, job_id)
 
 
@@ -150,6 +155,7 @@ async def test_a_change_that_cannot_be_read_is_not_told_as_refused(monkeypatch: 
         with monkeypatch.context() as patched:
             for node in cluster.nodes.values():
                 patched.setattr(node.jobs, "read", moved)
+                patched.setattr(node.jobs, "read_after_pending", moved)
             with pytest.raises(OutcomeUnknown, match="was changed"):
                 await call(cluster.nodes["n1"], "PATCH", f"/v1/jobs/{made['job_id']}", {"priority": "bulk"}, If_Match='"v1"')
         assert (await call(cluster.nodes["n1"], "GET", f"/v1/jobs/{made['job_id']}"))["version"] == 2
@@ -171,3 +177,56 @@ async def test_a_leader_whose_api_is_not_open_yet_is_asked_again(monkeypatch: py
         opening = asyncio.ensure_future(open_apis())
         await asyncio.gather(*(call(node, "GET", f"/v1/jobs/{made['job_id']}") for node in cluster.nodes.values()))
         await opening
+
+
+@pytest.mark.parametrize("headers", [{}, {"If_Match": '"v1"'}], ids=("unconditional", "if-match"))
+async def test_a_resent_patch_neither_overwrites_a_later_change_nor_reports_a_conflict(headers: dict[str, str]) -> None:
+    async with open_test_cluster() as cluster:
+        face, job_id = await a_job(cluster, is_dead=False)
+        path = f"/v1/jobs/{format_job_id(job_id)}"
+        with pytest.raises(OutcomeUnknown):
+            await ask_and_lose_the_answer(face, "PATCH", path, {"payload": "A"}, meanwhile=("PATCH", path, {"payload": "B"}), **headers)
+        job = await read(face, job_id)
+        assert (job["payload"], job["version"]) == ("B", 3)
+
+
+async def test_a_resent_cancel_does_not_report_a_conflict_that_it_caused() -> None:
+    async with open_test_cluster() as cluster:
+        job = await cluster.call(1, "POST", "/v1/jobs", {"queue": "q"})
+        (claimed,) = (await cluster.call(1, "POST", "/v1/queues/q:claim", {"wait_s": 5}))["jobs"]
+        face = cluster.face(cluster.others(cluster.leader_of(group_of(parse_job_id(job["job_id"]), GROUP_COUNT)))[0])
+        success = ("POST", f"/v1/attempts/{claimed['lease_token']}:complete", {"outcome": "succeeded"})
+        with pytest.raises(OutcomeUnknown):
+            await ask_and_lose_the_answer(face, "DELETE", f"/v1/jobs/{job['job_id']}", meanwhile=success)
+
+
+SCHEDULE = {"every_s": 3_600, "job_template": {"queue": "runs"}}
+SINK = {"url": "http://127.0.0.1:9/"}
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "first", "second"),
+    [
+        ("/v1/queues/q", {}, ("PUT", "", {"max_concurrency": 1}), ("PUT", "", {"max_concurrency": 2})),
+        ("/v1/queues/q", {}, ("POST", ":pause", None), ("POST", ":resume", None)),
+        ("/v1/queues/q", {}, ("DELETE", "", None), ("PUT", "", {"max_concurrency": 2})),
+        ("/v1/schedules/s", SCHEDULE, ("POST", ":pause", None), ("POST", ":resume", None)),
+        ("/v1/sinks/s", SINK, ("DELETE", "", None), ("PUT", "", SINK)),
+        ("/v1/tenants/t", {}, ("PUT", "", {"weight": 2}), ("PUT", "", {"weight": 3})),
+    ],
+    ids=("queue settings", "queue pause", "queue deletion", "schedule pause", "sink deletion", "tenant settings"),
+)
+async def test_a_resent_change_of_settings_does_not_undo_a_later_one(path: str, body: Any, first: Any, second: Any) -> None:
+    async with open_test_cluster() as cluster:
+        await cluster.wait_for_format(3)
+        await cluster.call(1, "PUT", path, body)
+        group = cluster.face(1).dispatcher.group_of_schedule(TENANT, "s") if "schedules" in path else META_GROUP
+        face = cluster.face(cluster.others(cluster.face(1).leaders.leader_of(group))[0])
+        meanwhile = (second[0], path + second[1], second[2])
+        await ask_and_lose_the_answer(face, first[0], path + first[1], first[2], meanwhile=meanwhile)
+        entries = (await call(face, "GET", "/v1/audit"))["entries"]
+        assert len(entries) == 3, "one entry for each request"
+        after = await call(face, "GET", path)
+        await call(face, *meanwhile)
+        again = await call(face, "GET", path)
+        assert [after.get(name) for name in ("settings", "paused", "url")] == [again.get(name) for name in ("settings", "paused", "url")]

@@ -16,9 +16,12 @@ from tests.harness.callers import Callers, open_callers
 from tests.harness.checks import check_audit, check_depth, check_listing, check_rows, check_schedules
 from tests.harness.node import DirectNode
 from tests.support.scheduling import Scheduling, scheduling
-from wheelsched.core.errors import WheelschedError
+from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.model import events as feed
 from wheelsched.model import keys
+from wheelsched.worker.outcomes import ResultUnavailable
+from wheelsched.worker.results import upstream_result
+from wheelsched.worker.schema import Schema
 
 BILLING = {
     "rollup": {},
@@ -262,18 +265,38 @@ async def test_flow_and_tasks_are_purged_each_by_its_own_queue(api: Scheduling) 
     await api.node.advance(s=2 * DAY_S)
 
 
-async def test_an_unfinished_flow_goes_on_after_its_finished_tasks_are_purged(api: Scheduling) -> None:
-    for queue in ("billing", "extract"):
-        await api.good("PUT", f"/v1/queues/{queue}", {"retention_s": 1})
+async def test_a_flow_goes_on_after_the_job_of_a_finished_task_is_deleted(api: Scheduling) -> None:
     path = await create(api, payload="rows", tasks={"extract": {}, "rates": {}, "load": {"after": ["extract", "rates"]}})
     extract = await end(api, (await claim_tasks(api))["extract"])
-    await api.node.advance(s=2 * DAY_S)
-    assert (await api.refused("GET", f"/v1/jobs/{extract['job_id']}"))[0] == 404
+    await api.good("POST", f"/v1/jobs/{extract['job_id']}:discard", {"finished": True})
+    with pytest.raises(NotFound, match="have been deleted"):
+        await api.node.client.jobs.task_result(extract["flow_run"], "extract")
+    with pytest.raises(ResultUnavailable, match="has been deleted"):
+        await upstream_result(api.node.client, extract["flow_run"], "extract", Schema(Any))
 
     await end(api, (await api.http.claim("rates"))[0])
 
     assert (await end(api, (await claim_tasks(api))["load"]))["payload"] == "rows"
     assert await statuses(api, path) == "SUCCEEDED: SUCCEEDED SUCCEEDED SUCCEEDED"
+
+
+async def test_a_result_is_kept_while_its_flow_is_unfinished_or_dead(api: Scheduling) -> None:
+    await api.good("PUT", "/v1/queues/charge", {"retention_s": 300})
+    path = await create(api, tasks={"charge": {}, "ship": {"after": ["charge"]}})
+    plain = await api.http.create(queue="charge")
+    (charge,) = [job for job in await api.http.claim("charge", max=2) if await end(api, job, result="receipt") and "flow_run" in job]
+    await api.node.advance(s=600)
+    assert (await api.refused("GET", f"/v1/jobs/{plain['job_id']}"))[0] == 404, "the task does not hold up the purge of later jobs"
+    assert await api.node.client.jobs.task_result(charge["flow_run"], "charge") == "receipt"
+
+    await end(api, (await api.http.claim("ship"))[0], "fatal_failure")
+    await api.node.advance(s=7_200)
+    await api.good("POST", f"{path}:redrive")
+    assert await api.node.client.jobs.task_result(charge["flow_run"], "charge") == "receipt"
+
+    await api.work("ship")
+    await api.node.advance(s=7_200)
+    assert (await api.refused("GET", f"/v1/jobs/{charge['job_id']}"))[0] == 404
 
 
 async def test_a_batch_leaves_tasks_out(api: Scheduling) -> None:

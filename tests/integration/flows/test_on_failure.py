@@ -80,3 +80,39 @@ async def test_a_task_that_could_never_run_is_rejected(api: Scheduling) -> None:
 async def test_a_schedule_shows_the_condition(api: Scheduling) -> None:
     made = await api.put("nightly", job_template={"queue": "q", "tasks": TASKS})
     assert made["job_template"]["tasks"]["refund"]["when"] == "failed"
+
+
+@pytest.mark.parametrize("action", ["redrive the task", "clear the flow"])
+@pytest.mark.parametrize("handler", ["QUEUED", "RETRYING", "DEAD"])
+async def test_a_repair_withdraws_the_failure_handler(api: Scheduling, handler: str, action: str) -> None:
+    path = await create(api, tasks={name: TASKS[name] for name in ("charge", "refund", "page")})
+    charge = await finish(api, "charge", "fatal_failure")
+    if handler != "QUEUED":
+        await finish(api, "refund", "fatal_failure" if handler == "DEAD" else "retryable_failure")
+    await api.good("POST", f"{path}:clear" if action == "clear the flow" else f"/v1/jobs/{charge['job_id']}:redrive")
+    assert await statuses(api, path) == "RUNNING: QUEUED BLOCKED BLOCKED"
+    await finish(api, "charge")
+    await api.node.advance(s=600)
+    assert await api.http.claim("refund") == await api.http.claim("page") == []
+    assert await statuses(api, path) == "SUCCEEDED: SUCCEEDED SKIPPED SKIPPED"
+
+
+async def test_a_repair_is_rejected_while_the_failure_handler_runs(api: Scheduling) -> None:
+    path = await create(api, tasks={name: TASKS[name] for name in ("charge", "refund")})
+    charge = await finish(api, "charge", "fatal_failure")
+    (refund,) = await api.http.claim("refund")
+    for url in (f"/v1/jobs/{charge['job_id']}:redrive", f"{path}:clear"):
+        assert (await api.refused("POST", url))[:2] == (409, "task-running")
+    await end(api, refund)
+    assert await statuses(api, path) == "DEAD: DEAD SUCCEEDED"
+
+
+@pytest.mark.parametrize("when", ["failed", "ended"])
+async def test_a_withdrawn_task_continues_as_the_same_job_if_the_repair_fails(api: Scheduling, when: str) -> None:
+    path = await create(api, tasks={"charge": {}, "after": {"after": ["charge"], "when": when}})
+    charge = await finish(api, "charge", "fatal_failure")
+    first = await finish(api, "after", "retryable_failure")
+    await api.good("POST", f"/v1/jobs/{charge['job_id']}:redrive")
+    assert await statuses(api, path) == "RUNNING: QUEUED BLOCKED"
+    await finish(api, "charge", "fatal_failure")
+    assert (await finish(api, "after"))["idempotency_key"] == first["idempotency_key"]

@@ -70,7 +70,21 @@ class Model:
         if any(self.known.get(place) == STARTED for place in chosen):
             return False
         self.known = {place: status for place, status in self.known.items() if place not in chosen}
+        self.withdraw()
         return True
+
+    def withdraw(self) -> None:
+        """Forget the tasks whose `when` condition no longer holds, unless they have succeeded. No task is leased between steps."""
+        for place in self.order:
+            task, status = self.tasks[place], self.known.get(place, Status.SUCCEEDED)
+            if task.when_ended and status != Status.SUCCEEDED:
+                now = Model(self.tasks, self.order)
+                now.known = dict(self.known)
+                statuses = now.statuses()
+                before = {statuses[earlier] for earlier in task.after}
+                is_needless = task.when_failed and before <= {Status.SUCCEEDED, BLOCKED, STARTED, NOT_NEEDED}
+                if is_needless or (status == STARTED and before & {BLOCKED, STARTED}):
+                    del self.known[place]
 
 
 class OneFlow(EngineGroup):
@@ -123,8 +137,13 @@ def story(rng: random.Random) -> None:
         if (meddlings := meddlings - 1) < 0:
             break
         if Status.DEAD in statuses and rng.random() < 0.3:
-            must(group.do(Redrive(tasks[statuses.index(Status.DEAD)].job_id, "acme")))
-            model.known[statuses.index(Status.DEAD)] = STARTED
+            place = statuses.index(Status.DEAD)
+            before = {statuses[earlier] for earlier in graph[place].after}
+            is_in_order = not before & {BLOCKED, STARTED} and (graph[place].when_ended or before <= {Status.SUCCEEDED})
+            assert group.do(Redrive(tasks[place].job_id, "acme")).refusal == ("" if is_in_order else "task-running")
+            if is_in_order:
+                model.known[place] = STARTED
+                model.withdraw()
         elif started and rng.random() < 0.2:
             cancelled_version = must(group.do(Cancel(flow_id, "acme"))).version
             model.known |= {place: Status.CANCELLED for place, status in enumerate(statuses) if status in (BLOCKED, STARTED)}

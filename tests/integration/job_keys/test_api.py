@@ -295,3 +295,115 @@ async def test_the_client_does_not_take_the_payload_that_it_sent_for_that_of_a_k
         kept = await node.client.jobs.create("q", "b", job_key="k", on_conflict="keep")
         with pytest.raises(LookupError, match="not downloaded"):
             _ = kept.payload
+
+
+async def test_a_start_deadline_counts_from_the_creation_of_a_job_that_takes_over_a_past_time(api):
+    throttled = {"on_conflict": "replace_payload", "start_deadline_s": 60}
+    first = await create(api, **throttled)
+    for _ in range(3):
+        await api.node.advance(s=50)
+        job = await create(api, **throttled)
+    assert (job["fire_at"], job["start_deadline_s"]) == (first["fire_at"], 60)
+    await api.node.advance(s=59)
+    assert (await get(api, job))["status"] == "QUEUED"
+    await api.node.advance(s=2)
+    assert (await get(api, job))["last_error"]["message"].startswith("not started within start_deadline_s 60 of created_at; 60.")
+
+
+async def test_a_job_that_replaces_a_failed_one_runs_despite_its_start_deadline(api):
+    throttled = {"on_conflict": "replace_payload", "start_deadline_s": 60}
+    await create(api, **throttled, payload=1)
+    await end(api, (await api.http.claim("q"))[0], "retryable_failure", retry_after_s=600)
+    await api.node.advance(s=120)
+    await create(api, **throttled, payload=2)
+    await api.node.advance(s=480)
+    assert [job["payload"] for job in await api.work("q")] == [2]
+
+
+@pytest.mark.parametrize("is_snoozed", [False, True], ids=("failed", "snoozed"))
+@pytest.mark.parametrize(("backoff_s", "wait_s"), [(600, 599), (5, 60)])
+async def test_a_throttle_keeps_its_period_and_the_backoff_while_the_handler_fails(api, is_snoozed, backoff_s, wait_s):
+    await create(api, on_conflict="replace_payload", delay_s=60)
+    await api.node.advance(s=60)
+    (claimed,) = await api.http.claim("q")
+    if is_snoozed:
+        await api.good("POST", f"/v1/attempts/{claimed['lease_token']}:release", {"delay_s": backoff_s})
+    else:
+        await end(api, claimed, "retryable_failure", retry_after_s=backoff_s)
+    await api.node.advance(s=1)
+    job = await create(api, on_conflict="replace_payload", delay_s=60)
+    await api.node.advance(s=wait_s - 1)
+    assert await api.work("q") == []
+    await api.node.advance(s=1)
+    assert ids(*await api.work("q")) == ids(job)
+
+
+@pytest.mark.parametrize("fields", [{}, {"tasks": {"a": {"queue": "q"}}}], ids=("job", "flow"))
+async def test_keep_passes_over_a_job_that_is_being_cancelled(api, fields):
+    await create(api, **fields)
+    (claimed,) = await api.http.claim("q")
+    await api.good("POST", "/v1/jobs:cancel", {"filter": JOB})
+    job = await create(api, on_conflict="keep")
+    await end(api, claimed, "cancelled")
+    assert ids(*await api.work("q")) == ids(job)
+
+
+async def test_keep_returns_an_older_job_if_the_newest_is_being_cancelled(api):
+    older, newer = await create(api, delay_s=60), await create(api)
+    await api.http.claim("q")
+    await api.good("DELETE", f"/v1/jobs/{newer['job_id']}")
+    assert ids(await create(api, 200, on_conflict="keep")) == ids(older)
+
+
+@pytest.mark.parametrize("own_key", [{}, {"Idempotency_Key": "first"}, {"Idempotency_Key": "wheelsched-retry:first"}])
+@pytest.mark.parametrize(("key", "remembered_s"), [("order-1", 86_400), ("wheelsched-retry:order-1", 840)])
+async def test_a_kept_job_is_retained_for_as_long_as_the_idempotency_key_that_kept_it(api, own_key, key, remembered_s):
+    await api.good("PUT", "/v1/queues/q", {"retention_s": 0})
+    job = await create(api, headers=own_key)
+    await api.node.advance(s=600)
+    await create(api, 200, {"Idempotency_Key": key}, on_conflict="keep")
+    await api.work("q")
+    await api.node.advance(s=remembered_s - 1)
+    assert ids(await create(api, 200, {"Idempotency_Key": key}, on_conflict="keep")) == ids(job)
+    await api.node.advance(s=86_400 if "first" in own_key.values() else 120)
+    assert (await api.refused("GET", f"/v1/jobs/{job['job_id']}"))[0] == 404
+
+
+async def test_repeating_a_keep_whose_job_was_discarded_does_not_advise_a_new_key(api):
+    job = await create(api)
+    await create(api, 200, {"Idempotency_Key": "order-1"}, on_conflict="keep")
+    await api.work("q")
+    await api.good("POST", f"/v1/jobs/{job['job_id']}:discard", {"finished": True})
+    assert (await create(api, 409, {"Idempotency_Key": "order-1"}, on_conflict="keep"))["code"] == "job-finished"
+
+
+@pytest.mark.parametrize("on_conflict", ["allow", "keep", "replace", "replace_payload"])
+async def test_tenant_limits_do_not_reject_a_replay(api, on_conflict):
+    await create(api)
+    request = ("POST", "/v1/jobs", JOB | {"on_conflict": on_conflict})
+    first = await api.good(*request, Idempotency_Key="order-1")
+    await api.good("PUT", "/v1/tenants/default", {"creates_per_s": 0})
+    assert ids(await api.good(*request, Idempotency_Key="order-1")) == ids(first)
+    assert (await api.refused(*request, Idempotency_Key="order-2"))[0] == 429
+
+
+@pytest.mark.parametrize("kind", ["payload", "body", "result"])
+async def test_existing_jobs_in_a_batch_lose_their_content_beyond_a_byte_limit(api, kind, monkeypatch):
+    monkeypatch.setattr(limits, "BATCH_EXISTING_BYTES_MAX", 200_000)
+    large, item = "x" * 60_000, JOB | {"on_conflict": "keep"}
+    if kind == "result":
+        item = {"queue": "q", "idempotency_key": "once"}
+        await api.good("POST", "/v1/jobs:batch", {"jobs": [item]})
+        await end(api, (await api.http.claim("q"))[0], result=large)
+    else:
+        await create(api, **{"payload": large} if kind == "payload" else {"target": {"type": "http", "url": "http://h/", "body": large}})
+    response = await api.call("POST", "/v1/jobs:batch", {"jobs": [item] * 50})
+    assert {(result["status"], result["job"]["queue"]) for result in response.json["results"]} == {(200, "q")}
+    assert response.body.count(large.encode()) == 3
+
+
+async def test_a_cancel_by_key_is_not_written_to_the_audit_log(api):
+    before = await api.good("GET", "/v1/audit")
+    await create(api)
+    assert (await api.good("POST", "/v1/jobs:cancel", {"filter": JOB}))["changed"] == 1
+    assert await api.good("GET", "/v1/audit") == before

@@ -73,3 +73,35 @@ def test_the_callbacks_of_a_key_are_made_one_after_another():
             assert calling.node.dispatcher.callbacks.targets.in_flight == 0
 
     on_virtual_loop(story())
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("order", ["asc", "desc"])
+async def test_a_listing_of_a_key_has_a_job_while_that_job_is_being_replaced(order):
+    async with open_test_cluster(1) as cluster:
+        await cluster.wait_for_format(2)
+
+        async def replace() -> None:
+            await cluster.call(1, "POST", "/v1/jobs", JOB | {"on_conflict": "replace", "delay_s": 60})
+
+        await replace()
+        for turns in range(30):
+            replacing = asyncio.create_task(replace())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            assert len((await cluster.call(1, "GET", f"/v1/jobs?queue=q&job_key=k&order={order}"))["jobs"]) == 1
+            await replacing
+
+
+@pytest.mark.virtual_time
+@pytest.mark.slow
+@pytest.mark.parametrize("on_conflict", ["allow", "replace"])
+async def test_a_search_for_a_key_with_large_jobs_says_that_it_left_some_out(on_conflict):
+    async with open_test_cluster() as cluster:
+        await cluster.wait_for_format(2)
+        tasks = {name: {"payload": "x" * 60_000} for name in "abcd"}
+        for _ in range(36):
+            await cluster.call(1, "POST", "/v1/jobs", JOB | {"on_conflict": on_conflict, "delay_s": 600, "tasks": tasks})
+        first, *others = [await cluster.call(node, "GET", "/v1/jobs:search?text=k") for node in cluster.nodes]
+        assert others == [first, first]
+        assert 20 < len(first["jobs"]) < 36 and not first["is_exact"]

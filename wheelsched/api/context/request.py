@@ -47,6 +47,7 @@ class Request(msgspec.Struct, gc=False):
     dedup_id: int = 0  # identifies a change, so that the state machine can recognise a repeat
     author: AuditAuthor = NOBODY  # set for a change that is recorded in the audit log
     pieces: AsyncIterator[bytes] | None = None  # replaces `body` on routes that stream a non-JSON body
+    is_resent: bool = False  # an earlier try of this request has an unknown outcome
 
     @property
     def actor(self) -> str:

@@ -66,15 +66,16 @@ async def cancel_many(node: Node, request: Request) -> Response:
     except InvalidRequest:
         check_scope(request.caller, Scope.OPERATE)
         raise
-    if not _selects_one_key(model):
+    is_by_key = _selects_one_key(model)
+    if not is_by_key:
         check_scope(request.caller, Scope.OPERATE)
-    return await _run_action(node, request, _CANCEL, model)
+    return await _run_action(node, request, _CANCEL, model, is_audited=not is_by_key)
 
 
 def _selects_one_key(model: BulkRequest) -> bool:
     """Return whether the request selects jobs by `queue` and `job_key` and by nothing else.
 
-    Cancelling such a selection needs only the `produce` scope, instead of `operate`.
+    Cancelling such a selection needs only the `produce` scope, instead of `operate`, and so is not written to the audit log.
     """
     chosen = given(model.filter, BulkFilter())
     return (
@@ -100,13 +101,16 @@ async def discard_many(node: Node, request: Request) -> Response:
     return await _run_action(node, request, _DISCARD_FINISHED if model.finished is True else _DISCARD, model)
 
 
-async def _run_action(node: Node, request: Request, action: _BulkAction, model: BulkRequest, spread_ms: int = 0) -> Response:
+async def _run_action(
+    node: Node, request: Request, action: _BulkAction, model: BulkRequest, spread_ms: int = 0, *, is_audited: bool = True
+) -> Response:
     """Select one page of jobs, apply the action to them unless this is a dry run, and return the counts."""
     if (model.job_ids is UNSET) == (model.filter is UNSET):
         raise invalid("/filter", "send exactly one of job_ids and filter")
     job_ids, result = await (_select_by_ids if model.filter is UNSET else _select_by_filter)(node, request, action, model)
     if job_ids and model.dry_run is not True:
-        await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
+        if is_audited:
+            await node.audit.note(request.author, request.tenant, f"{len(job_ids)} jobs")
         # Space the jobs evenly, so that `limit` divided by `spread_s` is their rate.
         commands = [_command(request, action, job_id, spread_ms * index // len(job_ids)) for index, job_id in enumerate(job_ids)]
         replies = await _apply(node, request, commands)

@@ -16,13 +16,23 @@ from msgspec.structs import replace
 from wheelsched.api.codec import fast_path, legacy_fingerprints, responses
 from wheelsched.api.codec.batch_items import error_result, results_json
 from wheelsched.api.codec.create_requests import ITEMS_AT_ONCE, parse_batch, parse_job
+from wheelsched.api.codec.idempotency import job_exists
 from wheelsched.api.codec.job_spec import ParsedJobSpec, ValidatedJobCreate, with_default_retry
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.context.retry_safety import after_change
 from wheelsched.cluster.replication.proposals import command_bytes
 from wheelsched.cluster.routing.router import FORWARD_BYTES_MAX
 from wheelsched.core import ids, limits
-from wheelsched.core.errors import IdempotencyKeyReused, InvalidRequest, NotFound, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.core.errors import (
+    IdempotencyKeyReused,
+    InvalidRequest,
+    JobFinished,
+    NotFound,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Unavailable,
+    WheelschedError,
+)
 from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.jobs import JobResult
@@ -78,13 +88,14 @@ async def create_batch(node: Node, request: Request) -> Response:
     given = iter(replied)
     replies = [next(given) if type(draft) is ValidatedJobCreate else None for draft in drafts]
     results: list[bytes | None] = []
+    budget = _ExistingJobBudget()
     for index, (draft, reply, is_deferred) in enumerate(zip(drafts, replies, fast_path.deferred_results(drafts, replies), strict=True)):
         if is_deferred:
             results.append(None)
             continue
         if index % ITEMS_AT_ONCE == ITEMS_AT_ONCE - 1:
             await asyncio.sleep(0)
-        results.append(encode(await _result(node, request, draft, reply)))
+        results.append(encode(await _result(node, request, draft, reply, budget)))
     return Response(200, fast_path.mixed_batch_json(drafts, replies, results), headers=node.place_headers(request.tenant, len(good)))
 
 
@@ -153,9 +164,9 @@ async def _create_in_chunks(
 ) -> Response:
     """Create a batch that contains flows or job keys, and return the response."""
     replies = iter(await _propose(node, request, creates, in_chunks=True))
-    results = []
+    results, budget = [], _ExistingJobBudget()
     for draft in drafts:
-        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is ValidatedJobCreate else None)))
+        results.append(encode(await _result(node, request, draft, next(replies) if type(draft) is ValidatedJobCreate else None, budget)))
         await asyncio.sleep(0)
     return Response(200, results_json(results), headers=node.place_headers(request.tenant, len(creates) + _task_count(creates)))
 
@@ -163,7 +174,7 @@ async def _create_in_chunks(
 async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], task_count: int = 0) -> None:
     """Raise `QuotaExceeded` if creating these jobs would exceed one of the tenant's quotas.
 
-    A request is admitted anyway if all its jobs already exist under their idempotency keys, because it then creates nothing.
+    A request is admitted anyway if all its idempotency keys are already in use, because it then creates nothing.
 
     Args:
         keyed_ids: For each job, the id derived from its idempotency key, or None if it has no key.
@@ -176,16 +187,20 @@ async def admit(node: Node, request: Request, keyed_ids: list[bytes | None], tas
             raise
         for job_id in keyed_ids:
             assert job_id is not None
-            try:
-                await request.shared.subrequest(request, "GET", f"/v1/jobs/{ids.format_job_id(job_id)}")
-            except NotFound:
-                break
-        else:
-            return
-        raise
+            if not await _is_key_used(node, request, job_id):
+                raise
 
 
-async def _result(node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError, reply: Reply | None) -> JobResult:
+async def _is_key_used(node: Node, request: Request, job_id: bytes) -> bool:
+    try:
+        return await node.jobs.is_key_used(job_id)
+    except (Unavailable, OutcomeUnknown):
+        return await job_exists(request, job_id)  # this waits for a leader and works with any release, but misses a key that kept a job
+
+
+async def _result(
+    node: Node, request: Request, draft: ValidatedJobCreate | WheelschedError, reply: Reply | None, budget: _ExistingJobBudget
+) -> JobResult:
     """Return the result of one batch item: its error, the new job, or the job that its key already refers to."""
     if isinstance(draft, WheelschedError):
         return error_result(JobResult, draft, request.request_id)
@@ -195,10 +210,29 @@ async def _result(node: Node, request: Request, draft: ValidatedJobCreate | Whee
     except WheelschedError as error:
         request.shared.rejections.note(error, request.request_id, "jobs_create_batch")
         return error_result(JobResult, error, request.request_id)
-    if draft.spec.spec.graph:
-        fields = decode_with_halves(_decode_members, response.body)
-        response.body = encode({name: value for name, value in fields.items() if name != "tasks"})
-    return JobResult(status=response.status, job=cast(Any, msgspec.Raw(response.body)))
+    is_existing = response.status == 200
+    body = _without(response.body, "tasks") if draft.spec.spec.graph or (is_existing and b'"tasks":' in response.body) else response.body
+    return JobResult(status=response.status, job=cast(Any, msgspec.Raw(budget.fit(body) if is_existing else body)))
+
+
+class _ExistingJobBudget:
+    """Limits the size of the existing jobs in a batch's response. Unlike a new job, such a job can be far larger than its request."""
+
+    def __init__(self) -> None:
+        self._left = limits.BATCH_EXISTING_BYTES_MAX
+
+    def fit(self, job: bytes) -> bytes:
+        """Return a job's JSON unchanged while the budget lasts, and after that without the job's content."""
+        self._left -= len(job)
+        if self._left >= 0:
+            return job
+        fields = decode_with_halves(_decode_members, _without(job, "payload", "result", "progress", "last_error"))
+        return encode(fields | {"target": msgspec.Raw(_without(bytes(fields["target"]), "body"))})
+
+
+def _without(document: bytes, *names: str) -> bytes:
+    """Return a JSON object without the members that have these names."""
+    return encode({name: value for name, value in decode_with_halves(_decode_members, document).items() if name not in names})
 
 
 async def _created(node: Node, request: Request, draft: ValidatedJobCreate, reply: Reply) -> Response:
@@ -228,10 +262,13 @@ async def _created(node: Node, request: Request, draft: ValidatedJobCreate, repl
 async def _existing_job(request: Request, reply: Reply) -> Response:
     """Return the current state of the job that already has the request's job key."""
     (job_id,) = reply.others
+    name = ids.format_job_id(job_id)
     if reply.replayed:
-        response = await replayed_job(request, job_id)
+        try:
+            response = await replayed_job(request, job_id)
+        except IdempotencyKeyReused:
+            raise JobFinished(f"the request with this Idempotency-Key kept {name}, which has since finished and been deleted") from None
     else:
-        name = ids.format_job_id(job_id)
         try:
             response = await request.shared.subrequest(request, "GET", f"/v1/jobs/{name}")
         except NotFound:

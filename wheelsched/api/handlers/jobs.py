@@ -20,6 +20,7 @@ from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants, limits
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.schemas import jobs as job_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import given
@@ -44,6 +45,8 @@ _RENDERED_AT_ONCE: Final = 100
 _WAIT_RETRY_S: Final = 0.25
 # The event loop may wake a timer this much too early.
 _TIMER_SLACK_S: Final = 0.002
+# A request is resent within 15 seconds of its first try. The rest is a margin for a node that was paused.
+_RESENT_WITHIN_MS: Final = 300_000
 
 # --- read -----------------------------------------------------------------------------------------------------------------------
 
@@ -64,11 +67,11 @@ async def record_of(node: Node, request: Request, job_id: bytes) -> JobRecord:
     return record
 
 
-async def _record_after(node: Node, request: Request, job_id: bytes) -> JobRecord:
-    """Read a job that this request has just changed. Report a failure as 504, because 503 would imply that nothing was changed."""
+async def _record_after(node: Node, request: Request, job_id: bytes, reply: Reply) -> JobRecord:
+    """Return a job as this request has just left it. Report a failure as 504, because 503 or 404 would imply that nothing was changed."""
     try:
-        return await record_of(node, request, job_id)
-    except Unavailable as error:
+        return node.jobs.as_left_by(reply, await record_of(node, request, job_id))
+    except (Unavailable, NotFound) as error:
         raise OutcomeUnknown(f"{ids.format_job_id(job_id)} was changed, but cannot be read back right now: {error.detail}") from error
 
 
@@ -160,6 +163,8 @@ def _filter(node: Node, request: Request) -> JobFilter:
 
 async def patch(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
+    if request.is_resent and (response := await _earlier_response(node, request, job_id)) is not None:
+        return response
     model = strict_json.decode(job_schemas.JobPatch, request.body)
     credential_detection.check(node, request, model)
     command = _update(node, request, job_id, model)
@@ -178,6 +183,23 @@ async def patch(node: Node, request: Request) -> Response:
     if reply.refusal == QuotaExceeded.code:
         raise node.quotas.minute_is_full(request.tenant, reply.detail)
     return await _changed(node, request, job_id, reply)
+
+
+async def _earlier_response(node: Node, request: Request, job_id: bytes) -> Response | None:
+    """Return the response to a resent request whose first try took effect, or None if that try certainly did not.
+
+    A job remembers only its latest change. Raise `OutcomeUnknown` if that is another request's, and recent enough to have followed the
+    first try.
+    """
+    record = await node.jobs.read_after_pending(request.tenant, job_id)
+    if record is None or not record.state.change:
+        return None
+    if record.state.change == request.dedup_id:
+        return _job_response(node, request, 200, record)
+    is_unchanged = preconditions.versions_in(request, preconditions.IF_MATCH) == [record.state.version]
+    if is_unchanged or record.state.updated_at_ms < node.clock.wall_ms() - _RESENT_WITHIN_MS:
+        return None
+    raise OutcomeUnknown(f"the leader's response was lost, and another request has changed {request.name}; fetch the job to see its state")
 
 
 async def _check_storage_quota(node: Node, request: Request, job_id: bytes, payload: bytes) -> None:
@@ -237,13 +259,15 @@ async def delete(node: Node, request: Request) -> Response:
     reply = await node.jobs.change(Cancel(job_id, request.tenant, request.actor, if_version=version))
     if reply.refusal:
         raise refusal(reply)
-    record = await _record_after(node, request, job_id)
+    record = await _record_after(node, request, job_id, reply)
     assert reply.state is not None
     return _job_response(node, request, 202 if status_of(reply.state, 0) is Status.CANCEL_REQUESTED else 200, record)
 
 
 async def run(node: Node, request: Request) -> Response:
     job_id = job_id_of(request)
+    if request.is_resent and (response := await _earlier_response(node, request, job_id)) is not None:
+        return response
     command = RunNow(job_id, request.tenant, request.actor, dedup_id=request.dedup_id)
     return await _changed(node, request, job_id, await node.jobs.change(command))
 
@@ -270,7 +294,7 @@ async def clear(node: Node, request: Request) -> Response:
 async def _changed(node: Node, request: Request, job_id: bytes, reply: Reply) -> Response:
     if reply.refusal:
         raise refusal(reply)
-    return _job_response(node, request, 200, await _record_after(node, request, job_id))
+    return _job_response(node, request, 200, await _record_after(node, request, job_id, reply))
 
 
 async def discard(node: Node, request: Request) -> Response:
@@ -302,7 +326,7 @@ async def wait_for_result(node: Node, request: Request, read: Callable[[Request]
     while True:
         response = await read(request)
         left_s = until_s - loop.time()
-        if left_s < _TIMER_SLACK_S or request.shared.draining or _decode_status(response.body).status in FINAL:
+        if left_s < _TIMER_SLACK_S or request.shared.draining or decode_with_halves(_decode_status, response.body).status in FINAL:
             return response
         with _count_wait(request.shared, request.tenant):
             await _wait_once(node, request, job_id, left_s)

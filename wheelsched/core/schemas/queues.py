@@ -43,7 +43,7 @@ class QueuePut(RequestModel, kw_only=True):
         title="Starts per second", flag="--rate", ge=limits.RATE_PER_S_MIN, le=1_000_000,
     )] | UnsetType | None = UNSET
     rate_burst: Annotated[int, setting(
-        "How many jobs may start at once under `rate_per_s`. With 1, starts are evenly spaced.",
+        "How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced.",
         title="Starts at once", hint="1 spaces starts evenly", flag="--burst", ge=1, le=limits.RATE_BURST_MAX, since=2,
         default_text="one second's worth", details="The default is at least 1. See [Strict rates](workers.md#strict-rates).",
     )] | UnsetType | None = UNSET

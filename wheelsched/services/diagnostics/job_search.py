@@ -10,12 +10,12 @@ import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import aclosing
-from itertools import count
+from itertools import count, takewhile
 from typing import Final
 
 import msgspec
 
-from wheelsched.cluster.routing.paging import in_slices
+from wheelsched.cluster.routing.paging import PageByteBudget, in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.core.ids import ID_BYTES, group_of, key_digest, partition_of
@@ -84,8 +84,8 @@ class JobSearchService:
         """Return the matching jobs, the latest due first. Only the first page, which has no `cursor`, includes the matches by job key."""
         found = JobSearchPage()
         if cursor is None:
-            parts = await self._leaders.ask_all(FIND_BY_KEY, lambda groups: (query, groups))
-            found = _newest([job for part in parts for job in part.jobs], is_exact=all(part.is_exact for part in parts))
+            for part in await self._leaders.ask_all(FIND_BY_KEY, lambda groups: (query, groups)):
+                found = _with_jobs(found, part.jobs, is_exact=part.is_exact)
         if match := _ID_END.fullmatch(query.text):
             group = group_of(bytes.fromhex(match[1].zfill(2 * ID_BYTES)), self._leaders.group_count)
             by_id = await self._leaders.ask(group, FIND_BY_ID, query, group, match[1], cursor)
@@ -121,8 +121,7 @@ class JobSearchService:
 
     async def _by_key_here(self, query: JobSearchQuery, groups: Sequence[int]) -> JobSearchPage:
         self._leaders.require(*groups)
-        jobs: list[JobRecord] = []
-        is_exact = True
+        found = JobSearchPage()
         ranges: list[tuple[str, bytes, Status]] = []  # (queue, the key's digest, a final status that the queue has jobs of)
         async for queues in in_slices(list(self._queues.of_tenant(query.tenant)), _QUEUES_AT_ONCE):
             for queue in queues:
@@ -130,15 +129,15 @@ class JobSearchService:
                 if not query.includes(queue.name) or (group := group_of(digest, self._leaders.group_count)) not in groups:
                     continue
                 ranges += [(queue.name, digest, status) for status in FINAL if any(queue.cells[3 * status : 3 * status + 3])]
-                if any(queue.cells[: 3 * Status.SUCCEEDED]) and len(jobs) <= MATCHES_MAX:
+                if any(queue.cells[: 3 * Status.SUCCEEDED]) and found.is_exact:
                     wanted = JobFilter(query.tenant, queue.name, descending=True, is_basic=True, job_key=query.text)
-                    jobs += (await self._jobs.page_here(wanted, [group], None, MATCHES_MAX + 1)).jobs
+                    page = await self._jobs.page_here(wanted, [group], None, MATCHES_MAX + 1)
+                    found = _with_jobs(found, page.jobs, is_exact=page.cursor is None)
         for name, digest, status in ranges:
             finished = await self._finished(query, name, digest, status, FINISHED_SCANNED_MAX // len(ranges))
-            jobs += finished.jobs
-            is_exact &= finished.is_exact
+            found = _with_jobs(found, finished.jobs, is_exact=finished.is_exact)
         self._leaders.require(*groups)
-        return _newest(jobs, is_exact=is_exact)
+        return found
 
     async def _finished(self, query: JobSearchQuery, queue: str, digest: bytes, status: Status, budget: int) -> JobSearchPage:
         """Find the finished jobs in `queue` that have this `status` and whose job key is `query.text`.
@@ -164,7 +163,10 @@ class JobSearchService:
         return found
 
 
-def _newest(jobs: list[JobRecord], *, is_exact: bool) -> JobSearchPage:
-    """Keep the `MATCHES_MAX` jobs that were due last."""
-    jobs.sort(key=lambda job: place_of(job.state), reverse=True)
-    return JobSearchPage(jobs[:MATCHES_MAX], None, is_exact and len(jobs) <= MATCHES_MAX)
+def _with_jobs(found: JobSearchPage, jobs: list[JobRecord], *, is_exact: bool) -> JobSearchPage:
+    """Add jobs to a page, and keep those that were due last: at most `MATCHES_MAX`, and no more than fit in one response."""
+    if not jobs:
+        return JobSearchPage(found.jobs, None, found.is_exact and is_exact)
+    jobs = sorted([*found.jobs, *jobs], key=lambda job: place_of(job.state), reverse=True)
+    kept = list(takewhile(PageByteBudget().takes, jobs[:MATCHES_MAX]))
+    return JobSearchPage(kept, None, found.is_exact and is_exact and len(kept) == len(jobs))

@@ -73,10 +73,11 @@ class RecentJobLister:
         """
         if wanted.queue not in ("", state.queue) or wanted.job_key not in ("", state.job_key):
             return None
-        if not wanted.from_ms <= state.fire_at_ms < wanted.to_ms:
+        # Look the job up by id: a run that starts late gets a new `fire_at` without a new version or event.
+        current = self._jobs.state_here(wanted.tenant, state.job_id)
+        if current is None or (current.serial, current.version) != (state.serial, state.version):
             return None
-        record = self._jobs.matching(wanted, place_of(state), None)
-        return record if record is not None and record.state.version == state.version else None
+        return self._jobs.matching(wanted, place_of(current), None) if wanted.from_ms <= current.fire_at_ms < wanted.to_ms else None
 
     def _events(self, tenant: str, groups: Sequence[int], cursor: bytes | None) -> Iterator[tuple[bytes, JobState | None]]:
         """Yield (sort key, the job's state) for each event before `cursor`, newest first. An event about a queue has no state."""

@@ -1116,7 +1116,7 @@ export interface QueuePut {
   maxConcurrencyPerKey?: number | null | undefined;
   /** How many jobs may start per second, across all workers. The lowest rate is one a day. */
   ratePerS?: number | null | undefined;
-  /** How many jobs may start at once under `ratePerS`. With 1, starts are evenly spaced. */
+  /** How many jobs may start at once under `ratePerS`, which it requires. With 1, starts are evenly spaced. */
   rateBurst?: number | null | undefined;
   /** The length of a lease if the claim does not specify one. */
   leaseS?: number | undefined;
