@@ -1,4 +1,4 @@
-"""The machine's own Chromium, somebody who uses it, and a morning on which things have gone wrong."""
+"""Drives the console in the machine's own Chromium, and creates the data of a morning on which several things have gone wrong."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from playwright.async_api import Browser, Locator, Page, async_playwright, expec
 from wheelsched.testing import TestNode
 
 CHROMIUM: Final = os.environ.get("WHEELSCHED_CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
-# Whatever is waited for comes at once or never; this is for a machine that is busy with something else.
+# Everything that a test waits for happens at once or never. The deadline is long only because the machine may be busy.
 PATIENCE_MS: Final = 90_000
 _TABS_MAX: Final = 300
-# What each page says on a node that has nothing yet.
+# A text that each page shows on an empty node.
 EMPTY_PAGES: Final = {
     "": "Create the first one",
     "jobs": "Jobs of all queues",
@@ -29,7 +29,7 @@ EMPTY_PAGES: Final = {
     "forecast": "Nothing is due",
 }
 
-# The morning is Wednesday's, four days before the clocks of Berlin change.
+# The scenario ends on a Wednesday morning, four days before daylight saving time starts in Berlin.
 SATURDAY: Final = "2027-03-20T12:00:00Z"
 NINE_O_ONE: Final = "2027-03-24T08:01:05Z"
 
@@ -46,7 +46,7 @@ async def open_browser() -> AsyncIterator[Browser]:
 
 @asynccontextmanager
 async def open_page(browser: Browser, **options: Any) -> AsyncIterator[Page]:
-    """In Berlin. Fails at its end if a script has thrown, or the content security policy had to step in."""
+    """Open a page in Berlin's time zone. Fail on exit if a script has thrown an error or violated the content security policy."""
     async with await browser.new_context(**{"timezone_id": "Europe/Berlin", "locale": "en-GB", **options}) as context:
         context.set_default_timeout(PATIENCE_MS)
         page = await context.new_page()
@@ -60,7 +60,7 @@ async def open_page(browser: Browser, **options: Any) -> AsyncIterator[Page]:
 
 
 class User:
-    """Finds things by role and name; uses the mouse, or Tab and Enter alone. `clicks`: links and buttons."""
+    """Finds elements by role and name, and uses either the mouse or only the keyboard. `clicks` counts the links and buttons used."""
 
     def __init__(self, page: Page, *, by_keyboard: bool = False) -> None:
         self.page = page
@@ -77,7 +77,7 @@ class User:
         field = self.page.get_by_label(label, exact=True)
         if self._by_keyboard:
             await self.tab_to(field)
-        # Which keys make a date depends on the language of the machine.
+        # The keystrokes that enter a date depend on the machine's locale, so dates are filled in directly.
         if self._by_keyboard and await field.get_attribute("type") != "datetime-local":
             await self.page.keyboard.press("ControlOrMeta+a")
             await self.page.keyboard.type(text)
@@ -115,7 +115,7 @@ async def visit(page: Page, node: TestNode, address: str, *texts: str) -> User:
 
 
 async def ask_now(page: Page) -> None:
-    """Spares the wait for the next poll."""
+    """Make the console refresh now, instead of at its next poll."""
     await page.evaluate("dispatchEvent(new Event('online'))")
 
 
@@ -127,7 +127,7 @@ async def axe_faults(page: Page) -> list[str]:
         await page.emulate_media(color_scheme=scheme)
         await page.set_viewport_size({"width": width, "height": 800})
         assert await page.evaluate("document.documentElement.scrollWidth") == width, page.url
-        # The rows of the forecast and of long lists are all alike, and would take axe longer than all other pages together.
+        # Skip most rows of the forecast and of long lists. They are all alike, and axe would spend most of its time on them.
         alike = ".heat tr:nth-child(n+3), .list tr:nth-child(n+16)"
         run = f"axe.run({{exclude: '{alike}'}}, {{resultTypes: ['violations'], rules: {{'target-size': {{enabled: true}}}}}})"
         violations = await page.evaluate(f"{run}.then(result => result.violations)")
@@ -136,13 +136,13 @@ async def axe_faults(page: Page) -> list[str]:
 
 
 async def work(node: TestNode, queue: str, outcome: Any = "succeeded", *, most: int = 100, **end: Any) -> None:
-    """Claim what is due, and end it so."""
+    """Claim up to `most` due jobs from a queue, and complete each with `outcome`."""
     for job in await node.client.claim(queue, jobs_max=most, worker="host-9"):
         await node.client.complete(job.lease_token, outcome, **end)
 
 
 async def every_page(node: TestNode) -> dict[str, str]:
-    """After `things_go_wrong`: addresses, each with a text that says that its data has come."""
+    """Return each page's address, with a text that shows that its data has loaded. Call `things_go_wrong` first."""
     job = (await node.client.jobs.list(queue="invoices")).items[0]
     return {
         "": " problems",
@@ -160,7 +160,10 @@ async def every_page(node: TestNode) -> dict[str, str]:
 
 
 async def nights_before(node: TestNode) -> None:
-    """From `SATURDAY` to an hour before `NINE_O_ONE`. The rollup has run twice, died once, and was paused last night."""
+    """Advance from `SATURDAY` to an hour before `NINE_O_ONE`.
+
+    In that time the nightly rollup succeeds twice, fails once, and is paused during the last night.
+    """
     schedules = node.client.schedules
     await schedules.put("nightly-rollup", "reports", cron="30 2 * * *", time_zone="Europe/Berlin")
     for day, outcome in ((21, "succeeded"), (22, "fatal_failure"), (23, "succeeded")):
@@ -172,7 +175,11 @@ async def nights_before(node: TestNode) -> None:
 
 
 async def things_go_wrong(node: TestNode) -> None:
-    """Thumbnails have no worker, mail is at its cap, exports are paused, invoices die, and a campaign waits for ten o'clock."""
+    """Create one problem in each of several queues.
+
+    `thumbnails` has no worker, `mail` is at its concurrency limit, `exports` is paused, the jobs in `invoices` are dead, and those in
+    `campaigns` are due at ten o'clock.
+    """
     client = node.client
     await client.schedules.put("digest", "reports", cron="30 7 * * MON-FRI", time_zone="America/New_York")
     await client.queues.put("mail", max_concurrency=4)

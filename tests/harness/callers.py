@@ -1,4 +1,4 @@
-"""Callers with tokens of every kind, and calls that show what they may: to a node in the same process, without a socket."""
+"""Sends requests with any kind of token to a node in the same process, without a socket, to test what each token may do."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SCOPES = ("produce", "work", "read", "operate", "admin")
 
 
 class Called:
-    """An answer. `text`: without what differs from call to call."""
+    """A response. In `text`, request ids are replaced by a constant so that responses can be compared."""
 
     def __init__(self, response: Response) -> None:
         self.status, self.headers = response.status, b"".join(response.headers).decode()
@@ -36,7 +36,7 @@ class Called:
 
 
 class Callers:
-    """`call(...)` as anybody who has `token`; None: nobody who says who they are."""
+    """Sends requests to a node. They carry the admin token unless `token` gives another; None sends no `Authorization` header."""
 
     def __init__(self, node: DirectNode) -> None:
         self.node = node
@@ -55,13 +55,13 @@ class Callers:
         return Called(response)
 
     async def ok(self, method: str, path: str, body: Any = None, **options: Any) -> Any:
-        """The JSON of an answer that has to be a good one."""
+        """Send a request that must succeed, and return the response's JSON."""
         called = await self.call(method, path, body, **options)
         assert called.status < 300, called
         return called.json if called.text else None
 
     async def token(self, *scopes: str, tenant: str | None = "acme", **fields: Any) -> str:
-        """A new one; `tenant` None: a cluster token."""
+        """Create a token and return its secret. With `tenant=None`, it is a cluster token."""
         body = {"name": "-".join(scopes), "scopes": scopes, "tenant": tenant} | fields
         token: str = (await self.ok("POST", "/v1/tokens", body))["token"]
         return token
@@ -69,7 +69,7 @@ class Callers:
 
 @asynccontextmanager
 async def open_callers(folder: Path, **settings: dict[str, Any]) -> AsyncIterator[Callers]:
-    """A node that wants tokens, with the tenants acme and bolt."""
+    """Run a node that requires tokens and has the tenants acme and bolt."""
     file = folder / "admin-token"
     file.write_text(f"{ADMIN}\n")
     node = DirectNode(settings={"auth": {"mode": "token", "admin_token_file": str(file)}} | settings)

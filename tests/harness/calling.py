@@ -1,6 +1,6 @@
-"""A node and an executor of a few lines on a virtual loop: hours of calls to endpoints that hang, fail and come back take a moment.
+"""Runs a node and a fake callback executor on a virtual loop, so that hours of slow and failing callbacks take a moment.
 
-What an endpoint answers is a function of the time; no call is made.
+No HTTP request is sent. The test supplies a function that gives each endpoint's response at each time.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ CLAIM_MAX: Final = 100
 
 
 class Answer(NamedTuple):
-    """What a call gets: after how long, and what the executor makes of it."""
+    """The result of a callback: how long it takes, what it means for the circuit breaker, and the outcome of the attempt."""
 
     after_s: float
     endpoint: CircuitBreakerCallOutcome
@@ -50,7 +50,7 @@ HANGS: Final = Answer(30, CircuitBreakerCallOutcome.FAILURE, Outcome.TIMED_OUT)
 
 @dataclass(frozen=True, slots=True)
 class Made:
-    """One call."""
+    """The record of one finished callback."""
 
     at_s: float
     ended_s: float
@@ -61,7 +61,7 @@ class Made:
 
 
 class Calling:
-    """`answers(host, job_id, now_s)` is what a call that begins now gets; seconds count from the start."""
+    """The fake executor. `answers(host, job_id, now_s)` gives the result of a callback that starts `now_s` seconds into the test."""
 
     def __init__(self, node: Node, answers: Callable[[str, bytes, float], Answer]) -> None:
         self.node = node
@@ -94,7 +94,7 @@ class Calling:
         path: str = "/",
         **spec: Any,
     ) -> list[bytes]:
-        """Ids of new callbacks to a host; `task`: of jobs for workers."""
+        """Create `count` callback jobs for a host and return their ids. With `task`, create jobs for workers instead."""
         target = b"" if task else encode(StoredCallbackTarget(f"http://{host}{path}"))
         row = encode_spec(JobSpec(window_ms=int(window_s * 1000), target=target, **{"timeout_ms": 60_000, **spec}))
         made = [
@@ -117,10 +117,10 @@ class Calling:
         return [command.job_id for command in made]
 
     async def run(self, *, places: int = 1 << 30) -> None:
-        """Claim and call until cancelled, at most `places` at once."""
+        """Claim and run callbacks until cancelled, at most `places` at a time."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                while self.in_flight >= places:  # noqa: ASYNC110  # a virtual second costs nothing
+                while self.in_flight >= places:  # noqa: ASYNC110  # polling in virtual time is cheap
                     await asyncio.sleep(0.001)
                 jobs = await self.service.claim(jobs_max=min(CLAIM_MAX, places - self.in_flight), wait_ms=20_000, worker="executor.n1")
                 for job in jobs:
@@ -157,7 +157,7 @@ class Calling:
         return record
 
     async def statuses(self, job_ids: list[bytes], tenant: str = TENANT) -> dict[str, int]:
-        """How many of them are in each status."""
+        """Count these jobs by status."""
         counts: dict[str, int] = {}
         for job_id in job_ids:
             name = (await self.job(job_id, tenant)).status.name
@@ -165,7 +165,7 @@ class Calling:
         return counts
 
     def target(self, host: str = "a.example", tenant: str = TENANT) -> CallbackRouteState:
-        """What the node knows of a host."""
+        """Return the node's state for a callback host."""
         return next(
             target for target in self.node.dispatcher.callbacks.targets if target.name == f"http://{host}:80" and target.tenant == tenant
         )
@@ -173,7 +173,7 @@ class Calling:
 
 @asynccontextmanager
 async def open_calling(answers: Callable[[str, bytes, float], Answer], *, places: int = 1 << 30, claims: int = 1) -> AsyncIterator[Calling]:
-    """A node that runs, with an executor that has so many `claims` open."""
+    """Run a node and a fake executor that keeps `claims` claim requests open at a time."""
     node = await open_alone(make_settings({"cluster": {"group_count": 2}}), store=MemoryStore(), clock=LoopClock(), rng=random.Random(1))
     running = asyncio.create_task(node.run())
     calling = Calling(node, answers)
@@ -189,7 +189,7 @@ async def open_calling(answers: Callable[[str, bytes, float], Answer], *, places
 
 
 def on_virtual_loop(story: Coroutine[Any, Any, T]) -> T:
-    """Run it; raises what nobody could hear too."""
+    """Run a coroutine on a new `VirtualLoop` and return its result. Also raise any unhandled exception from a background task."""
     loop = VirtualLoop()
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         result = runner.run(story)

@@ -1,4 +1,4 @@
-"""Authorities and certificates for tests, made by openssl."""
+"""Creates certificate authorities and certificates for tests, with `openssl`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ _KEY: Final = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
 
 
 def need_openssl() -> None:
-    """Skip the test without it. What macOS has under that name is LibreSSL, which lacks options and writes other keys."""
+    """Skip the test unless OpenSSL 3 or later is installed. macOS's `openssl` is LibreSSL, which has other options and key formats."""
     if not re.match(r"OpenSSL [3-9]", subprocess.getoutput("openssl version")):
         pytest.skip("no OpenSSL 3 to make certificates with")
 
 
 @dataclass(frozen=True)
 class Certificate:
-    """Files, PEM. `both_file` holds certificate and key, as clients take them."""
+    """The paths of a certificate's PEM files. `both_file` holds the certificate and its key, which is the form that clients take."""
 
     cert_file: str
     key_file: str
@@ -30,7 +30,7 @@ class Certificate:
 
 
 class Authority:
-    """`ca_file` is what to believe."""
+    """A certificate authority. `ca_file` is the path of its root certificate."""
 
     def __init__(self, folder: Path, name: str = "ca") -> None:
         need_openssl()
@@ -40,9 +40,12 @@ class Authority:
         self._openssl("req", "-x509", *_KEY, "-keyout", f"{name}.key", "-out", self.ca_file, *own)
 
     def issue(self, file: str, *names: str, days: int = 2) -> Certificate:
-        """A certificate for `names` (`DNS:n1`, `IP:127.0.0.1`) in `file`.pem and its key beside it; below 0 days it is over."""
+        """Issue a certificate for `names`, such as `DNS:n1` or `IP:127.0.0.1`, into `<file>.pem` and `<file>.key`.
+
+        With a negative `days`, the certificate has already expired.
+        """
         made = Certificate(str(self._folder / f"{file}.pem"), str(self._folder / f"{file}.key"), str(self._folder / f"{file}.both.pem"))
-        # All that stricter Pythons look for (3.13 and later).
+        # Python 3.13 and later verify certificates strictly, and require these extensions.
         extensions = self._folder / f"{file}.ext"
         extensions.write_text(
             f"subjectAltName={','.join(names)}\nbasicConstraints=critical,CA:false\nsubjectKeyIdentifier=hash\nauthorityKeyIdentifier=keyid\n"
@@ -54,7 +57,7 @@ class Authority:
         return made
 
     def client_context(self, shown: Certificate | None = None) -> ssl.SSLContext:
-        """For a client that believes this authority, and shows a certificate or none."""
+        """Return a client's TLS context that trusts this authority and presents the certificate `shown`, if there is one."""
         context = ssl.create_default_context(cafile=self.ca_file)
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         if shown is not None:

@@ -1,4 +1,4 @@
-"""Slow and obvious: what the rows of a store say, counted anew, against each other and against what a node tells."""
+"""Simple, slow consistency checks that compare a store's rows with each other and with what the node reports."""
 
 from __future__ import annotations
 
@@ -37,12 +37,15 @@ from wheelsched.store import Store
 
 
 def all_rows(store: Store) -> dict[str, dict[bytes, bytes]]:
-    """Every row of every state family."""
+    """Return every row of the column families that hold replicated state."""
     return {family: dict(store.scan(family, b"", b"", 1 << 30)) for family in keys.STATE_FAMILIES}
 
 
 def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
-    """Raise AssertionError unless the families agree: no orphan, no double, counts as counted anew. The states by job id."""
+    """Assert that the column families agree, and return the job states by id.
+
+    No row may be missing or orphaned, and the stored counts must match a recount.
+    """
     rows = all_rows(store)
     states = {key[2:]: decode_state(row) for key, row in rows[keys.STATE].items()}
     groups = {job_id: group_of(job_id, group_count) for job_id in states}
@@ -56,7 +59,7 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
         header = decode_header(rows[keys.JOBS][job_key_of(groups[state.job_id], state)])
         lane, priority, version = decode_index(rows[keys.INDEX][index_key_of(groups[state.job_id], state)])
         assert (header.priority, header.queue) == (state.priority, state.queue), state
-        # A run that fires on time leaves its job row alone: held there says that the state has to be looked at.
+        # A schedule's run that fires on time does not rewrite its job row, so `held` there means only "check the state row".
         assert header.held == state.held or (header.held and state.run is not None), state
         assert (lane, priority) == (state.lane, state.priority) and version <= state.version, state
     for row in rows[keys.DONE].values():
@@ -78,7 +81,7 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
 
 
 def check_stored_bytes(rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
-    """The sums in the counts rows are what the rows of the jobs hold."""
+    """Assert that the byte totals in the counts rows match the sizes of the stored jobs."""
     jobs = [(key, row, 0) for key, row in rows[keys.JOBS].items()]
     jobs += [(key, done.job, len(done.error + done.result)) for key, row in rows[keys.DONE].items() if (done := decode_done(row)).job]
     summed: Counter[bytes] = Counter()
@@ -94,7 +97,7 @@ def _same(family: str, rows: Mapping[bytes, bytes], wanted: set[bytes]) -> None:
 
 
 async def check_depth(node: DirectNode, queue: str) -> None:
-    """Raise AssertionError unless the depths that a queue tells are those of a listing, counted."""
+    """Assert that the depths that a queue reports match a count of its listed jobs."""
     counted: dict[str, list[int]] = {}
     for record in await node.list_jobs(queue):
         counted.setdefault(record.status.name, [0, 0, 0])[record.state.priority] += 1
@@ -104,7 +107,7 @@ async def check_depth(node: DirectNode, queue: str) -> None:
 
 
 async def check_listing(node: DirectNode) -> None:
-    """Raise AssertionError unless a listing of each status has what the listing of all has of it, in that order."""
+    """Assert that listing by status returns the same jobs, in the same order, as filtering the full listing."""
     listed = await node.list_jobs()
     for status in Status:
         wanted = [record.state.job_id for record in listed if record.status is status]
@@ -113,14 +116,17 @@ async def check_listing(node: DirectNode) -> None:
 
 
 async def check_audit(node: DirectNode) -> None:
-    """Raise AssertionError if the audit finds a job that memory has lost."""
+    """Assert that the audit finds no stored job that is missing from the scheduler's memory."""
     repairs = await node.node.dispatcher.audit.sweep()
     assert repairs == 0, f"the audit had to repair {repairs} jobs"
 
 
 def check_schedules(store: Store, group_count: int) -> None:
-    """Raise AssertionError unless the rows of schedules keep their promises: one waiting occurrence each (`one_next_occurrence`), ids
-    that follow from schedule and instant (`one_job_per_occurrence`), runs that count exactly while they go on, and no row of nothing."""
+    """Assert that the rows of schedules are consistent.
+
+    A schedule has at most one waiting occurrence (`one_next_occurrence`), and an occurrence's id is derived from its schedule and time
+    (`one_job_per_occurrence`). A schedule counts exactly its unfinished runs, and no row is missing or orphaned.
+    """
     rows = all_rows(store)
     rows[keys.SCHEDULES] = {key: row for key, row in rows[keys.SCHEDULES].items() if key[2:3] not in KEY_LETTERS}
     runs = [state for row in rows[keys.STATE].values() if (state := decode_state(row)).run is not None]

@@ -1,7 +1,7 @@
-"""`open_test_cluster`: a virtual cluster whose links and disks take no time, and fail only where a test says so. For tests marked
-`virtual_time`.
+"""A simulated cluster for tests of forwarding, listings, failover and other things that nodes do together.
 
-For tests of what nodes do together: forwarding, listings, failover. Consensus itself is tested by `cluster_sim`, a node by `node`.
+Call `open_test_cluster` in a test marked `virtual_time`. By default, messages and fsyncs take no time, and nothing fails unless the test
+makes it fail. `tests/sim/cluster_sim.py` tests replication itself, and `node.py` is enough for a single node.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from wheelsched.cron import ZoneData
 from wheelsched.node.node import Node
 from wheelsched.raft import RaftConfig
 
-# An election takes some 300 ms.
+# With this tick, an election takes about 300 ms.
 TICK_MS = 20
 GROUP_COUNT = 4
 
@@ -48,7 +48,7 @@ class TestCluster(VirtualCluster):
         )
 
     def check_response(self, method: str, answer: bytes) -> None:
-        """Of one that is too large the caller is told, as by the transport."""
+        """Reject a response that is too large, as the real transport does, so that the caller gets the error."""
         check_response(method, answer)
 
     def others(self, node_id: int) -> list[int]:
@@ -64,18 +64,18 @@ class TestCluster(VirtualCluster):
         return self.nodes[node_id].face_now
 
     async def call(self, node_id: int, method: str, path: str, body: Any = None, **headers: str) -> Any:
-        """What a client of that node is answered."""
+        """Send an HTTP request to a node, and return the response's JSON or raise its error."""
         return await call(self.face(node_id), method, path, body, **headers)
 
     def leader(self, tenant: str, schedule: str) -> Node:
-        """The node that leads a schedule's group."""
+        """Return the node that leads a schedule's group."""
         face = next(node.face for node in self.nodes.values() if node.face is not None)
         leader = self.leader_of(face.dispatcher.group_of_schedule(tenant, schedule))
         assert leader is not None
         return self.face(leader)
 
     def leader_of(self, group: int) -> int | None:
-        """The node that may act for the group now; the later one where an earlier one has not noticed that its lease ended."""
+        """Return the id of the group's leader, or None. If a deposed leader has not noticed yet, the one with the higher term wins."""
         led = [
             (node.face.replicas.term_of(group), node_id)
             for node_id, node in self.nodes.items()
@@ -90,9 +90,9 @@ class TestCluster(VirtualCluster):
                 await asyncio.sleep(TICK_MS / 1000)
 
     async def wait_led(self) -> None:
-        """Every group is led, and every node that is up knows by whom."""
+        """Wait until every group has a leader, and every running node is ready and knows those leaders."""
         async with asyncio.timeout(30):
-            while not all(  # noqa: ASYNC110  # what is waited for is in several nodes
+            while not all(  # noqa: ASYNC110  # the condition spans several nodes
                 node.face.readiness().ready and None not in map(node.face.leaders.leader_of, self.groups)
                 for node in self.nodes.values()
                 if node.face is not None
@@ -104,9 +104,9 @@ class TestCluster(VirtualCluster):
 async def open_test_cluster(
     count: int = 3, *, seed: int = 0, read_zones: Callable[[], ZoneData] = ZoneData.of_package, latency_ms: int = 0, **settings: Any
 ) -> AsyncIterator[TestCluster]:
-    """A running cluster with every group led; closed at the end of the block.
+    """Run a cluster during the block, which starts once every group has a leader.
 
-    With `latency_ms`, a message takes about that long, and an fsync twice as long.
+    With `latency_ms`, a message takes up to that long, and an fsync up to twice as long.
     """
     cluster = TestCluster(count, seed=seed, read_zones=read_zones, settings=settings, latency_ms=latency_ms)
     for node in cluster.nodes.values():
@@ -117,5 +117,5 @@ async def open_test_cluster(
     finally:
         failures = list(cluster.loop.failures)
         await cluster.close()
-        if failures:  # of a node while it answered another: no caller has seen it
+        if failures:  # a node raised these while serving another node, so no caller has seen them
             raise failures[0]

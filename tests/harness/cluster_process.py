@@ -1,4 +1,4 @@
-"""Several nodes of one cluster as processes of this machine: `wheelsched serve -c FILE --node nX`, all from one file, on free ports."""
+"""Runs a cluster as real processes on free loopback ports. Each is `wheelsched serve -c FILE --node nX`, with one shared file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.harness.links import free_ports
 from tests.harness.process import NodeFailed, NodeProcess
 from wheelsched.core.ids import group_of, keyed_job_id
 
-# The first start of a cluster waits for all nodes, and each of them imports a megabyte of code on a machine that may be busy.
+# A new cluster waits for all its nodes, and each imports a lot of code on a machine that may be busy.
 START_S_MAX: Final = 120.0
 READY_S_MAX: Final = 120.0
 ASK_S_MAX: Final = 5.0
@@ -27,7 +27,11 @@ LOOK_S: Final = 0.02
 
 
 class ClusterProcesses:
-    """`nodes` by name, none of them started yet. `proxied`: where the others reach each of them, if not where it listens itself."""
+    """A cluster's processes, in `nodes` by name. None runs until `start` is called.
+
+    With `proxied`, each node listens on its port in `listen_ports`, and its peers connect to the one in `peer_ports`. The test runs the
+    proxies between the two with `links.run_links`.
+    """
 
     def __init__(
         self,
@@ -39,7 +43,7 @@ class ClusterProcesses:
         proxied: bool = False,
         data_dirs: Mapping[str, Path] | None = None,
     ) -> None:
-        """`settings`: dotted keys, the same for all; `data_dirs`: of nodes whose data lies elsewhere than below `folder`."""
+        """`settings` has dotted keys and applies to all nodes. `data_dirs` names any data directories that are not in `folder`."""
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
         self.group_count = group_count
@@ -55,7 +59,7 @@ class ClusterProcesses:
         self.nodes = {name: self._make_node(name, dict(self._settings), (data_dirs or {}).get(name)) for name in self.names}
 
     def add(self, name: str) -> NodeProcess:
-        """One more node, named in the file; `cluster add` has to make a place for it before it can start."""
+        """Add a node to the configuration file and return it. It can start once `wheelsched cluster add` has made it a member."""
         self.http_ports[name], self.peer_ports[name] = free_ports(2)
         self.listen_ports[name] = self.peer_ports[name]
         self.names = (*self.names, name)
@@ -64,13 +68,13 @@ class ClusterProcesses:
         return node
 
     def leave_out(self, name: str) -> NodeProcess:
-        """A node that was removed: it is not in the file any more, and may end."""
+        """Drop a removed node from the configuration file and from `nodes`, and return it. Its exit then no longer fails `wait`."""
         self.names = tuple(other for other in self.names if other != name)
         self.write_file()
         return self.nodes.pop(name)
 
     def write_file(self, shared: Mapping[str, Mapping[str, object]] | None = None) -> None:
-        """Write the file that all nodes read when they start; `shared`: sections and their keys beside those of the cluster."""
+        """Write the configuration file that all nodes read when they start. `shared` adds or replaces whole sections."""
         document = self._document() | dict(shared or {})
         self.file.write_text(yaml.safe_dump(document, sort_keys=False), encoding="utf-8")
 
@@ -99,21 +103,21 @@ class ClusterProcesses:
             command=("serve", "-c", str(self.file), "--node", name),
             slow_disk=self.disk_file(name),
         )
-        # Beside the data and not in it: a full or emptied disk is none of theirs.
+        # Keep the output outside the data directory, so that filling or wiping that directory does not affect it.
         node.log_path, node.out_path = self.folder / f"{name}.log", self.folder / f"{name}.out"
         node.url = f"http://127.0.0.1:{self.http_ports[name]}"
         return node
 
     def clock_file(self, name: str) -> Path:
-        """What is written there, in milliseconds, is added to the node's wall clock."""
+        """Return the path of a file that holds an offset for the node's wall clock, in milliseconds."""
         return self.folder / f"{name}.clock"
 
     def disk_file(self, name: str) -> Path:
-        """What is written there, in milliseconds, is how much longer each fsync of the node takes."""
+        """Return the path of a file that holds an extra delay for each of the node's fsyncs, in milliseconds."""
         return self.folder / f"{name}.disk"
 
     def start(self) -> None:
-        """Start all; return when each says that it is ready."""
+        """Start all nodes, and return when they are ready."""
         for node in self.nodes.values():
             node.spawn()
         for node in self.nodes.values():
@@ -121,12 +125,12 @@ class ClusterProcesses:
         self.wait_ready()
 
     def wait_ready(self, names: Iterable[str] | None = None, timeout_s: float = READY_S_MAX) -> None:
-        """Block until `/readyz` of these nodes is green, all of them by default: every group has a leader then."""
+        """Wait until `/readyz` succeeds on these nodes, or on all by default. Every group then has a leader."""
         for name in self.names if names is None else names:
             self.wait(f"{name} is ready", partial(self.ask, name, "/readyz"), timeout_s)
 
     def wait(self, what: str, holds: Callable[[], Any], timeout_s: float = READY_S_MAX, *, pause_s: float = LOOK_S) -> None:
-        """Block until a condition holds. Raises `NodeFailed`, which names it, and at once if a node has ended by itself."""
+        """Wait until `holds()` is true. Raise `NodeFailed`, quoting `what`, on a timeout or as soon as a node exits unexpectedly."""
         give_up = time.monotonic() + timeout_s
         while not holds():
             for name, node in self.nodes.items():
@@ -137,7 +141,7 @@ class ClusterProcesses:
             time.sleep(pause_s)
 
     def ask(self, name: str, path: str, timeout_s: float = ASK_S_MAX) -> Any:
-        """The JSON of a GET; None where there was no answer, or none of success."""
+        """Return the JSON of a successful GET, or else None."""
         try:
             with urllib.request.urlopen(self.nodes[name].url + path, timeout=timeout_s) as answer:
                 return json.loads(answer.read())
@@ -145,16 +149,16 @@ class ClusterProcesses:
             return None
 
     def led_by(self, name: str) -> list[int]:
-        """The groups that a node leads, by its own word; none where it does not answer."""
+        """Return the groups that a node says it leads, or an empty list if it does not respond."""
         status = self.ask(name, "/status")
         return [] if status is None else list(status["led"])
 
     def leaders(self) -> dict[int, str]:
-        """Who leads each group, by the nodes' own word."""
+        """Return the name of each group's leader, according to the nodes themselves."""
         return {group: name for name in self.names for group in self.led_by(name)}
 
     def kill(self) -> None:
-        """SIGKILL to all that run."""
+        """Send SIGKILL to every running node."""
         for node in self.nodes.values():
             node.kill()
 
@@ -163,6 +167,6 @@ class ClusterProcesses:
 
 
 def key_in_group(name: str, group: int, group_count: int, *, tenant: str = "default") -> str:
-    """An idempotency key that begins with `name` and makes a job of the group."""
+    """Return an idempotency key that starts with `name` and puts its job in `group`."""
     keys = (f"{name}-{number}" for number in count())
     return next(key for key in keys if group_of(keyed_job_id(tenant, key), group_count) == group)

@@ -1,4 +1,4 @@
-"""For tests of commands: a node that answers from a table, to say what no real one would, and how a command is called."""
+"""Helpers for tests of the command line, including a fake node that can give responses that a real one never would."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from typing import Any
 
 
 class ScriptedNode:
-    """Answers from a table (method, path) -> (status, document) and notes what it was asked. Bytes are answered as they are."""
+    """An HTTP server that looks up (method, path) in `answers` to get (status, document), and records each request in `asked`.
+
+    A document is sent as JSON, unless it is bytes. It can also be a function that takes the request's path and returns the document.
+    """
 
     def __init__(self) -> None:
         self.answers: dict[tuple[str, str], tuple[int, Any]] = {}

@@ -1,4 +1,4 @@
-"""MariaDB and PgBouncer servers of the tests' own. Like `postgres.py`, each listens only on a Unix socket in a temporary directory."""
+"""Runs private MariaDB and PgBouncer servers. As in `postgres.py`, each listens only on a Unix socket in a temporary directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _find(program: str, package: str) -> str:
 
 
 def _directory() -> tempfile.TemporaryDirectory[str]:
-    """Return a directory outside pytest's own, which a server's user cannot enter."""
+    """Return a temporary directory that a server's user can enter, which pytest's own directory is not."""
     return tempfile.TemporaryDirectory(prefix="wheelsched-db-", dir="/tmp" if os.path.isdir("/tmp") else None)
 
 

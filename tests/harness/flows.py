@@ -1,4 +1,4 @@
-"""Flows of ten tasks for tests that kill leaders, and what has to be true of them afterwards."""
+"""A flow of ten tasks for tests that kill leaders, and the check to make afterwards."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ FLOW: Final = {
     "queue": "flows",
     "tasks": {f"t{n}": _TASK | {"after": [f"t{earlier}" for earlier in range(max(n - 3, 0), n - 1)]} for n in range(10)},
 }
-# Five flows for two kills are 25 tasks a kill: with 20 ended at each, some are left for the last one.
+# `flows_for` gives 25 tasks per kill. Completing 20 between kills leaves some unfinished for the last kill.
 ENDS_A_KILL: Final = 20
 
 
@@ -19,7 +19,7 @@ def flows_for(kill_count: int) -> list[Any]:
 
 
 def check_one_job_a_task(jobs: list[Any], flow_count: int) -> None:
-    """`jobs`: all that are listed."""
+    """Assert that every flow succeeded, and that each of its tasks ran as exactly one job. `jobs` is the full listing."""
     ends = Counter((job["queue"], job["status"]) for job in jobs)
     assert ends == {("flows", "SUCCEEDED"): flow_count, ("tasks", "SUCCEEDED"): 10 * flow_count}, ends
     assert len({(job["flow_run"], job["flow_task"]) for job in jobs if "flow_run" in job}) == 10 * flow_count

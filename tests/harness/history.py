@@ -1,17 +1,17 @@
-"""What clients saw of a node that was killed under them, and whether the node's story in the end agrees with it.
+"""Records what clients saw while nodes were being killed, and checks the cluster's final state against that record.
 
-A `History` records every call with what came of it: answered, refused, or unknown (sent, and no answer came back). Each claim
-is made under a worker name of its own, and each job carries its creation's number in its payload, so that the node's rows lead
-back to the very call that made them. `check` then compares, by the names the invariants have in the product:
+A `History` holds every request with its result: done, refused, or unknown because no response arrived. Each claim uses a unique worker
+name, and each job has its creation's number in its payload, so every stored job and attempt can be traced to one request. `check` then
+verifies these invariants:
 
-    never_lost              what was acknowledged is there: every job, every claim, every end of an attempt, every cancel
-    one_job_per_key         one creation is one job, however often its key was sent; none was refused and made
-    one_live_lease          attempts count from 1 without gap or overlap; each was handed out by one claim, to nobody else
-    token_grows             fencing tokens grow with the attempts of a job, and in each group from one answer to the next call
-    never_early             no attempt starts before its job is due, no lease ends before its time
-    depth_adds_up           a queue's depth is what its listing holds
+    never_lost        Every acknowledged job, claim, completion and cancellation is stored.
+    one_job_per_key   A creation makes one job, however often its key was sent. A rejected creation makes none.
+    one_live_lease    Attempts are numbered from 1 without gaps, and each was given to exactly one claim.
+    token_grows       Fencing tokens increase with a job's attempts, and within a group from one claim to any later one.
+    never_early       No attempt starts before its job is due or the previous attempt has ended, and no lease expires early.
+    depth_adds_up     A queue's depth matches its listing.
 
-Instants of the node are UTC milliseconds; those of clients are seconds of one monotonic clock.
+The nodes' times are Unix milliseconds. The clients' times are seconds on one monotonic clock.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from typing import Any, Final
 from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.model.states import FINAL
 
-# Instants are rounded to milliseconds on the way out, each by itself.
+# The API rounds each time to milliseconds separately, so comparisons allow this much error.
 ROUNDING_MS: Final = 2
 FINAL_NAMES: Final = frozenset(status.name for status in FINAL)
-# Outcomes that nobody reports; `running`: it has not ended.
+# No worker reports these outcomes. `running` means that the attempt has not ended.
 ENDED_BY_TIME: Final = ("lease_expired", "timed_out", "running")
 
 
 class Known(Enum):
-    """What a caller knows of its call."""
+    """What a client knows about the outcome of its request."""
 
     UNKNOWN = "unknown"
-    REFUSED = "refused"  # answered with a problem, or never sent: nothing may have happened
+    REFUSED = "refused"  # rejected with an error, or never sent, so it must have had no effect
     DONE = "done"
 
 
 @dataclass(slots=True)
 class Creation:
-    """One job that was asked for, once or, with a key, again and again."""
+    """A request to create one job. If it has an idempotency key, it may have been sent several times."""
 
     number: int
     queue: str
@@ -57,7 +57,7 @@ class Creation:
 
 @dataclass(slots=True)
 class Handed:
-    """A job in the answer to a claim; `lease_end_ms` moves with acknowledged heartbeats."""
+    """A job in a claim's response. Each acknowledged heartbeat updates `lease_end_ms`."""
 
     job_id: str
     attempt: int
@@ -68,7 +68,7 @@ class Handed:
 
 @dataclass(slots=True)
 class ClaimCall:
-    """A claim under a worker name that no other claim has."""
+    """A claim request. No other claim uses the same worker name."""
 
     worker: str
     sent_at: float
@@ -79,7 +79,7 @@ class ClaimCall:
 
 @dataclass(slots=True)
 class End:
-    """An attempt's end as its worker reported it. `status`: the job's, as answered."""
+    """A request to complete an attempt. `status` is the job's status in the response."""
 
     handed: Handed
     worker: str
@@ -90,7 +90,7 @@ class End:
 
 @dataclass(slots=True)
 class Cancelling:
-    """A DELETE. `status`: the job's, as answered."""
+    """A request to cancel a job. `status` is the job's status in the response."""
 
     job_id: str
     known: Known = Known.UNKNOWN
@@ -100,7 +100,7 @@ class Cancelling:
 
 @dataclass(frozen=True, slots=True)
 class SeenJob:
-    """A job as the node tells it in the end: the answers of `GET /v1/jobs/{id}` and `…/attempts`."""
+    """A job's final state: the responses to `GET /v1/jobs/{id}` and `GET /v1/jobs/{id}/attempts`."""
 
     job: Mapping[str, Any]
     attempts: Sequence[Mapping[str, Any]]
@@ -108,7 +108,7 @@ class SeenJob:
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """Everything the node tells in the end: its jobs by id, the depth of each queue by status, and how many groups it has."""
+    """What the cluster reports at the end: its jobs by id, each queue's depth by status, and its number of groups."""
 
     jobs: Mapping[str, SeenJob]
     depths: Mapping[str, Mapping[str, int]]
@@ -117,7 +117,7 @@ class Told:
 
 @dataclass(slots=True)
 class History:
-    """Everything the clients of one run did. Grows; nothing is ever changed but the outcome of a call under way."""
+    """All requests of one run. Records are only added, and updated with their results."""
 
     creations: dict[int, Creation] = field(default_factory=dict)
     claims: dict[str, ClaimCall] = field(default_factory=dict)
@@ -125,7 +125,7 @@ class History:
     cancels: list[Cancelling] = field(default_factory=list)
 
     def counts(self) -> dict[str, tuple[int, int, int]]:
-        """By kind of call: (done, refused, unknown)."""
+        """Return the numbers of done, refused and unknown requests of each kind."""
         kinds: dict[str, Sequence[Known]] = {
             "creates": [creation.known for creation in self.creations.values()],
             "claims": [call.known for call in self.claims.values()],
@@ -139,10 +139,12 @@ class History:
 def check(
     history: History, told: Told, *, drained: bool = True, created: bool = True, timed: bool = True, lossy: bool = False
 ) -> list[str]:
-    """What does not agree, each as `invariant: what`; empty: all is well. `drained`: every job has to be final. `created` False: the
-    jobs are runs of schedules, which no client created. `timed` False: the node's clock went back now and then. `lossy`:
-    the node that leases a job and the one that its worker asked are two, and what is lost between them is an attempt that nobody makes
-    and that its lease ends."""
+    """Return a line of the form `invariant: details` for each violation, or an empty list if there is none.
+
+    With `drained`, every job must have finished. Pass `created=False` if schedules created the jobs instead of clients, and `timed=False`
+    if a node's clock was set back during the run. Pass `lossy=True` if a job can be lost between the node that leased it and the node that
+    the worker polled. That leaves an attempt that no worker ran, and which was released or expired.
+    """
     faults = _faults(history, told, drained, created, lossy)
     return [fault for fault in faults if timed or not fault.startswith("never_early")]
 
@@ -187,7 +189,7 @@ def _check_creations(history: History, seen: Mapping[str, SeenJob]) -> Iterator[
 
 
 def _check_tokens(history: History, group_count: int) -> Iterator[str]:
-    """Per group: a call that was sent after another was answered has the higher tokens; and none is given twice."""
+    """Check that no fencing token is issued twice in a group, and that a claim sent after another's response gets higher tokens."""
     by_group: dict[int, list[tuple[float, float, int, str]]] = defaultdict(list)
     for call in history.claims.values():
         for one in call.jobs.values():
@@ -210,7 +212,7 @@ def _check_tokens(history: History, group_count: int) -> Iterator[str]:
 def _check_attempts(
     job_id: str, found: SeenJob, claims: Mapping[str, ClaimCall], handed: Sequence[tuple[ClaimCall, Handed]], lossy: bool
 ) -> Iterator[str]:
-    """The node's attempts against the claims we made."""
+    """Compare a job's stored attempts with the claims that clients made."""
     rows = Counter((row["attempt"], row["worker"]) for row in found.attempts)
     for key, count in rows.items():
         if count > 1:
@@ -218,7 +220,7 @@ def _check_attempts(
     for call, one in handed:
         if (one.attempt, call.worker) not in rows:
             yield f"never_lost: {job_id} was handed out as attempt {one.attempt} to {call.worker}, of which nothing is known"
-    # A released attempt is not counted, and the next one has its number; but it is where a cancel request ended it.
+    # A released attempt is not counted, and the next one reuses its number, unless a cancellation ended the job there.
     counted = [row["attempt"] for row in found.attempts if row["outcome"] != "released"]
     if found.attempts and found.attempts[-1]["outcome"] == "released" and found.job["attempt"] == len(counted) + 1:
         counted.append(found.attempts[-1]["attempt"])
@@ -234,24 +236,24 @@ def _check_attempts(
             yield from _check_claimed(job_id, row, claims)
     one_by_one = sorted((one.attempt, call.sent_at, call.answered_at, one.fencing) for call, one in handed)
     for (before, _, answered_at, lower), (attempt, sent_at, _, higher) in pairwise(one_by_one):
-        # A released attempt is not counted: of two with one number, the claim that was sent first may have been served last.
+        # Two attempts share a number if one was released. Of those, the claim that was sent first may have been served last.
         if higher <= lower and (attempt > before or answered_at < sent_at):
             yield f"token_grows: attempt {attempt} of {job_id} has token {higher} after {lower}"
 
 
 def is_undelivered(job_id: str, row: Mapping[str, Any], claims: Mapping[str, ClaimCall]) -> bool:
-    """Whether an attempt was leased for a claim that was answered without it, and ended without anybody having made it."""
+    """Return whether an attempt was leased to a claim whose response did not include it, and then expired or was released."""
     call = claims.get(row["worker"])
     if call is None or call.known is not Known.DONE:
         return False
-    # A claim that still waits may be given the same job again.
+    # The same claim may have got a later attempt of this job while it was still waiting.
     handed = call.jobs.get(job_id)
     is_missing = handed is None or handed.attempt != row["attempt"]
     return is_missing and row["outcome"] in ("lease_expired", "released")
 
 
 def _check_claimed(job_id: str, row: Mapping[str, Any], claims: Mapping[str, ClaimCall]) -> Iterator[str]:
-    """One attempt: some claim of ours has it, or may have it, and its lease did not end too early."""
+    """Check that an attempt went to a claim that received it or has an unknown outcome, and that its lease did not expire early."""
     call = claims.get(row["worker"])
     if call is None or call.known is Known.REFUSED:
         what = "whose claim was refused" if call else "who is none of ours"
@@ -268,13 +270,13 @@ def _check_claimed(job_id: str, row: Mapping[str, Any], claims: Mapping[str, Cla
 
 
 def _check_ends(job_id: str, found: SeenJob, ends: Sequence[End], claims: Mapping[str, ClaimCall], lossy: bool) -> Iterator[str]:
-    """The ends we reported against the outcomes on record."""
+    """Compare the completions that workers sent with the stored outcomes."""
     reported = {(end.handed.attempt, end.worker, end.outcome) for end in ends}
     outcomes = {(row["attempt"], row["worker"]): row["outcome"] for row in found.attempts}
     undelivered = {(row["attempt"], row["worker"]) for row in found.attempts if lossy and is_undelivered(job_id, row, claims)}
     for (attempt, worker), outcome in outcomes.items():
         call = claims.get(worker)
-        # What a claim took whose answer nobody waited for any more goes back by itself.
+        # The node releases a claim's jobs by itself if the client has stopped waiting for the response.
         given_back = outcome == "released" and call is not None and call.known is Known.UNKNOWN
         given_back = given_back or (attempt, worker) in undelivered
         if outcome not in ENDED_BY_TIME and not given_back and (attempt, worker, outcome) not in reported:
@@ -295,7 +297,7 @@ def _check_cancels(history: History, seen: Mapping[str, SeenJob]) -> Iterator[st
     done = {cancel.job_id: cancel for cancel in history.cancels if cancel.known is Known.DONE}
     for job_id, cancel in done.items():
         if job_id not in seen:
-            continue  # told by the creation
+            continue  # `_check_creations` reports the missing job
         status = seen[job_id].job["status"]
         allowed = ("CANCELLED",) if cancel.status == "CANCELLED" else ("CANCEL_REQUESTED", "CANCELLED", "SUCCEEDED")
         if status not in allowed:
@@ -323,5 +325,5 @@ def _group(job_id: str, group_count: int) -> int:
 
 
 def instant_ms(instant: str) -> int:
-    """Unix milliseconds of an instant as the API writes it."""
+    """Convert a timestamp from the API to Unix milliseconds."""
     return round(datetime.fromisoformat(instant).timestamp() * 1000)

@@ -45,7 +45,7 @@ class Hosts:
         self._pids = pids
         self._dropped: set[tuple[str, str]] = set()
         self._delayed: set[tuple[str, str]] = set()
-        # From the range for documentation (RFC 5737).
+        # These addresses are reserved for documentation (RFC 5737).
         self.addresses = {name: f"192.0.2.{number}" for number, name in enumerate(pids, 1)}
 
     def command(self, host: str, *command: str) -> list[str]:

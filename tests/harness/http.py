@@ -1,4 +1,4 @@
-"""Calls to a node in the same process: those of the contract as a client makes them, without a socket, and what a worker does."""
+"""Sends requests to a node in the same process, without a socket, and completes or heartbeats jobs as a worker would."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _apis: WeakKeyDictionary[Node, Api] = WeakKeyDictionary()
 
 
 def open_api(node: Node) -> Api:
-    """Let a node answer HTTP, also what other nodes pass on to it. Once, before anybody calls."""
+    """Give a node its HTTP API, which also serves the requests that other nodes forward. Call this once, before any request."""
     _apis[node] = Api(node)
     return _apis[node]
 
 
 async def call(node: Node, method: str, path: str, body: Any = None, **headers: str) -> Any:
-    """The JSON of an answer; raises what a refusal stands for. Names of `headers` have `_` for `-`."""
+    """Send a request and return the response's JSON, or raise the error that it describes. Write `_` for `-` in header names."""
     return (await call_with_headers(node, method, path, body, **headers))[0]
 
 
@@ -63,7 +63,7 @@ class Body:
 
 
 async def read(node: Node, job_id: bytes) -> Any:
-    """A job as this node shows it."""
+    """Return a job as this node's API shows it."""
     return await call(node, "GET", f"/v1/jobs/{format_job_id(job_id)}")
 
 

@@ -1,8 +1,8 @@
-"""Links between nodes that are processes: a proxy in front of each, so that what goes from one to another can be cut or slowed.
+"""Puts a TCP proxy in front of each node process, so that a test can cut or slow the traffic from one node to another.
 
-All nodes read one settings file, in which the address of each is that of its proxy; where the node itself listens is its own
-`node.peer_listen`. Who calls is read from the first frame, so each direction between two nodes has a gate of its own: bytes that a
-closed one holds up are delivered when it opens, as those are that TCP sends again, unless an end has given the connection up.
+The shared configuration file gives each node's proxy as its address, and the node itself listens on `node.peer_listen`. A proxy learns the
+sender from the first frame, so each direction between two nodes has its own gate. A closed gate holds bytes back and delivers them when it
+opens, like TCP's retransmissions, unless either end has closed the connection by then.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ PORTS: Final = (12_000, 32_000)
 
 @dataclass(slots=True)
 class Gate:
-    """One direction between two nodes. `delay_s`: how much later what passes arrives, piece after piece."""
+    """Controls one direction between two nodes. Each chunk of data waits until `opened` is set, and then for `delay_s`."""
 
     opened: asyncio.Event
     delay_s: float = 0.0
@@ -38,7 +38,7 @@ class Gate:
 
 @dataclass(slots=True)
 class Links:
-    """The proxies of a cluster; see `run_links`. `ports`: where the others reach a node; `targets`: where it listens."""
+    """A cluster's proxies; see `run_links`. `ports` has the port of each node's proxy, and `targets` the port of the node itself."""
 
     ports: dict[str, int]
     targets: dict[str, int]
@@ -46,7 +46,7 @@ class Links:
     _connections: set[asyncio.Task[None]] = field(default_factory=set)
 
     def cut(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """Nothing arrives any more of what the first of a pair sends to the second."""
+        """Hold back all traffic from the first node of each pair to the second."""
         for pair in pairs:
             self._gate(*pair).opened.clear()
 
@@ -55,7 +55,7 @@ class Links:
             self._gate(*pair).delay_s = delay_s
 
     def heal(self) -> None:
-        """All links are as they were."""
+        """Undo every `cut` and `slow`."""
         for gate in self._gates.values():
             gate.delay_s = 0.0
             gate.opened.set()
@@ -68,11 +68,11 @@ class Links:
         return gate
 
     async def _carry(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A call to `target`, from its first byte to its end."""
+        """Relay one connection to `target` until it ends."""
         try:
             first, source = await _hello(reader)
             there, back = self._gate(source, target), self._gate(target, source)
-            # Making a connection takes packets in both directions.
+            # A TCP handshake needs both directions to be open.
             await there.wait_passed()
             await back.wait_passed()
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.targets[target], limit=READ_BYTES)
@@ -94,7 +94,7 @@ class Links:
 
 @asynccontextmanager
 async def run_links(ports: Mapping[str, int], targets: Mapping[str, int]) -> AsyncIterator[Links]:
-    """Proxies of all nodes, for as long as the `with` lasts."""
+    """Run a proxy for every node during the block."""
     links = Links(dict(ports), dict(targets))
     servers = []
     try:
@@ -114,7 +114,7 @@ async def run_links(ports: Mapping[str, int], targets: Mapping[str, int]) -> Asy
 
 
 async def _hello(reader: asyncio.StreamReader) -> tuple[bytes, str]:
-    """(all bytes read so far, who calls)."""
+    """Read the handshake frame, and return all bytes read so far and the sender's name."""
     frames, read = FrameReader(HELLO_BYTES_MAX), b""
     while data := await reader.read(READ_BYTES):
         read += data
@@ -131,14 +131,14 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, gate
             await gate.wait_passed()
             writer.write(data)
             await writer.drain()
-    # The end of a connection travels on the link, too.
+    # Closing the connection must pass through the gate too.
     await gate.wait_passed()
     with suppress(OSError):
         writer.close()
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback that nobody listens on, below those that the kernel hands to callers: a node that is down keeps its own."""
+    """Return unused loopback ports. They are below the ephemeral range, so no outgoing connection takes the port of a stopped node."""
     found: list[int] = []
     rng = random.SystemRandom()
     while len(found) < count:

@@ -1,4 +1,4 @@
-"""Nodes that meet for the first time: the wire between them, who they are, and no jobs yet."""
+"""Runs only the transport, identity and bootstrap of nodes, for tests of how a cluster is founded and joined."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def settings_of(name: str, names: Sequence[str] = NAMES, **cluster: Any) -> Sett
 
 
 class FakeTable:
-    """A table of members with one place to give."""
+    """A fake member table in which one member, `name`, is waiting to be bound to a data directory."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -51,7 +51,7 @@ class FakeTable:
 
 
 class MeetingNode:
-    """A node from its identity to the end of its bootstrap; `store` survives it."""
+    """A node that loads its identity and bootstraps, and does nothing else. To restart it, pass its `store` to a new instance."""
 
     def __init__(self, name: str, store: MemoryStore | None = None, names: Sequence[str] = NAMES, *, life: int = 1, **cluster: Any) -> None:
         self.name = name
@@ -90,14 +90,14 @@ class MeetingNode:
 
     def meets(self, nodes: Sequence[MeetingNode], ids: dict[str, int]) -> None:
         ports = {node.name: node.transport.port for node in nodes}
-        # Nobody listens on port 1: a node that is not there.
+        # Nothing listens on port 1, so it stands for a node that is down.
         others = {raft_id: PeerAddress(name, "127.0.0.1", ports.get(name, 1)) for name, raft_id in ids.items() if name != self.name}
         self.transport.set_peers(others)
 
 
 @contextlib.asynccontextmanager
 async def network(*nodes: MeetingNode, names: Sequence[str] = NAMES) -> AsyncIterator[None]:
-    """The nodes run, and each knows where the others listen."""
+    """Run the nodes' transports during the block, after telling each where the others listen."""
     async with asyncio.timeout(30):
         ids = raft_ids(names)
         for node in nodes:
@@ -114,7 +114,7 @@ async def network(*nodes: MeetingNode, names: Sequence[str] = NAMES) -> AsyncIte
 
 
 async def founded(*names: str) -> list[MeetingNode]:
-    """Nodes of a cluster that was made, as their stores would be found after a stop."""
+    """Found a cluster, stop it, and return its nodes. Their stores hold the cluster's identity."""
     nodes = [MeetingNode(name) for name in names or NAMES]
     async with network(*nodes):
         await asyncio.gather(*(node.bootstrap() for node in nodes))

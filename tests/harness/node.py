@@ -1,6 +1,6 @@
-"""The test node as our own tests use it: below HTTP, with commands, rows, ids as bytes and times in milliseconds.
+"""A single in-memory node on a virtual clock, for tests below the HTTP API that use commands, rows, binary ids and milliseconds.
 
-Those methods are in `wheelsched/testing/earlier.py`, because the first release offered them to users.
+The methods for that are in `wheelsched/testing/earlier.py`, because the first release made them public.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["START_MS", "DirectNode", "make_settings", "open_test_node"]
 
 
 def make_settings(given: Mapping[str, Mapping[str, Any]] | None = None, *, ready_queue_max: int | None = None) -> Settings:
-    """Settings of a test node. `ready_queue_max` may lie below what a YAML file may say, so that a test can spill a few jobs."""
+    """Return a test node's settings. `ready_queue_max` may be below the configuration's minimum, so that a few jobs overflow it."""
     settings = settings_of(given)
     if ready_queue_max is not None:
         scheduler = replace(settings.scheduler, ready_queue_max=ready_queue_max)

@@ -1,4 +1,4 @@
-"""Object stores for tests: a folder, or with `TEST_STORE_URL=s3://bucket` and the provider's variables a real one.
+"""Object stores for tests. A store is a folder, unless `TEST_STORE_URL=s3://bucket` and the provider's variables name a real one.
 
 `MockBucket` imitates S3 on a loopback port, for tests of failures and of the requests that are made.
 """
@@ -21,7 +21,7 @@ from obstore.store import from_url
 
 
 def store_url(folder: Path) -> str:
-    """Of an empty store."""
+    """Return the URL of an empty store."""
     if given := os.environ.get("TEST_STORE_URL"):
         return f"{given}/{uuid.uuid4().hex}"
     folder.mkdir(exist_ok=True)
@@ -33,14 +33,14 @@ def names_in(url: str) -> list[str]:
 
 
 def archived(url: str) -> list[bytes]:
-    """All lines of an archive."""
+    """Return all lines of the archive at `url`."""
     store = from_url(url)
     return [line for name in names_in(url) if name.endswith(".gz") for line in gzip.decompress(bytes(store.get(name).bytes())).splitlines()]
 
 
 @contextmanager
 def out_of_reach(folder: Path) -> Iterator[None]:
-    """Meanwhile a file stands in the folder's place."""
+    """Make a folder unusable during the block, by replacing it with a file."""
     folder.mkdir(exist_ok=True)
     away = folder.rename(folder.with_suffix(".away"))
     folder.touch()

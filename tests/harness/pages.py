@@ -1,13 +1,13 @@
-"""Pages as their readers follow them: the code blocks of a page, in order, in one folder, against one node.
+"""Runs the code blocks of a manual page as a reader would: in order, in one folder, against one node.
 
-sh      pasted into one shell; a line that fails ends it. A block that ends with a node or a worker gets a terminal of its own.
-python  run in one namespace, `await` allowed; with `# name.py` as its first line it is saved under that name and imported.
-        Below `<!-- saved -->` it is only saved, for a module that would change the state of the test process.
-yaml    checked as settings; below `<!-- applied -->` the node is started anew with them.
-json    parsed.
-text    output, or a drawing; and so is `mermaid`.
+sh      Pasted into one shell, which exits if a line fails. A block that ends by starting a node or a worker gets its own terminal.
+python  Run in one namespace, with top-level `await`. If the first line is `# name.py`, the block is saved under that name and imported.
+        After `<!-- saved -->` it is only saved, which is for modules that would change the state of the test process.
+yaml    Validated as settings. After `<!-- applied -->`, the node is restarted with them.
+json    Parsed.
+text    Skipped, like `mermaid`, because it shows output or a diagram.
 
-Any other block stands below `<!-- not run: the reason -->`. A page that does not start a node is given one.
+Any other block must follow `<!-- not run: the reason -->`. If a page uses a node but does not start one, one is started for it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from wheelsched.cli.serve import DEV_GROUP_COUNT
 from wheelsched.runtime.config import check_settings
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-# Stands for 10.0.0. On Linux all of 127.0.0.0/8 is this machine; the process id keeps runs apart.
+# This prefix replaces `10.0.0.` in examples. On Linux, all of 127.0.0.0/8 is loopback, and the process id keeps concurrent runs apart.
 OWN_NETWORK: Final = f"127.{1 + os.getpid() // 250 % 250}.{1 + os.getpid() % 250}."
 
 _BLOCK: Final = re.compile(r"^(?: *<!-- ([^\n]*) -->\n+)?( *)```(\S*)\n(.*?)^\2```$", re.DOTALL | re.MULTILINE)
@@ -59,7 +59,7 @@ class Block(NamedTuple):
 
 
 def blocks_of(page: Path) -> Iterator[Block]:
-    """Those that are to be run."""
+    """Yield the page's code blocks that must be run."""
     text = page.read_text(encoding="utf-8")
     for found in _BLOCK.finditer(text):
         remark, _, language, code = found.groups("")
@@ -70,7 +70,7 @@ def blocks_of(page: Path) -> Iterator[Block]:
 
 @contextmanager
 def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
-    """A reader in `folder`, which looks like a clone after `make setup`."""
+    """Yield a `Reader` that works in `folder`, which is made to look like a clone after `make setup`."""
     if is_unguarded():
         pytest.skip("the manual's examples run only in a network namespace, which this system does not allow")
     (folder / ".venv/bin").mkdir(parents=True)
@@ -90,7 +90,7 @@ def reading(folder: Path, venv: str | None = None) -> Iterator[Reader]:
 
 
 class Reader:
-    """Addresses of a page may be taken on this machine: each is replaced by a free one, in `conf/` too."""
+    """Runs a page's blocks. Its ports may be in use on this machine, so they are replaced by free ones, in `conf/` too."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._folder, self._stack = folder, stack
@@ -98,7 +98,7 @@ class Reader:
         self.url = f"http://127.0.0.1:{self._ports['8080']}"
         self._node = NodeProcess(folder / "node", command=("dev",), settings={"http.port": self._ports["8080"]})
         stack.callback(self._node.kill)
-        self._terminals: list[Terminal] = []  # the reader's own first, then those of nodes and workers
+        self._terminals: list[Terminal] = []  # the reader's shell first, then those that run nodes and workers
         self._names: dict[str, Any] = {"__name__": "page"}
         self._runner = stack.enter_context(asyncio.Runner(loop_factory=asyncio.new_event_loop))
         (folder / "conf").mkdir()
@@ -107,7 +107,7 @@ class Reader:
 
     @property
     def shown(self) -> str:
-        """By all terminals, and in the node's log."""
+        """The output of all terminals, followed by the node's log."""
         return "".join(terminal.shown for terminal in self._terminals) + self._node.log()
 
     def follow(self, page: Path) -> None:
@@ -137,7 +137,7 @@ class Reader:
             port = f"export WHEELSCHED_HTTP__PORT={self._ports['8080']}\n" if command[1] == "dev" else ""
             self._open_terminal().paste(port + block.text)
             return
-        # Only now: the nodes of a cluster wait for each other.
+        # Wait only here, not after starting each node, because the nodes of a cluster wait for each other.
         self._wait_until_up()
         match block.language:
             case "sh":
@@ -186,7 +186,7 @@ class Reader:
 
 
 class Terminal:
-    """A fresh shell; what it shows goes into the file `screen`."""
+    """A new bash shell whose output goes to the file `screen`."""
 
     def __init__(self, screen: Path) -> None:
         self._screen = screen
@@ -217,7 +217,7 @@ class Terminal:
             time.sleep(0.02)
 
     def close(self) -> None:
-        """With all that runs in it."""
-        with suppress(ProcessLookupError, PermissionError):  # the second is how macOS says that only zombies are left
+        """Kill the shell and everything that runs in it."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS raises the second if only zombies are left
             os.killpg(self._shell.pid, signal.SIGKILL)
         self._shell.communicate()

@@ -1,4 +1,4 @@
-"""A PostgreSQL server of the tests' own, in a temporary directory, that listens only on a Unix socket there."""
+"""Runs a private PostgreSQL server in a temporary directory. It listens only on a Unix socket there."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def postgres_server() -> Iterator[PostgresServer]:
     """Run a server during the block, or skip the test if none is installed."""
     if (tools := binaries()) is None:
         pytest.skip("no PostgreSQL server; on Debian: apt-get install postgresql")
-    # Not below pytest's own directory, which the server's user cannot enter.
+    # The server's user cannot enter pytest's own temporary directory.
     directory = Path(tempfile.mkdtemp(prefix="wheelsched-pg-", dir="/tmp" if os.path.isdir("/tmp") else None))
     try:
         server = PostgresServer(tools, directory)

@@ -1,15 +1,15 @@
-"""A node as a process of its own, to be killed, and told about from outside; and what of its WAL may be cut off after a kill.
+"""Runs a node as a real process that a test can kill, and simulates a power cut by truncating its write-ahead log (WAL).
 
-Nodes are forked from a process that has imported everything (`forkserver`), so that a start takes a fifth of a second.
+Nodes are forked from a process that has already imported everything (`forkserver`), so that they start quickly.
 
-**What may be cut.** A killed process loses nothing that it had handed to the kernel; a power cut loses what no fsync covered.
-The sizes of the WAL files when an answer arrives say too little about that, for by then others have written on. So the node
-itself can be made to note (`notes`), at each sync, how long its WAL files are before the fsync begins (`FaultHooks.on_sync`), and
-to append those lengths to a file of ours after the fsync has returned and before anybody is told: before the store's own mark
-of it is written, and so before any answer leaves. After a kill every byte beyond the last noted length of a WAL file is one
-that no acknowledgement rests on, and `cut_wal` cuts off the end of the file at a random one of them. Everything before has to
-be there, else the answers were lies. The store's mark (store/wal_sync_marker.py) neither helps nor hinders: it tells of less than was
-noted, never of more.
+A killed process loses nothing that it has written to the kernel, but a power cut loses whatever no fsync has covered. A test cannot tell
+from outside how much that is, because the WAL keeps growing while a response is on its way. So a node with `notes` measures its WAL files
+just before each fsync (`FaultHooks.on_sync`). It appends those lengths to the notes file after the fsync, but before it writes the store's
+own sync marker, and therefore before it sends any response.
+
+After a kill, no acknowledgement depends on any byte beyond the last noted length, and `cut_wal` truncates the file at a random point in
+that range. Everything that was acknowledged must survive this. The sync marker (`store/wal_sync_marker.py`) does not affect the result,
+because it never claims more than the notes do.
 """
 
 from __future__ import annotations
@@ -43,32 +43,32 @@ _processes = multiprocessing.get_context("forkserver")
 
 
 class NodeFailed(RuntimeError):
-    """A node ended, or did not answer, when it should have."""
+    """A node exited unexpectedly, or did not respond or exit in time."""
 
 
 def size(name: str, default: int) -> int:
-    """How often or how many, as the environment says."""
+    """Return the count in the environment variable `name`, or `default` if it is not set."""
     return int(os.environ.get(name) or default)
 
 
 def share(count: int) -> int:
-    """Of so many seeds or examples `make test` plays a third, and `make soak` all."""
+    """Return how many of `count` seeds or examples to run: a third, or all if `WHEELSCHED_TEST_ALL` is set, as in `make soak`."""
     return count if os.environ.get("WHEELSCHED_TEST_ALL") else -(-count // 3)
 
 
-# Errors in JSON and in text; tokens and signing secrets.
+# Matches tracebacks, audit repairs, errors in either log format, and leaked tokens or signing secrets.
 _FAULT: Final = re.compile(r'Traceback|audit_repair|"level": ?"(error|critical)"|\[(error|critical) *\]|(wst|whsec)_[\w+/-]{20}')
 
 
 def start_fork_server() -> None:
-    """Start the process that nodes are forked from, unless it runs. Most of a start is importing, which that process does once."""
+    """Start the process that nodes are forked from, unless it is running. It does the imports once, which are most of a node's start."""
     _processes.set_forkserver_preload(["tests.harness.process", "wheelsched.cli.serve", "wheelsched.api", "wheelsched.node"])
     with without_main():
         multiprocessing.forkserver.ensure_running()
 
 
 class NodeProcess:
-    """`wheelsched dev` as a process. One directory, any number of lives; `log_path` collects what they write to stderr."""
+    """A node's process, which runs `wheelsched dev` by default and can be restarted. `log_path` collects the stderr of all its runs."""
 
     def __init__(
         self,
@@ -82,9 +82,11 @@ class NodeProcess:
         sync_delay_s: float = 0.0,
         slow_disk: Path | None = None,
     ) -> None:
-        """`settings`: dotted keys, as in the reference file; `command`: instead of `dev` on a free port; `notes`: where the lengths
-        of synced WAL files are noted; `sync_delay_s`: how much longer each fsync takes then, so that more is under way at a kill.
-        `slow_disk`: without notes; a file that says by how many milliseconds each fsync takes longer at present."""
+        """`settings` has dotted keys, as in the configuration reference. `command` replaces `dev` on a free port.
+
+        `notes` is the file that records the synced lengths of the WAL files. With it, `sync_delay_s` lengthens each fsync, so that a kill
+        finds more unsynced data. Without `notes`, `slow_disk` can name a file that holds each fsync's extra delay in milliseconds.
+        """
         self.data_dir = data_dir
         self.settings = dict(settings or {})
         self.environment = dict(environment or {})
@@ -101,7 +103,7 @@ class NodeProcess:
         self.url = ""
 
     def spawn(self) -> None:
-        """Begin to start; `wait_ready` tells when it answers."""
+        """Start the process without waiting for it. Call `wait_ready` next."""
         assert self._process is None, "it runs"
         start_fork_server()
         self.out_path.write_bytes(b"")
@@ -116,7 +118,7 @@ class NodeProcess:
             self._process.start()
 
     def wait_ready(self, timeout_s: float = START_S_MAX) -> str:
-        """Block until it listens; its URL."""
+        """Wait until the node listens, and return its URL."""
         give_up = time.monotonic() + timeout_s
         while not (out := self.out_path.read_text()).endswith("\n"):
             if not self._process.is_alive():
@@ -128,7 +130,7 @@ class NodeProcess:
         return self.url
 
     def start(self, timeout_s: float = START_S_MAX) -> str:
-        """Start; return its URL when it listens."""
+        """Start the node, and return its URL once it listens."""
         self.spawn()
         return self.wait_ready(timeout_s)
 
@@ -138,7 +140,7 @@ class NodeProcess:
 
     @property
     def has_ended(self) -> bool:
-        """By itself: it was started, and nobody asked for its end."""
+        """Whether the process has exited by itself, without `kill` or `terminate`."""
         return self._process is not None and not self._process.is_alive()
 
     @property
@@ -149,14 +151,14 @@ class NodeProcess:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until it is gone. Nothing happens where it does not run."""
+        """Send SIGKILL and wait for the process to exit. Do nothing if it is not running."""
         if self._process is not None:
             self._process.kill()
             self._process.join()
             self._process = None
 
     def terminate(self, timeout_s: float = 20.0) -> tuple[int, float]:
-        """SIGTERM; (exit code, seconds it took)."""
+        """Send SIGTERM, and return the exit code and the seconds that the process took to exit."""
         began = time.monotonic()
         self._process.terminate()
         self._process.join(timeout_s)
@@ -167,7 +169,7 @@ class NodeProcess:
         return self.exit_code(), took_s
 
     def exit_code(self, timeout_s: float = 20.0) -> int:
-        """Wait for its end; negative: the signal."""
+        """Wait for the process to exit, and return its exit code. A negative code is the number of the signal that killed it."""
         self._process.join(timeout_s)
         code = self._process.exitcode
         if code is None:
@@ -182,13 +184,13 @@ class NodeProcess:
         return "\n".join(self.log().splitlines()[-lines:])
 
     def log_faults(self) -> list[str]:
-        """Lines that no node should ever write: tracebacks, errors, repairs, secrets."""
+        """Return the log lines that a node should never write: tracebacks, errors, audit repairs and secrets."""
         return [line for line in self.log().splitlines() if _FAULT.search(line)]
 
 
 @contextmanager
 def without_main() -> Iterator[None]:
-    """The forked process would import the main module anew, be it pytest."""
+    """Hide `__main__` during the block. Otherwise the forked process would import it again, even if it is pytest."""
     main = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")
     try:
@@ -209,8 +211,8 @@ def _be_node(
     release: Path | None,
     namespace: str,
 ) -> None:
-    """The forked process, from here on the node."""
-    # Whoever started us may be killed as well, with no chance to clean up.
+    """Run the node. This is the entry point of the forked process."""
+    # Die with the parent process, which may be killed without a chance to clean up.
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.setsid()
@@ -239,25 +241,25 @@ def _be_node(
     main()
 
 
-# --- what is synced -------------------------------------------------------------------------------------------------------------
+# Recording how much of the WAL has been synced.
 
 
 class NotedStore(RocksStore):
-    """A store that notes in a file how long its WAL files were when a sync that has succeeded began."""
+    """A store that records, after each successful fsync, how long its WAL files were when that fsync began."""
 
     def __init__(self, data_dir: str | Path, settings: StoreSettings, *, notes: Path, sync_delay_s: float, **others: Any) -> None:
         note = _Notes(Path(data_dir) / DB_NAME, notes, sync_delay_s)
         super().__init__(data_dir, settings, faults=note, **others)
-        # In front of the store's own mark: a kill between the two must find the note.
+        # Write the note before the store's own marker, so that a kill between the two leaves the note.
         self._mark = _NotedMark(self._mark, note)  # type: ignore[assignment]
 
 
 class _Notes:
-    """Lengths seen before an fsync, written down after it. Implements `FaultHooks`."""
+    """`FaultHooks` that measure the WAL files before an fsync. `write_down` records the lengths after it."""
 
     def __init__(self, db_path: Path, notes: Path, sync_delay_s: float) -> None:
         self._db_path, self._sync_delay_s = db_path, sync_delay_s
-        # A kill may have cut the last line short; what follows begins a line of its own.
+        # A kill may have cut the last line short, so start a new line.
         self._file = os.open(notes, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.write(self._file, b"\n")
         self._seen: list[tuple[str, int]] = []
@@ -275,7 +277,7 @@ class _Notes:
 
 
 class _SlowDisk:
-    """A disk whose fsyncs take as much longer as a file says. Implements `FaultHooks`."""
+    """`FaultHooks` that delay each fsync by the number of milliseconds in a file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -304,16 +306,16 @@ class _NotedMark:
 
 
 def wal_lengths(db_path: Path) -> list[tuple[str, int]]:
-    """(name, bytes) of the WAL files, oldest first."""
+    """Return the name and size of each WAL file, oldest first."""
     found = []
     for path in sorted(db_path.glob("*.log")):
-        with suppress(FileNotFoundError):  # dropped meanwhile: its rows lie in a table now
+        with suppress(FileNotFoundError):  # RocksDB has just deleted it, after flushing its rows to a table
             found.append((path.name, path.stat().st_size))
     return found
 
 
 def synced_lengths(notes: Path) -> dict[str, int]:
-    """The longest length noted of each WAL file. Names are never used twice."""
+    """Return the greatest recorded length of each WAL file. RocksDB never reuses a file name."""
     lengths: dict[str, int] = {}
     for line in notes.read_text().splitlines():
         name, _, length = line.partition(" ")
@@ -323,8 +325,10 @@ def synced_lengths(notes: Path) -> dict[str, int]:
 
 
 def cut_wal(db_path: Path, notes: Path, rng: random.Random) -> tuple[int, int]:
-    """Cut the end of each WAL file off at a random byte of what was not synced: (bytes that were not, bytes cut). There is more
-    than one such file only where RocksDB began a new one during the last sync."""
+    """Truncate each WAL file at a random point in its unsynced part. Return the numbers of unsynced bytes and of removed bytes.
+
+    More than one file has an unsynced part only if RocksDB started a new one during the last fsync.
+    """
     synced = synced_lengths(notes)
     unsynced = cut = 0
     for name, length in wal_lengths(db_path):

@@ -1,7 +1,7 @@
-"""A group of Raft cores around simulated disks and one list of messages: the world of the conformance vectors and of the simulator.
+"""One Raft group with simulated disks and a list of messages, used by the conformance vectors and the Raft simulator.
 
-Nothing happens by itself. A Ready is handled in three stages, `write`, `sync` and `apply`, so that a crash can fall between any two.
-A disk is two images: what was written (`image`) and what would survive a crash (`durable`).
+Nothing happens unless the caller makes it happen. A `Ready` is handled in three stages, `write`, `sync` and `apply`, so that a crash can
+come between any two. Each disk has two images: what was written (`image`), and what would survive a crash (`durable`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from wheelsched.raft import (
 
 
 class WorldBroken(AssertionError):
-    """An invariant of the group does not hold; `name` says which."""
+    """An invariant of the group was violated. `name` identifies it."""
 
     def __init__(self, name: str, **facts: object) -> None:
         super().__init__(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))
@@ -48,7 +48,7 @@ def ensure(ok: object, name: str, **facts: object) -> None:
 
 
 class Timeouts:
-    """Election timeouts of one node: drawn, unless pinned."""
+    """The source of one node's election timeouts, which are random unless `pinned` is set."""
 
     def __init__(self, seed: str, pinned: int | None = None) -> None:
         self._rng = random.Random(seed)
@@ -60,7 +60,8 @@ class Timeouts:
 
 @dataclass(slots=True)
 class Image:
-    """What one disk holds for the group. `data`: payloads of the commands applied, in order; `digest` chains them."""
+    """What one disk holds for the group. `data` has the payloads of the applied commands, and `digest` a checksum of
+    all applied entries."""
 
     conf: Configuration = field(default_factory=Configuration)
     term: int = 0
@@ -87,7 +88,7 @@ class Image:
         return self.log[index - self.start_index - 1].term if self.start_index < index <= self.last_index else None
 
     def write(self, ready: Ready, state: Image | None) -> None:
-        """One atomic batch. `state`: what the snapshot holds."""
+        """Write a `Ready` as one atomic batch. `state` is the content of its snapshot, if it has one."""
         snapshot = ready.snapshot
         if snapshot is not None:
             assert state is not None
@@ -126,7 +127,7 @@ class Image:
 
 
 class Node:
-    """A member: its core while it runs, its disk, and the work between them."""
+    """A member of the group: its Raft core while it runs, its disk, and its pending syncs and applies."""
 
     def __init__(self, node_id: int, config: RaftConfig, image: Image, timeouts: Timeouts) -> None:
         self.node_id = node_id
@@ -150,7 +151,7 @@ class Node:
 
 
 class World:
-    """`send` decides what becomes of a message; here it goes to `messages` unless it is lost."""
+    """The group's nodes and their network. `send` appends a message to `messages`, unless the test has arranged for it to be lost."""
 
     def __init__(self, *, keep_history: bool = False) -> None:
         self.nodes: dict[int, Node] = {}
@@ -159,12 +160,13 @@ class World:
         self.absent: set[int] = set()
         self.cut_links: set[tuple[int, int]] = set()
         self.ignored: set[type[AnyMessage]] = set()
-        # (leader, term, peer) where `match` is 0 after a refusal, of an old day perhaps: the next answer of the same turn may raise it.
+        # Each (leader, term, peer) whose `match` is 0 after a rejection, which may have been a stale one. Another response can raise
+        # `match` again before the invariants are checked, so `Invariants` needs to know that it was reset.
         self.blank: set[tuple[int, int, int]] = set()
         self.keep_history = keep_history
         self.record_sent = True
         self.on_reads: Callable[[Node, Iterable[ReadIndexResult]], None] = lambda node, results: None
-        # State by (sender, term, snapshot id), as a driver moves it outside the log.
+        # The content of each snapshot, by (sender, term, snapshot id). As in a real node, it travels separately from the Raft message.
         self._snapshots: dict[tuple[int, int, int], Image] = {}
 
     # ---- messages
@@ -183,13 +185,13 @@ class World:
         self.messages.append(message)
 
     def _fill_snapshot(self, node: Node, message: InstallSnapshot) -> InstallSnapshot:
-        """The state is read when the snapshot leaves, so it is named as it is then."""
+        """Capture the sender's state now, and return the message with that state's index, term and configuration."""
         image = node.image
         self._snapshots[message.sender, message.term, message.snapshot_id] = image.copy()
         return msgspec.structs.replace(message, index=image.applied, snap_term=image.applied_term, conf=image.conf)
 
     def deliver(self, message: AnyMessage) -> bool:
-        """Step the message at its target; False if there is none running."""
+        """Pass a message to its recipient's core. Return False if the recipient is not running."""
         node = self.nodes.get(message.to)
         if node is None or node.core is None:
             return False
@@ -241,7 +243,7 @@ class World:
         done = 0
         while node.to_apply and (count is None or done < count):
             entry = node.to_apply.popleft()
-            if entry.index > image.applied:  # else a snapshot came in between
+            if entry.index > image.applied:  # otherwise a snapshot has already covered it
                 image.apply(entry, core)
                 core.applied(entry.index)
             done += 1
@@ -250,7 +252,7 @@ class World:
         return done > 0
 
     def run(self, node: Node) -> bool:
-        """Handle everything this node can do alone."""
+        """Write, sync and apply until the node has nothing left to do. Return whether it did anything."""
         busy = False
         while True:
             wrote = self.write(node)
@@ -274,7 +276,7 @@ class World:
         node.history.clear()
 
     def crash(self, node: Node, surviving: Image | None = None) -> None:
-        """Lose what was not synced, or all after one of the images written since."""
+        """Stop a node and discard its unsynced writes. With `surviving`, an image from its history, discard only the writes after that."""
         node.durable = node.durable if surviving is None else surviving
         node.image = node.durable.copy()
         node.history.clear()
@@ -285,7 +287,7 @@ class World:
 
 
 def check_promise(node: Node, message: AnyMessage) -> None:
-    """`acknowledged_is_durable`: nothing leaves that the sender's disk does not hold."""
+    """Check `acknowledged_is_durable`: a node sends no message that depends on state that it has not synced."""
     disk = node.durable
     match message:
         case VoteResponse(reject=False):
@@ -296,8 +298,8 @@ def check_promise(node: Node, message: AnyMessage) -> None:
             ensure(kept, "acknowledged_is_durable", message=message, term=disk.term, vote=disk.vote)
         case AppendResponse(reject=False):
             ensure(disk.term >= message.term, "acknowledged_is_durable", message=message, term=disk.term)
-            # Entries acknowledged in an older term may have been replaced before they reached the disk, by a leader whose election
-            # this node took part in or could not have prevented: the older one can no longer commit them.
+            # If the disk has a newer term, that term's leader may have replaced the acknowledged entries before they were synced. That is
+            # safe, because the older leader can no longer commit them.
             if disk.term == message.term:
                 ensure(disk.last_index >= message.index, "acknowledged_is_durable", message=message, last=disk.last_index)
         case VoteResponse() | AppendResponse() | PreVoteResponse(reject=True):
@@ -307,7 +309,7 @@ def check_promise(node: Node, message: AnyMessage) -> None:
 
 
 class Invariants:
-    """The promises of a group, checked after a step (docs/correctness.md). What is remembered outlives crashes."""
+    """Checks the group's invariants after each step (see `docs/correctness.md`). Its records survive the crashes of nodes."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -323,7 +325,7 @@ class Invariants:
         self.compare_digests = True
 
     def on_restart(self, node: Node) -> None:
-        """What was not durable never happened."""
+        """Forget the state that a restarted node had not made durable."""
         self._seen[node.node_id] = (node.durable.term, node.durable.vote)
         self._checked_commit.pop(node.node_id, None)
         self._led.pop(node.node_id, None)
@@ -428,7 +430,7 @@ class Invariants:
             facts = {"node": node.node_id, "peer": peer_id, "match": peer.match, "next": peer.next}
             ensure(peer.match < peer.next <= last + 1, "match_below_next", **facts)
             ensure(len(peer.window) <= peer.window.max_count, "window_bounded", node=node.node_id, peer=peer_id)
-            # A member that leaves and comes back starts again, and so does one that said it holds nothing.
+            # `match` starts again from 0 for a member that has left and rejoined, or that has reported an empty log.
             place = (node.node_id, term, peer_id)
             before = 0 if place in self._world.blank else self._matches.get(place, 0)
             if peer.match < before:
@@ -438,7 +440,7 @@ class Invariants:
 
 
 def check_logs_match(a_id: int, a: Raft, b_id: int, b: Raft) -> None:
-    """Equal (index, term) in two logs: equal entries up to there (thesis 3.5)."""
+    """Check that two logs with an entry of the same index and term are identical up to that entry (Raft thesis, section 3.5)."""
     first = max(a.log.start_index, b.log.start_index) + 1
     index = min(a.log.last_index, b.log.last_index)
     while index >= first and a.log.term(index) != b.log.term(index):

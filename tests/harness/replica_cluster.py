@@ -1,4 +1,4 @@
-"""Drivers of Raft groups on simulated disks, clocks and links, moved by hand: nothing happens but what a test says."""
+"""Runs only the replication layer (`MultiRaft`) of several nodes, on simulated disks, clocks and links that the test advances."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def a_create(number: int, *, delay_ms: int = 3_600_000, payload: bytes = b"null"
 
 
 class ReplicaCluster(Simulation):
-    """Nodes without chance: nothing is lost or late unless a test says so."""
+    """A simulation without random faults. No message is lost and no node crashes unless the test makes that happen."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class ReplicaCluster(Simulation):
 
     @property
     def replicas(self) -> MultiRaft:
-        """Of the leader."""
+        """The leader's `MultiRaft`."""
         assert self.leader.replicas is not None
         return self.leader.replicas
 
@@ -90,7 +90,7 @@ class ReplicaCluster(Simulation):
             assert self.now_ms < until_ms, "it did not come to pass"
             await self.advance(10)
 
-    async def create(self, number: int, **options: Any) -> Reply:  # type: ignore[override]  # not by chance
+    async def create(self, number: int, **options: Any) -> Reply:  # type: ignore[override]  # the base class creates random jobs
         batch = self.replicas.propose(GROUP, a_create(number, **options))
         await self.until(batch.future.done)
         return batch.future.result()[0]

@@ -1,4 +1,4 @@
-"""The groups of a node that is alone, without the node."""
+"""Runs the Raft groups of a single node, without the rest of the node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wheelsched.store.raftlog import RaftLog
 
 
 async def replicas_alone(store: Store, clock: Clock, groups: Sequence[int], on_effects: EffectSink) -> MultiRaft:
-    """Recovered, and leading all of them; ready for `run`."""
+    """Return a recovered `MultiRaft` that leads all `groups`. The caller must then start its `run`."""
     replicas = MultiRaft(
         store,
         RaftLog(store, groups),

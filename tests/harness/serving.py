@@ -1,7 +1,7 @@
-"""A node's HTTP front on a socket, and a client that hides nothing of it.
+"""Serves an in-memory node's HTTP API on a socket, with a low-level client that shows the exact responses.
 
-`serving()` serves a real node in memory. `ServedNode` stands between the two: it counts what the API asks for, and a test may hold up or
-fail proposals (`before_propose`), refuse admission, or have the node say that it is not ready.
+`serving()` puts a `ServedNode` between the API and the real node. It records what the API asks of the node, and lets a test delay or fail
+proposals (`before_propose`), reject new work (`admission`), or make the node report that it is not ready (`reasons`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NOW_MS = 1_800_000_000_000
 
 
 def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run a test on asyncio's loop and on uvloop: transports differ in when and how they tell that a connection ended."""
+    """Run a test on asyncio's loop and on uvloop, whose transports report the end of a connection differently."""
 
     @functools.wraps(test)
     def run(*args: Any, loop_factory: Callable[[], asyncio.AbstractEventLoop], **kwargs: Any) -> None:
@@ -52,7 +52,7 @@ def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
 
 
 class ServedNode:
-    """What is not said here is the node's. Open while it is served."""
+    """Wraps a test node, and passes on every attribute that is not defined here. `serving` opens and closes the node."""
 
     def __init__(self, settings: Mapping[str, Mapping[str, Any]] | None = None, *, virtual: bool = True) -> None:
         self.direct = DirectNode(start_ms=NOW_MS, settings=settings)
@@ -63,7 +63,7 @@ class ServedNode:
         self.proposals = 0
         self.given_back: list[ClaimedJob] = []
         self.given_back_event = asyncio.Event()
-        self.waiting = asyncio.Event()  # a claim began to wait
+        self.waiting = asyncio.Event()  # set when a claim starts to wait
         self.cancelled_claims = 0
 
     def __getattr__(self, name: str) -> Any:
@@ -113,7 +113,7 @@ class ServedNode:
             watching.cancel()
 
     async def _watch_waiters(self) -> None:
-        while not node_status(self.direct.node)["waiters"]:  # noqa: ASYNC110  # each turn of the loop takes the claim further
+        while not node_status(self.direct.node)["waiters"]:  # noqa: ASYNC110  # the claim progresses on every loop iteration
             await asyncio.sleep(0)
         self.waiting.set()
 
@@ -124,7 +124,7 @@ class ServedNode:
 
 
 class Answer:
-    """A response as it came: `headers` by lower-case name."""
+    """An HTTP response. The names in `headers` are in lower case."""
 
     def __init__(self, status: int, headers: dict[str, str], body: bytes) -> None:
         self.status, self.headers, self.body = status, headers, body
@@ -139,7 +139,7 @@ class Answer:
 
 
 class Wire:
-    """One connection, bytes in and out."""
+    """A raw connection to the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -165,7 +165,7 @@ class Wire:
         return Answer(status, headers, await self.reader.readexactly(size))
 
     async def end(self) -> bytes:
-        """What comes until the server closes."""
+        """Return everything that arrives until the server closes the connection."""
         return await self.reader.read()
 
     def reset(self) -> None:
@@ -179,20 +179,20 @@ class Wire:
 
 
 class Serving:
-    """A server over a node, and calls to it; `tls`: by which its certificate is believed."""
+    """A running server and its node, with methods that send requests to it. `tls` is the client's TLS context, if it needs one."""
 
     def __init__(self, node: Any, server: HttpServer, tls: ssl.SSLContext | None = None) -> None:
         self.node, self.server, self.tls = node, server, tls
         self._wires: list[Wire] = []
 
     async def wire(self, tls: ssl.SSLContext | None = None) -> Wire:
-        """A connection; `tls` instead of its own context."""
+        """Open a connection. `tls` overrides the default TLS context."""
         wire = Wire(*await asyncio.open_connection("127.0.0.1", self.server.port, limit=64 * 1024 * 1024, ssl=tls or self.tls))
         self._wires.append(wire)
         return wire
 
     async def call(self, method: str, path: str, body: Any = None, **headers: str) -> Answer:
-        """`body`: bytes go as they are, anything else as JSON."""
+        """Send a request on a new connection, and return the response. A `body` that is not bytes is sent as JSON."""
         wire = await self.wire()
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         wire.request(method, path, data, **({"Content_Type": "application/json"} | headers))
@@ -211,7 +211,7 @@ class Serving:
         return answer.json["jobs"]
 
     async def waiting_claim(self, *, tls: ssl.SSLContext | None = None, **fields: Any) -> Wire:
-        """A connection on which a claim waits."""
+        """Send a long-polling claim, and return its connection once the claim is waiting."""
         wire = await self.wire(tls)
         body = json.dumps({"wait_s": 60, "max": 5} | fields).encode()
         self.node.waiting.clear()
@@ -227,7 +227,7 @@ class Serving:
 
 @asynccontextmanager
 async def serving(node: Any | None = None, *, tls: ssl.SSLContext | None = None) -> AsyncIterator[Serving]:
-    """A server over `node`, which runs already unless it is a `ServedNode`; that is the default."""
+    """Serve `node`, or a new `ServedNode`, during the block. A `ServedNode` is opened here; any other node must be running already."""
     node = node or ServedNode()
     if isinstance(node, ServedNode):
         await node.direct.open()

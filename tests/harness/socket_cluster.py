@@ -1,5 +1,7 @@
-"""A cluster as it is served: every node made by `open_node`, under its own address. For tests marked `virtual_time`: disks are of
-memory (`Disks`), clocks follow the loop."""
+"""A cluster of complete nodes, each built by `open_node` and using the real transport on its own address.
+
+Use it in tests marked `virtual_time`, and call `in_memory` first, so that disks are in memory and clocks follow the loop.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ GROUPS = 4
 
 
 class Disks:
-    """Of memory, for the loop's time does not wait for a real one. Those in `kept` outlast their node, the others are lost with it."""
+    """In-memory disks, because virtual time does not wait for real I/O. Only the disks of the nodes named in `kept` survive a restart."""
 
     def __init__(self) -> None:
         self.kept: dict[str, MemoryStore | None] = {}
@@ -35,7 +37,7 @@ class Disks:
     def open(self, settings: Settings, _metrics: object = None) -> MemoryStore:
         name = settings.node.id
         before = self.kept.get(name)
-        # A process that is killed takes nothing along of what it had written.
+        # Killing a process loses none of its writes, even those that were not synced.
         store = MemoryStore() if before is None else before.crash(1.0)
         if name in self.kept:
             self.kept[name] = store
@@ -43,7 +45,7 @@ class Disks:
 
 
 def in_memory(monkeypatch: pytest.MonkeyPatch) -> Disks:
-    """From here on nodes of this test get such disks, and the loop's time."""
+    """Give the nodes that this test opens in-memory disks, and clocks that follow the loop."""
     disks = Disks()
     monkeypatch.setattr(build, "open_real_clock", lambda _settings: LoopClock())
     monkeypatch.setattr(build, "open_store", disks.open)

@@ -1,4 +1,4 @@
-"""Stores that do what a test needs of a disk."""
+"""Stores whose disk behaviour a test can control."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from wheelsched.store.memory import MemoryStore
 
 
 class GatedStore(MemoryStore):
-    """A store whose syncs wait until they are let through."""
+    """A store whose syncs block while `gate` is cleared."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,8 +1,7 @@
-"""Whole nodes of a cluster in the simulated world (`world.py`).
+"""Runs a cluster of whole nodes in the simulated world of `world.py`, on one thread and from one seed.
 
-`VirtualCluster` owns the nodes; each outlives its process as its disk and its machine's clock. A node is started as
-`node/build.py` does it, without sockets: what the transport would hand in and out goes through `Network`, as the bytes that
-would travel. Everything here is of one thread and one seed.
+`VirtualCluster` owns the nodes, whose disks and clocks survive a crash. A node is built as in `node/build.py`, but without the transport:
+its messages are encoded as usual, and then go through the simulated `Network`.
 """
 
 from __future__ import annotations
@@ -49,22 +48,22 @@ from wheelsched.store import StoreFailed
 from wheelsched.store.raftlog import RaftLog
 
 PING_S: Final = 1.0
-# What a replica keeps of rows is held against the store at every entry whose index this divides: it reads all that is kept.
+# The job cache is compared with the store only at every so many entries, because the comparison reads the whole cache.
 CHECK_CACHE_EVERY: Final = 8
 
 Result = TypeVar("Result")
 
 
 class Down(Exception):
-    """The node is not there: nothing was sent to it."""
+    """The node is down, so the request was not sent."""
 
 
 class Gone(Exception):
-    """The node died, or did not answer in time: the outcome is unknown."""
+    """The node died or did not respond in time, so the outcome of the request is unknown."""
 
 
 class Watcher:
-    """Is told everything that the nodes do; this one looks at none of it."""
+    """Observes what the nodes do. This base class ignores every event."""
 
     def note(self, event: str) -> None: ...
     def on_speaks_as_leader(self, node: int, group: int, term: int) -> None: ...
@@ -76,7 +75,7 @@ class Watcher:
 
 
 class SeenClock(JumpGuardedClock):
-    """What a node believes, told to the watcher: the latest instant that anybody can have fired or stamped anything at."""
+    """A node's clock that reports every wall time that it returns, so that the watcher knows the latest time that any node has used."""
 
     def __init__(self, clock: Clock, on_wall: Callable[[int], None]) -> None:
         self._on_wall = on_wall
@@ -89,15 +88,15 @@ class SeenClock(JumpGuardedClock):
 
 
 class CallNetwork(Network):
-    """What whole nodes need beside: requests, each on a connection of its own, and pings."""
+    """Adds the traffic that whole nodes need besides Raft messages: pings, and RPCs, each of which is delayed and lost independently."""
 
     def __init__(self, cluster: VirtualCluster) -> None:
         super().__init__(cluster)
         self._cluster = cluster
-        self._asked: dict[asyncio.Future[bytes], tuple[int, int]] = {}  # requests that wait for an answer
+        self._asked: dict[asyncio.Future[bytes], tuple[int, int]] = {}  # the requests that await a response
 
     def reset(self, node: int, other: int) -> None:
-        """The connections between two nodes break, and are made again at once: what was under way may have happened."""
+        """Break and at once restore the connections between two nodes. Their requests in flight fail with `OutcomeUnknown`."""
         for answer, ends in self._asked.items():
             if ends in ((node, other), (other, node)) and not answer.done():
                 answer.set_exception(OutcomeUnknown(f"the connection to n{ends[1]} was lost"))
@@ -156,7 +155,7 @@ class CallNetwork(Network):
             if not isinstance(error, StoreFailed):
                 self._loop.failures.append(error)
             return
-        # As over the wire: codes and words, no classes of Python.
+        # As in the real transport, only the error's code, text and retry delay reach the caller, not the exception itself.
         told = None if error is None else from_problem({"code": error.code, "detail": error.detail}, retry_after_s=error.retry_after_s)
         self._answer(sender, node.node_id, answer, task.result() if told is None else told)
 
@@ -167,7 +166,7 @@ class CallNetwork(Network):
     # Clocks.
 
     def ping(self, sender: VirtualNode, to: int) -> None:
-        """One round of what NTP does, in the frames of the transport."""
+        """Exchange a ping and a pong to measure a peer's clock offset, as the real transport does."""
         if self.is_open(sender.node_id, to) and sender.clock is not None:
             arrive = partial(self._ping_arrives, sender, sender.life, to, sender.clock.mono_ms())
             self._at(self._loop.time_us() + self._delay_us(), to, arrive)
@@ -196,7 +195,7 @@ def _settle(answer: asyncio.Future[bytes], result: bytes | WheelschedError) -> N
 
 
 class VirtualNode(Machine):
-    """A machine and the whole node on it: `face`, while that runs."""
+    """A machine that runs a whole node. `face` is that `Node`, or None while it is down."""
 
     def __init__(self, cluster: VirtualCluster, node_id: int) -> None:
         super().__init__(cluster, node_id)
@@ -289,7 +288,7 @@ class VirtualNode(Machine):
         applier._run = ran  # type: ignore[method-assign]
 
     def _watch_audit(self, node: NodeComponents) -> None:
-        """What the audit repairs is a fault, and the repair would hide it from every check that comes later."""
+        """Fail the run if the audit repairs a job, because the repair would hide the bug from all later checks."""
         repair = node.dispatcher.audit.repair
 
         def repaired(group: int, state: JobState) -> None:
@@ -324,11 +323,11 @@ class VirtualNode(Machine):
                 self.cluster.network.ping(self, other)
             await asyncio.sleep(PING_S)
 
-    # Its end.
+    # Stopping.
 
     @property
     def has_ended(self) -> bool:
-        """By itself: nobody stopped it."""
+        """Whether the node has exited by itself, without `crash` or `stop`."""
         return self.running is not None and self.running.done()
 
     async def crash(self, keep_bytes_fraction: float = 0.0) -> None:
@@ -336,13 +335,13 @@ class VirtualNode(Machine):
         await super().crash(keep_bytes_fraction)
 
     def hold(self) -> None:
-        """While it is down: as though its rows came from a backup, restored on hold."""
+        """Put a stopped node's store on hold, as if it had been restored from a backup with that option."""
         assert not self.is_up
         self.store.write({keys.META: {keys.HOLD_KEY: b"held"}})
         self.store = self.store.crash(1.0)
 
     async def stop(self, *, drain_ms: int = 0) -> None:
-        """As on SIGTERM; the last of the calls under way ends `drain_ms` after that."""
+        """Stop the node as SIGTERM does, allowing `drain_ms` for the requests in flight."""
         assert self.face is not None and self.running is not None
         running, face = self.running, self.face
         face.drain()
@@ -359,10 +358,13 @@ class VirtualNode(Machine):
         running.result()
         self.store = self.store.crash(1.0)
 
-    # What is asked of it.
+    # Requests.
 
     async def call(self, what: Callable[[Node], Coroutine[Any, Any, Result]], *, within_s: float = 20.0) -> Result:
-        """What the node answers. Raises what it raises, `Down`, or `Gone`; in the last case the caller hung up or the node died."""
+        """Run `what(node)` as a task of the node, and return its result or raise its error.
+
+        Raise `Down` if the node is not running, and `Gone` if it dies meanwhile or takes longer than `within_s`.
+        """
         if self.face is None:
             raise Down(self.node_id)
         life = self.life
@@ -380,7 +382,7 @@ class VirtualNode(Machine):
             raise Gone(self.node_id)
         return task.result()
 
-    # What it holds.
+    # State.
 
     @property
     def face_now(self) -> Node:
@@ -396,7 +398,7 @@ class VirtualNode(Machine):
 
 @dataclass
 class VirtualCluster(World[VirtualNode]):
-    """`nodes` by number from 1; all are down until started."""
+    """A simulated cluster. Its `nodes` are numbered from 1, and are down until they are started."""
 
     seed: int
     loop: VirtualLoop
@@ -405,8 +407,8 @@ class VirtualCluster(World[VirtualNode]):
     weather: Weather
     watcher: Watcher = field(default_factory=Watcher)
     replicas_type: type[MultiRaft] = MultiRaft
-    configurations: Mapping[int, Configuration] = field(default_factory=dict)  # of groups in which not all nodes vote
-    read_zones: Callable[[], ZoneData] | None = None  # in the place of each node's own `zones`
+    configurations: Mapping[int, Configuration] = field(default_factory=dict)  # for groups in which not all nodes vote
+    read_zones: Callable[[], ZoneData] | None = None  # overrides each node's own `zones`
     nodes: dict[int, VirtualNode] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -423,7 +425,7 @@ class VirtualCluster(World[VirtualNode]):
         ensure(len(answer) < BODY_BYTES_MAX, "an_answer_fits_its_frame", method=method, bytes=len(answer))
 
     def true_ms(self) -> int:
-        """What a right wall clock would show."""
+        """Return the time that an accurate wall clock would show."""
         return START_MS + self.loop.time_us() // 1_000
 
     def up(self) -> list[VirtualNode]:

@@ -1,4 +1,4 @@
-"""Connections between nodes on a `VirtualLoop` that take time and can be cut, pair of nodes by pair of nodes."""
+"""Gives the connections between nodes on a `VirtualLoop` a delay, and lets a test cut those between any two nodes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from tests.harness.virtual_sockets import Pipe
 
 
 class VirtualLinks:
-    """Takes over the loop's `create_connection`. Nodes are told apart by `OWNER`, and each must listen in its own context.
+    """Replaces the loop's `create_connection`. It identifies nodes by `OWNER`, so each node must listen in its own context.
 
-    `delay_s(sender, receiver)`: how long the next bytes take. They still arrive in order.
+    `delay_s(sender, receiver)` gives the delay of each write. Data always arrives in order.
     """
 
     def __init__(self, loop: VirtualLoop, delay_s: Callable[[int, int], float]) -> None:

@@ -1,10 +1,10 @@
-"""`VirtualLoop`: an asyncio event loop whose time is virtual. Where nobody can run it jumps to the next timer instead of waiting for it.
+"""An asyncio event loop with virtual time. When no callback is ready, it jumps to the next timer instead of waiting.
 
-So `asyncio.sleep`, `wait_for`, `timeout` and `call_later` of the product are simulated too, without a change to it, and a run depends on
-nothing but its seed. There are no threads: what would run on one runs at once. Sockets are of memory (`virtual_sockets.py`).
+The product's calls to `asyncio.sleep`, `wait_for`, `timeout` and `call_later` therefore need no changes, and a run depends only on its
+seed. There are no threads: work for the default executor runs immediately. Sockets are simulated in memory (`virtual_sockets.py`).
 
-Several nodes share a loop. What a node starts carries its number in `OWNER`, a context variable, and so does all that follows from it;
-`pause` keeps the callbacks and timers of one node back, as SIGSTOP does to a process, and `resume` lets all of them go at once.
+Several nodes can share a loop. The context variable `OWNER` holds the number of the node that a task or callback belongs to. `pause` holds
+back one node's callbacks and timers, as SIGSTOP does to a process, and `resume` releases them all at once.
 """
 
 from __future__ import annotations
@@ -20,22 +20,25 @@ from typing import Any, Final
 
 from tests.harness.virtual_sockets import Listener, Pipe, Ports
 
-# Whose callback this is; 0: nobody's.
+# The number of the node that the running code belongs to, or 0 for none.
 OWNER: Final[contextvars.ContextVar[int]] = contextvars.ContextVar("owner", default=0)
 
 START_MS: Final = 1_767_413_106_007
-# Turns of the loop at one instant after which whoever never rests is a bug of its own.
+# `watch` reports a busy loop after this many iterations without the loop becoming idle.
 SPINS_MAX: Final = 20_000
 _US: Final = 1_000_000
 
 
 class NothingLeft(AssertionError):
-    """Everybody waits for something that nobody will do."""
+    """The simulation is deadlocked: no callback is ready and no timer is set."""
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """`turn_us`: what a turn of the loop takes at most, in virtual microseconds, drawn from `rng`. 0: nothing; then whoever spins does so
-    for ever."""
+    """An event loop with virtual time.
+
+    Each busy iteration advances time by a random amount, up to `turn_us` microseconds. With the default of 0, time stands still while any
+    callback is ready, so a busy loop that waits for time to pass never ends.
+    """
 
     def __init__(self, rng: random.Random | None = None, *, turn_us: int = 0) -> None:
         super().__init__()
@@ -49,7 +52,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.turn_count = 0
         self._on_rest: Callable[[], None] | None = None
         self._rested_at_turn = 0
-        self.failures: list[BaseException] = []  # what was raised where nobody could hear it
+        self.failures: list[BaseException] = []  # the exceptions that no task or callback handled
         self.set_exception_handler(_keep)
         self.ports = Ports(self)
         self._connected: dict[socket.socket, int] = {}
@@ -58,10 +61,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._now_us / _US
 
     def time_us(self) -> int:
-        """The same, exactly."""
+        """Return the virtual time in whole microseconds."""
         return self._now_us
 
-    # What stands still.
+    # Pausing nodes.
 
     def pause(self, owner: int) -> None:
         self._held.setdefault(owner, [])
@@ -73,7 +76,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return owner in self._held
 
     async def watch(self, ms: int, look: Callable[[], object]) -> None:
-        """Let `ms` pass, and call `look` whenever nobody can run any more. Ends early where that is true, or with what it raises."""
+        """Let `ms` of virtual time pass, and call `look` whenever the loop is idle. Stop early if it returns true or raises."""
         until_us, done = self._now_us + ms * 1_000, self.create_future()
 
         def on_rest() -> None:
@@ -91,10 +94,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._on_rest = None
             timer.cancel()
 
-    # What the base class asks of an event loop.
+    # The methods that `BaseEventLoop` needs.
 
     def jump(self, timeout: float | None) -> None:
-        """Called once a turn: `timeout` 0 where somebody can run now, else how long it is to the next timer; None where there is none."""
+        """Advance time for one iteration. `timeout` is 0 if a callback is ready, or else the time until the next timer, or None."""
         self.turn_count += 1
         if self._on_rest is not None and timeout != 0:
             self._rested_at_turn = self.turn_count
@@ -105,8 +108,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if timeout is None:
             raise NothingLeft("nobody can run and no timer is set")
         if timeout > 0:
-            # Rounded up: a timer that is not quite due would be jumped to for ever.
-            next_s = self._scheduled[0].when()  # type: ignore[attr-defined]  # its timers, which no public method tells
+            # Round up, or the loop would keep jumping to just before the timer.
+            next_s = self._scheduled[0].when()  # type: ignore[attr-defined]  # no public method returns the timers
             self._now_us = max(self._now_us, math.ceil(next_s * _US - 1e-3))
         elif self._turn_us:
             self._now_us += self._rng.randint(0, self._turn_us)
@@ -115,15 +118,15 @@ class VirtualLoop(asyncio.BaseEventLoop):
         pass
 
     def _write_to_self(self) -> None:
-        pass  # no other thread
+        pass  # there is no other thread to wake the loop
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """At once, on this thread: a simulation has no other."""
+        """Call `func` immediately on this thread, because a simulation has no other threads."""
         if executor is not None:
             raise RuntimeError("a simulated node has no threads of its own")
         future: asyncio.Future[Any] = self.create_future()
         running = asyncio._get_running_loop()
-        asyncio._set_running_loop(None)  # nor does one run on a thread: what is called may block
+        asyncio._set_running_loop(None)  # a worker thread has no running loop, and `func` may rely on that
         try:
             future.set_result(func(*args))
         except Exception as error:
@@ -150,14 +153,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self.ports.connect(protocol_factory, int(port))
 
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        """Half of what some clients do by themselves (aiohttp's); the other half is `create_connection` with that socket."""
+        """Record a socket's target port. aiohttp connects in two steps, and next passes the socket to `create_connection`."""
         await self.ports.wait_reachable(address[1])
         self.ports.check(address[1])
         self._connected[sock] = address[1]
 
 
 class LoopClock:
-    """A machine's clock that follows a loop, virtual or real: its own rate, and a wall time that can be set."""
+    """A machine's clock that follows a virtual or real loop. Its monotonic time runs at `rate`, and `stepped_ms` shifts its wall time."""
 
     def __init__(self, loop: VirtualLoop | None = None, rate: float = 1.0) -> None:
         followed = loop or asyncio.get_running_loop()
@@ -173,7 +176,7 @@ class LoopClock:
         return int(self._time_us() * self._rate) // 1_000
 
     async def sleep_until(self, mono_ms: int) -> None:
-        while (left := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110  # time passes, nobody signals it
+        while (left := mono_ms - self.mono_ms()) > 0:  # noqa: ASYNC110  # no event signals the passing of time
             await asyncio.sleep(left / self._rate / 1_000)
 
 
@@ -184,7 +187,7 @@ def running_loop() -> VirtualLoop:
 
 
 class _Ready(deque[asyncio.Handle]):
-    """The callbacks that can run, but for those of nodes that stand still."""
+    """The loop's queue of ready callbacks. It sets aside those of paused nodes."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         super().__init__()
@@ -195,7 +198,7 @@ class _Ready(deque[asyncio.Handle]):
         handle = super().popleft()
         held = self._loop._held
         if held:
-            owner = handle._context.get(OWNER, 0)  # type: ignore[attr-defined]  # a handle has no other mark of where it came from
+            owner = handle._context.get(OWNER, 0)  # type: ignore[attr-defined]  # only its context identifies a handle's node
             if owner in held:
                 held[owner].append(handle)
                 return self._nothing
@@ -203,7 +206,7 @@ class _Ready(deque[asyncio.Handle]):
 
 
 class _Jumper:
-    """In the place of a selector: no descriptors, and waiting is jumping."""
+    """Replaces the loop's selector. It has no file descriptors, and advances virtual time instead of waiting."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop

@@ -1,7 +1,7 @@
-"""An active and a standby region on a `VirtualLoop`, with everything of a real node but its disk and its sockets.
+"""An active and a standby region on a `VirtualLoop`. The nodes are real, except for their disks, clocks and sockets.
 
-Nodes named `n…` are the founders, and nodes named `s…` are added as standby nodes. A killed node loses power, so part of what it had not
-synced is gone. Logs are short and checksum windows small, so that snapshots and checksum comparisons happen within a few seconds.
+Nodes named `n…` are the founders, and nodes named `s…` are added as standby nodes. A killed node loses power, so it may lose unsynced
+writes. Logs are short and checksum windows small, so that snapshots and checksum comparisons happen within a few seconds.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SMALL_LOGS: Final = {"compact_entries": 10, "keep_entries": 12, "digest_window"
 
 
 class VirtualRegions:
-    """See `open_regions`. `nodes` has the nodes that are up, and `ended` says why each node stopped that did so by itself."""
+    """See `open_regions`. `nodes` has the nodes that are up, and `ended` has the reason for each node that exited by itself."""
 
     def __init__(
         self, patch: pytest.MonkeyPatch, names: Sequence[str], *, seed: int, group_count: int, replication_factor: int, lag_max_s: int

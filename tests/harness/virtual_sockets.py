@@ -1,8 +1,8 @@
-"""TCP between programs on one `VirtualLoop`: `create_server` and `create_connection` of memory, as quick as a turn of the loop.
+"""In-memory TCP for programs on one `VirtualLoop`, behind its `create_server` and `create_connection`.
 
-Bytes arrive in order and at once; a reader that pauses makes the writer wait, as a full buffer does. No TLS, no loss: a network that fails
-as told is `virtual_cluster.Network`. A port can be made a black hole (`Ports.drop`), and a server that listens in the context of a node
-takes in nothing while that node stands still.
+Bytes arrive in order, on the loop's next iteration. A reader that pauses makes the writer wait, as a full buffer does. There is no TLS and
+no packet loss; `world.Network` simulates an unreliable network. `Ports.drop` makes a port unreachable, and a server that listens in a
+node's context receives nothing while that node is paused.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ HIGH_WATER_BYTES: Final = 64 * 1024
 
 
 class Listener:
-    """A port with somebody behind it."""
+    """A server that listens on a port."""
 
     def __init__(self, ports: Ports, factory: Callable[[], asyncio.BaseProtocol], port: int) -> None:
         self._ports = ports
         self.factory = factory
         self.port = port
         self.accepts = False
-        self.context: contextvars.Context | None = None  # of the node that listens
+        self.context: contextvars.Context | None = None  # the context of the node that listens
 
     @property
     def sockets(self) -> tuple[Any, ...]:
@@ -50,7 +50,7 @@ class Listener:
 
 
 class Ports:
-    """All that listen on a loop."""
+    """The listening ports of one loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -80,7 +80,7 @@ class Ports:
         return listener
 
     def check(self, port: int) -> Listener:
-        """Who listens there; refuses the connection where nobody does."""
+        """Return the listener on a port, or raise `ConnectionRefusedError` if there is none."""
         listener = self.listeners.get(port)
         if listener is None or not listener.accepts:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
@@ -102,7 +102,7 @@ class Pipe(asyncio.Transport):
     """One end of a connection."""
 
     other: Pipe
-    context: contextvars.Context | None = None  # in which this end is told what arrives; None: the writer's
+    context: contextvars.Context | None = None  # the context in which this end receives data; None uses the writer's
 
     def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.BaseProtocol, port: int, ports: Ports) -> None:
         super().__init__({"peername": ("127.0.0.1", port), "sockname": ("127.0.0.1", port)})
@@ -115,10 +115,10 @@ class Pipe(asyncio.Transport):
         self._is_reading = True
         self._is_blocked = False
         self._is_closing = False
-        self._ends = False  # after what is written
+        self._ends = False  # whether to close once the buffered data is delivered
         self._has_ended = False
 
-    # Out.
+    # Writing.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._has_ended or self._ends:
@@ -160,7 +160,7 @@ class Pipe(asyncio.Transport):
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._high = HIGH_WATER_BYTES if high is None else high
 
-    # In.
+    # Reading.
 
     def pause_reading(self) -> None:
         self._is_reading = False
@@ -172,21 +172,21 @@ class Pipe(asyncio.Transport):
     def is_reading(self) -> bool:
         return self._is_reading
 
-    # The end.
+    # Closing.
 
     def is_closing(self) -> bool:
         return self._is_closing
 
     def close(self) -> None:
-        """Once all is written."""
+        """Close the connection after the buffered data has been delivered."""
         self._is_closing = self._ends = True
-        if self.other.context is not None and not self._out:  # the other end may never be there to hear of it
+        if self.other.context is not None and not self._out:  # do not wait for the other node, which may be paused
             self._loop.call_soon(self._end, None)
         else:
             self._move_soon()
 
     def abort(self) -> None:
-        """What was written is with the system already, and arrives if the other side reads."""
+        """Close the connection now. Data already written still arrives if the other end is reading, as if the kernel had accepted it."""
         self._is_closing = True
         self._loop.call_soon(self._end, None)
 
@@ -198,7 +198,7 @@ class Pipe(asyncio.Transport):
         self._at_other_end(self.other._hear_end)
 
     def _hear_end(self) -> None:
-        # What the other side had written before it closed has been taken in already: it ends after its last byte.
+        # The other end's data has been delivered by now, so the end of the stream comes after its last byte.
         if not self._has_ended:
             keeps_writing = cast(asyncio.Protocol, self._protocol).eof_received() and not self._is_closing
             if not keeps_writing:

@@ -1,6 +1,6 @@
-"""A cluster of any size in three availability zones on a `VirtualLoop`, with a count of everything that its nodes send to each other.
+"""A cluster of any size in three availability zones on a `VirtualLoop`, which counts all traffic between its nodes.
 
-The nodes are those of `virtual_regions.py`: real but for their disks and sockets. Here they also keep the production Raft timing.
+As in `virtual_regions.py`, the nodes are real except for their disks, clocks and sockets. Here they also use the production Raft timing.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The one simulated world: machines on a `VirtualLoop`, whose disks, clocks and links fail as told. One thread, one seed.
+"""Simulated machines on a `VirtualLoop`, with disks, clocks and links that can fail. A run uses one thread and one seed.
 
-On them run whole nodes (`virtual_cluster.py`) or drivers of the log alone (`tests/sim/cluster_sim.py`).
+The machines run either whole nodes (`virtual_cluster.py`) or only the replication layer (`tests/sim/cluster_sim.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Kind = TypeVar("Kind", bound="Machine")
 
 
 class ClusterBroken(AssertionError):
-    """An invariant of the cluster does not hold; `name` says which."""
+    """An invariant of the cluster was violated. `name` identifies it."""
 
     def __init__(self, name: str, **facts: object) -> None:
         super().__init__(f"{name}: " + ", ".join(f"{key}={value!r}" for key, value in facts.items()))
@@ -40,21 +40,24 @@ def ensure(ok: object, name: str, **facts: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Weather:
-    """How nodes, links and disks are for as long as it is not calm. Chances are per batch of messages; `sync_ms` the slowest fsync by node,
-    `clock_rates` of the monotonic clocks."""
+    """How unreliable the links, disks and clocks are. Setting `Network.is_calm` ends the loss, duplication and long delays.
+
+    `loss` and `duplication` are probabilities for each batch of messages. `sync_ms` gives each node's slowest fsync, and `clock_rates` the
+    speed of each node's monotonic clock.
+    """
 
     loss: float = 0.0
     delay_ms: int = 1
-    holds_cut: bool = False  # a cut link keeps messages until it heals: only so do stale answers arrive late
+    holds_cut: bool = False  # whether a cut link delivers its messages when it heals, so that stale responses arrive
     sync_ms: tuple[int, ...] = (1, 1, 1)
     clock_rates: tuple[float, ...] = (1.0, 1.0, 1.0)
     duplication: float = 0.0
     in_order: bool = True
-    noticed_ms: int = 1_000  # a cut, by whoever would use the link; until then a request waits for its answer
+    noticed_ms: int = 1_000  # how long a cut goes unnoticed; until then, requests wait instead of failing at once
 
 
 class World(Generic[Kind]):
-    """`nodes` by number from 1."""
+    """The parts that every simulated cluster has. Its `nodes` are numbered from 1."""
 
     seed: int
     loop: VirtualLoop
@@ -63,11 +66,14 @@ class World(Generic[Kind]):
     nodes: dict[int, Kind]
 
     def on_message(self, message: AnyMessage) -> None:
-        """It leaves its sender, whether it arrives or not."""
+        """Observe a message as it is sent, whether or not it will arrive."""
 
 
 class Machine:
-    """What outlives a node's process: its disk and its clock. `replicas`: while one runs, in `context`; `life` counts those that ended."""
+    """A simulated machine, whose disk and clock survive the crash of its node.
+
+    `replicas` is set while the node runs, and the node's code runs in `context`. `life` counts the runs that have ended.
+    """
 
     def __init__(self, world: World[Any], node_id: int) -> None:
         self.world = world
@@ -78,7 +84,7 @@ class Machine:
         self.store = SlowStore(self._sync_delay_ms)
         self.replicas: MultiRaft | None = None
         self.running: asyncio.Task[None] | None = None
-        self.tasks: dict[asyncio.Task[Any], None] = {}  # calls under way
+        self.tasks: dict[asyncio.Task[Any], None] = {}  # the requests in flight
         self.life = 0
         self.stalled_ms = 0  # added to the next fsync
         self._rng = random.Random(f"disk {world.seed} {node_id}")
@@ -92,7 +98,7 @@ class Machine:
         return _Peers(self, self.life)
 
     async def crash(self, keep_bytes_fraction: float = 0.0) -> None:
-        """Lose power: of what was not synced a prefix is left."""
+        """Cut the power. Only the first `keep_bytes_fraction` of the unsynced writes survives."""
         assert self.running is not None
         self.life += 1
         self.store = self.store.crash(keep_bytes_fraction)
@@ -120,7 +126,7 @@ class Machine:
         return [row for family in keys.STATE_FAMILIES for row in self.rows(family, group)]
 
     def digest(self, group: int) -> int:
-        """Of everything that the group's members have to agree on."""
+        """Return a checksum of all the state that the group's replicas must agree on."""
         digest = crc32(repr(self.member(group).state).encode())
         for key, value in self.state_rows(group):
             digest = crc32(value, crc32(key, digest))
@@ -128,7 +134,7 @@ class Machine:
 
 
 class SlowStore(MemoryStore):
-    """Syncs take time. One at a time; each covers what was written when it began, and no more."""
+    """An in-memory store whose syncs take time. They run one at a time, and each covers only the writes made before it began."""
 
     def __init__(self, delay_ms: Callable[[], int]) -> None:
         super().__init__(fatal=_fatal)
@@ -163,7 +169,7 @@ class SlowStore(MemoryStore):
             self._begin()
 
     def durable(self, family: str) -> SortedRows:
-        """What would survive a crash."""
+        """Return the rows of a column family that would survive a crash."""
         return self._synced[family]
 
     def crash(self, keep_bytes_fraction: float = 0.0) -> SlowStore:
@@ -178,13 +184,13 @@ def _fatal(message: str) -> Any:
 
 
 class Network:
-    """Loses, doubles, delays, reorders, cuts one way or both. Each snapshot has a connection of its own."""
+    """Loses, duplicates, delays and reorders messages, and cuts links in one or both directions. Snapshots travel separately."""
 
     def __init__(self, world: World[Any]) -> None:
         self._world = world
         self._loop = world.loop
         self._rng = random.Random(f"network {world.seed}")
-        self._cut: dict[tuple[int, int], int] = {}  # since when, us
+        self._cut: dict[tuple[int, int], int] = {}  # when each link was cut, in microseconds
         self._held: list[tuple[int, int, list[bytes]]] = []
         self._last_us: dict[tuple[int, int], int] = {}
         self.is_calm = False
@@ -244,7 +250,7 @@ class Network:
     def _post(self, sender: int, to: int, data: list[bytes]) -> None:
         delay_us = self._delay_us()
         when_us = self._loop.time_us() + delay_us
-        if delay_us and self._world.weather.in_order:  # the loop keeps no order among timers of one instant
+        if delay_us and self._world.weather.in_order:  # timers due at the same time may run in any order
             when_us = self._last_us[sender, to] = max(when_us, self._last_us.get((sender, to), 0) + 1)
         self._at(when_us, to, partial(self._deliver, sender, to, data))
 
@@ -274,7 +280,7 @@ class Network:
                 installed = await replicas.take_snapshot(sender, group, snapshot_id, self._arriving(sender, to, chunks))
                 installed = installed and self.is_open(to, sender) and not self._is_lost()
         except StoreFailed:
-            pass  # either end crashed
+            pass  # the sender or the receiver crashed
         finally:
             self._at(self._loop.time_us() + 1_000, sender, lambda: None if sent.done() else sent.set_result(installed))
 
@@ -294,7 +300,7 @@ class Network:
 
 @dataclass(slots=True)
 class _Peers:
-    """`Peers` of one life of a node: a process that is dead says nothing more."""
+    """Sends Raft messages for one run of a node. Messages sent after that run has crashed are dropped."""
 
     node: Machine
     life: int

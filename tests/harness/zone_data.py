@@ -1,4 +1,4 @@
-"""Time-zone data of another version, as an upgrade of tzdata would bring it."""
+"""Writes other versions of the time zone database to disk, to simulate an upgrade of tzdata."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ _ZONES: Final = ("Europe/Berlin", "Europe/Paris", "Asia/Tokyo", "UTC")
 
 
 def zone_data(folder: Path, version: str, **replaced: str) -> Path:
-    """Write a tree with a version of its own, some of its zones being others: `Berlin="Asia/Tokyo"`. The index comes last, as it tells
-    nodes that there is something new."""
+    """Write a small time zone database with this version, and return its folder.
+
+    An argument such as `Berlin="Asia/Tokyo"` gives a zone another zone's rules. The index is written last, because nodes detect a new
+    version from it.
+    """
     folder.mkdir(exist_ok=True)
     installed = ZoneData.of_package().version
     index = (_PACKAGE / "tzdata.zi").read_text().replace(f"# version {installed}", f"# version {version}", 1)
@@ -29,8 +32,10 @@ def zone_data(folder: Path, version: str, **replaced: str) -> Path:
 
 
 class ZoneUpgrades:
-    """A tree that is upgraded again and again: in every other version Berlin has Tokyo's clock. `schedules`: bodies by name, each of one
-    run half a year from now, so that they only wait."""
+    """A time zone database that can be upgraded repeatedly. In every second version, Berlin has Tokyo's rules.
+
+    `schedules` has request bodies by name. These schedules are next due in half a year, so they never fire during a test.
+    """
 
     def __init__(self, folder: Path, queue: str, count: int = 24) -> None:
         self._folder = folder
@@ -42,7 +47,7 @@ class ZoneUpgrades:
         self.upgrade()
 
     def upgrade(self) -> str:
-        """Install the next version; its name."""
+        """Install the next version, and return its name."""
         self._number += 1
         zone_data(self._folder, self.version, **({} if self._number % 2 else {"Berlin": "Asia/Tokyo"}))
         return self.version
@@ -53,6 +58,6 @@ class ZoneUpgrades:
 
     @property
     def next_run_at_ms(self) -> int:
-        """Of every schedule, by the version installed last."""
+        """When every schedule is next due, according to the latest version."""
         clock = ZoneInfo("Europe/Berlin" if self._number % 2 else "Asia/Tokyo")
         return round(self._day.replace(tzinfo=clock).timestamp() * 1000)

@@ -1,4 +1,4 @@
-"""`ZoneFiles`: time-zone data as a machine has it installed. It can be replaced while nodes run, and be gone for a moment meanwhile."""
+"""An in-memory time zone database, which a test can upgrade or make briefly unreadable while nodes run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from wheelsched.cron import ZoneData
 
-# What the Berlin of a newer version may be like: its clock shows other minutes, so hardly an instant of before is one of after.
+# Successive versions give Berlin these zones' rules. Their offsets differ by fractions of an hour, so almost every due time moves.
 CLOCKS = ("Europe/Berlin", "Asia/Kathmandu", "Asia/Kolkata")
 
 
@@ -18,7 +18,7 @@ def _clock(name: str) -> bytes:
 
 
 class ZoneFiles:
-    """A folder with UTC and Europe/Berlin, whose clock `upgrade` changes."""
+    """Imitates a folder with the zones UTC and Europe/Berlin. `upgrade` changes Berlin's rules."""
 
     def __init__(self) -> None:
         self.number = 0
@@ -31,7 +31,7 @@ class ZoneFiles:
     def read(self) -> ZoneData:
         return ZoneData(cast(Any, self))
 
-    # As `ZoneData` reads a folder.
+    # The methods through which `ZoneData` reads a folder.
 
     def joinpath(self, *path: str) -> _File:
         return _File(self, "/".join(path))
