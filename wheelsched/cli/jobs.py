@@ -16,7 +16,8 @@ from wheelsched.cli.callback_options import callback_options
 from wheelsched.cli.earlier import GroupWithAliases
 from wheelsched.cli.errors import FAILURE, OK, TIMED_OUT, CommandFailed
 from wheelsched.cli.options import DURATION, KEY, TIME, CommandContext, given_options, remote_options, work_options
-from wheelsched.cli.output import short
+from wheelsched.cli.output import short, short_error
+from wheelsched.cli.short_ids import full_id
 from wheelsched.client import JobFailed
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName
 
@@ -24,7 +25,7 @@ COLUMNS: Final = ("JOB", "QUEUE", "STATUS", "FIRE AT", ">ATTEMPT", "PRIORITY", "
 
 
 def job_cells(job: dict[str, Any]) -> tuple[object, ...]:
-    return (job["job_id"], job["queue"], job["status"], job["fire_at"], job["attempt"], job["priority"], short(job.get("last_error")))
+    return (job["job_id"], job["queue"], job["status"], job["fire_at"], job["attempt"], job["priority"], short_error(job.get("last_error")))
 
 
 @click.group(cls=GroupWithAliases)
@@ -124,7 +125,7 @@ def get(session: CommandContext, job_id: str) -> None:
     Example:
       wheelsched jobs get job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    job = session.remote.call_json(session.client.jobs.get, job_id, fetch_blob=False)
+    job = session.remote.call_json(session.client.jobs.get, full_id(session, job_id), fetch_blob=False)
     tasks = None if session.output.as_json else job.pop("tasks", None)
     session.output.document(job)
     if tasks:
@@ -145,7 +146,7 @@ def wait(session: CommandContext, job_id: str, timeout_s: float | None) -> None:
       wheelsched jobs wait job_01j9x2m4r8t6v0c3e5g7k9n1p4 --timeout 5m
     """
     try:
-        session.output.document(session.remote.call_json(session.client.jobs.wait, job_id, timeout_s=timeout_s))
+        session.output.document(session.remote.call_json(session.client.jobs.wait, full_id(session, job_id), timeout_s=timeout_s))
     except JobFailed as error:
         raise CommandFailed(error.detail, code=error.code) from None
     except TimeoutError as error:
@@ -162,7 +163,7 @@ def why(session: CommandContext, job_id: str) -> None:
     Example:
       wheelsched jobs why job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.call_json(session.client.jobs.waiting, job_id)
+    answer = session.remote.call_json(session.client.jobs.waiting, full_id(session, job_id))
     session.output.result(answer)
     ahead = answer["ahead"] and f", behind {answer['ahead']:,}{' or more' * (answer['ahead'] >= 1_000)}"
     session.output.say(f"{answer['status']} since {answer['since']}{ahead or ''}")
@@ -222,6 +223,7 @@ def search(session: CommandContext, text: str, queue: str | None) -> None:
 
 def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], options: dict[str, Any]) -> int:
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
+    job_ids = tuple(full_id(session, job_id) for job_id in job_ids)
     if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
         return change_many(session, verb, job_ids, **options)
     act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)
@@ -305,7 +307,7 @@ def set_(session: CommandContext, job_id: str, if_version: int | None, **options
     changes = given_options(options)
     if not changes:
         raise click.UsageError("nothing to change; give at least one option, such as --delay 1h")
-    job = session.remote.call_json(session.client.jobs.set, job_id, if_version=if_version, **changes)
+    job = session.remote.call_json(session.client.jobs.set, full_id(session, job_id), if_version=if_version, **changes)
     session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']}, version {job['version']}")
 
 
@@ -319,7 +321,7 @@ def events(session: CommandContext, job_id: str) -> None:
     Example:
       wheelsched jobs events job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.call_json(session.client.jobs.events, job_id)
+    answer = session.remote.call_json(session.client.jobs.events, full_id(session, job_id))
     session.output.result(answer)
     rows = [
         (e["at"], e.get("from"), e["to"], e.get("attempt"), e.get("version"), e.get("actor"), short(e.get("detail"), 200))
@@ -338,10 +340,10 @@ def attempts(session: CommandContext, job_id: str) -> None:
     Example:
       wheelsched jobs attempts job_01j9x2m4r8t6v0c3e5g7k9n1p4
     """
-    answer = session.remote.call_json(session.client.jobs.attempts, job_id)
+    answer = session.remote.call_json(session.client.jobs.attempts, full_id(session, job_id))
     session.output.result(answer)
     rows = [
-        (a["attempt"], a.get("worker"), a.get("started_at"), a.get("ended_at"), a["outcome"], short(a.get("error"), 200))
+        (a["attempt"], a.get("worker"), a.get("started_at"), a.get("ended_at"), a["outcome"], short_error(a.get("error"), 200))
         for a in answer["attempts"]
     ]
     session.output.table((">ATTEMPT", "WORKER", "STARTED", "ENDED", "OUTCOME", "~ERROR"), rows)

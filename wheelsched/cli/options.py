@@ -82,7 +82,7 @@ class JsonValue(ParamType[bytes]):
         except TextFileReadError as error:
             if is_file:
                 self.fail(f"{'stdin' if value == '@-' else value[1:]}: {error}", param, ctx)
-            self.fail(str(error) if error.remedy else f'{error}; quote it for the shell: \'{{"to": "ada"}}\'', param, ctx)
+            self.fail(str(error) if error.remedy else f"{error}; {_json_advice(value)}", param, ctx)
 
     def read(self, text: str) -> Any:
         return load_one_json(text)
@@ -201,11 +201,18 @@ def given_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return found | ({"retry": RetryPolicy(**retry)} if retry else {})
 
 
+def _json_advice(text: str) -> str:
+    """Return the likely remedy for an argument that is not JSON. A shell removes double quotes, and splits at spaces."""
+    if re.search(r"\s|'", text) and re.search(r"""[{,]\s*['\w]""", text):
+        return """JSON needs double quotes around keys and strings: '{"to": "ada"}'"""
+    return """quote it for the shell: '{"to": "ada"}'"""
+
+
 def labels_of(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
-    """Convert `key=value` pairs to a dict. This is a click callback."""
+    """Convert `key=value` pairs, or `key:value` as the console shows them, to a dict. This is a click callback."""
     labels = {}
     for value in values:
-        key, sign, text = value.partition("=")
+        key, sign, text = value.partition("=" if "=" in value else ":")
         if not sign or not key:
             raise click.BadParameter(f"{value!r} is not KEY=VALUE")
         labels[key] = text

@@ -22,6 +22,7 @@ import orjson
 from rich.cells import cell_len, set_cell_size
 
 from wheelsched.core import exact_json
+from wheelsched.core.error_line import error_line
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -187,6 +188,11 @@ def short(value: object, length: int = 60) -> str | None:
         return None
     text = value if isinstance(value, str) else exact_json.write(value)
     return text if len(text) <= length else f"{text[: length - 1]}…"
+
+
+def short_error(error: object, length: int = 60) -> str | None:
+    """Format a job's error for a table cell, as `type: message` if it has those fields."""
+    return None if error is None else short(error_line(exact_json.encode(error)), length)
 
 
 def printable(value: object) -> str:

@@ -416,3 +416,37 @@ def test_search_follows_the_cursor_and_says_if_jobs_may_be_missing(call: Call, f
     fake.answers["GET", "/v1/jobs:search"] = (200, lambda path: last if "cursor=c" in path else first)
     _, out, _ = call("jobs", "search", "1bf000f2", "--url", fake.url)
     assert "job_9" in out and "use --queue to search further back" in out
+
+
+DEAD_JOB = {
+    "job_id": "job_01a175ec885d",
+    "queue": "q",
+    "status": "DEAD",
+    "fire_at": "2026-01-01T00:00:00Z",
+    "attempt": 1,
+    "priority": "bulk",
+}
+
+
+def test_a_listing_takes_a_label_as_the_console_shows_it_and_shows_errors_in_words(call: Call, fake: ScriptedNode) -> None:
+    job = DEAD_JOB | {"last_error": {"type": "KeyError", "message": "'customer_0'", "traceback": "Traceback"}}
+    fake.answers["GET", "/v1/jobs"] = (200, lambda path: {"jobs": [job] if "label=task%3Ax" in path else [], "next_cursor": None})
+    _, out, _ = call("jobs", "list", "--label", "task:x", "--url", fake.url)
+    assert out.splitlines()[1].endswith("  KeyError: 'customer_0'")
+
+
+@pytest.mark.parametrize(
+    ("matches", "code", "shown"), [(["job_01a175ec885d"], 0, "DEAD"), (["job_01a175ec885d", "job_02b275ec885d"], 2, "2 jobs have an id")]
+)
+def test_a_short_id_names_a_job_unless_it_is_ambiguous(call: Call, fake: ScriptedNode, matches: list[str], code: int, shown: str) -> None:
+    found = [DEAD_JOB | {"job_id": job_id} for job_id in [*matches, "job_with_that_key"]]
+    fake.answers["GET", "/v1/jobs:search"] = (200, {"jobs": found, "is_exact": True, "next_cursor": None})
+    fake.answers["GET", "/v1/jobs/job_01a175ec885d"] = (200, DEAD_JOB)
+    status, out, err = call("jobs", "get", "75ec885d", "--url", fake.url)
+    assert status == code and shown in out + err
+
+
+@pytest.mark.parametrize(("payload", "advice"), [("{to: ada}", "double quotes around keys"), ("{to:ada}", "quote it for the shell")])
+def test_the_advice_for_a_payload_that_is_not_json_fits_the_mistake(call: Call, payload: str, advice: str) -> None:
+    status, _, err = call("jobs", "create", "q", "--payload", payload)
+    assert status == 2 and advice in err
