@@ -5,7 +5,7 @@ from __future__ import annotations
 import http.client
 import io
 import os
-import select
+import selectors
 import socket
 import time
 from collections.abc import Callable, Coroutine
@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 from wheelsched.client.transport import (
     PROBE,
     QUIET_S,
+    TRY_S_MIN,
     Headers,
     Request,
     Silent,
@@ -55,9 +56,10 @@ class BlockingTransport(Transport):
 
     async def close(self) -> None:
         self._closed = True
+        self._forget_inherited()
         for idle in self._idle.values():
-            while idle:
-                idle.pop().socket.close()
+            while (connection := _take(idle)) is not None:
+                connection.socket.close()
         for connection in list(self._busy):
             # This wakes the thread that is waiting for the response, which then closes the connection.
             with suppress(OSError):
@@ -86,7 +88,7 @@ class BlockingTransport(Transport):
         self._busy.add(connection)
         is_reusable = False
         try:
-            connection.begin(request.timeout_s, is_silent)
+            connection.begin(request, is_silent)
             reset_on_close(connection.socket, on=request.is_claim)
             with suppress(BrokenPipeError, ConnectionResetError):  # The server may reject a request early. Its response says why.
                 connection.http.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
@@ -106,13 +108,14 @@ class BlockingTransport(Transport):
                 connection.socket.close()
         return response.status, response.headers, content
 
-    def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
+    def _forget_inherited(self) -> None:
+        """Drop the connections inherited through a fork. Using one, or shutting it down, would break the parent's requests."""
         if self._pid != os.getpid():
-            # Drop the connections inherited through a fork, or the two processes would read each other's responses.
             self._pid, self._idle, self._busy = os.getpid(), {url: [] for url in self._idle}, set()
-        idle = self._idle[address.url]
-        while idle:
-            connection = idle.pop()
+
+    def _connected(self, address: NodeEndpoint, request: Request) -> _Connection:
+        self._forget_inherited()
+        while (connection := _take(self._idle[address.url])) is not None:
             if connection.is_quiet():
                 return connection
             connection.socket.close()
@@ -132,6 +135,13 @@ class BlockingTransport(Transport):
         return _Connection(made)
 
 
+def _take(idle: list[_Connection]) -> _Connection | None:
+    try:
+        return idle.pop()
+    except IndexError:  # Checking for an empty list first would race with other threads.
+        return None
+
+
 class _Connection:
     """An HTTP connection and its socket. `http.client` sends and receives through a `_WatchedSocket`."""
 
@@ -139,26 +149,28 @@ class _Connection:
         self.http = connected
         self.socket: socket.socket = connected.sock
 
-    def begin(self, timeout_s: float, is_silent: Callable[[], bool] | None) -> None:
+    def begin(self, request: Request, is_silent: Callable[[], bool] | None) -> None:
         """Set the time limits for the next request."""
-        self.http.sock = _WatchedSocket(self.socket, timeout_s, is_silent)
+        self.http.sock = _WatchedSocket(self.socket, request, is_silent)
 
     def is_quiet(self) -> bool:
         """Return whether this idle connection can be reused. If it is readable, the server has closed it."""
-        news = select.poll()
-        news.register(self.socket, select.POLLIN)
-        return not news.poll(0)
+        # eventlet removes `poll`, and `select` cannot handle high descriptors. The default costs more system calls than either.
+        with getattr(selectors, "PollSelector", selectors.DefaultSelector)() as selector:
+            selector.register(self.socket, selectors.EVENT_READ)
+            return not selector.select(0)
 
 
 class _WatchedSocket(io.RawIOBase):
     """The part of a socket that `http.client` uses. Closing it leaves the real socket open.
 
-    A send or receive fails after `timeout_s`. Until then `is_silent()`, if given, is called after every `QUIET_S` without progress.
+    A send or receive fails after the request's `timeout_s`, or at its `until_s`. Until then `is_silent()`, if given, is called after
+    every `QUIET_S` without progress.
     """
 
-    def __init__(self, real: socket.socket, timeout_s: float, is_silent: Callable[[], bool] | None) -> None:
+    def __init__(self, real: socket.socket, request: Request, is_silent: Callable[[], bool] | None) -> None:
         self._real = real
-        self._timeout_s = timeout_s
+        self._request = request
         self._is_silent = is_silent
 
     def sendall(self, data: bytes) -> None:
@@ -168,7 +180,7 @@ class _WatchedSocket(io.RawIOBase):
 
     def makefile(self, _mode: str) -> io.BufferedReader:
         # This needs a second instance, because `http.client` may close its socket before it has read the body.
-        return io.BufferedReader(_WatchedSocket(self._real, self._timeout_s, self._is_silent))
+        return io.BufferedReader(_WatchedSocket(self._real, self._request, self._is_silent))
 
     def readable(self) -> bool:
         return True
@@ -177,8 +189,10 @@ class _WatchedSocket(io.RawIOBase):
         return self._wait(self._real.recv_into, buffer)
 
     def _wait(self, transfer: Callable[[memoryview], int], buffer: memoryview) -> int:
-        left_s = self._timeout_s
-        until_s = time.monotonic() + left_s
+        now_s = time.monotonic()
+        if (left_s := min(self._request.timeout_s, self._request.until_s + TRY_S_MIN - now_s)) <= 0:
+            raise TimeoutError
+        until_s = now_s + left_s
         # A probe is sent only if it can end before the request's own timeout does.
         while self._is_silent is not None and left_s > QUIET_S + PROBE.timeout_s:
             self._real.settimeout(QUIET_S)

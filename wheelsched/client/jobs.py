@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
 
@@ -20,6 +21,7 @@ from wheelsched.client.encoding import encode_json, encode_object, encode_plain_
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, Event, Job, Page
+from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
@@ -52,7 +54,7 @@ class JobFailed(WheelschedError):
     code, status, title = "job-failed", 409, "Job failed"
 
     def __init__(self, job: Job) -> None:
-        reason = "" if job.last_error is None else f": {bytes(job.last_error_raw).decode(errors='replace')[:_ERROR_SHOWN_MAX]}"
+        reason = "" if job.last_error is None else f": {error_line(bytes(job.last_error_raw))[:_ERROR_SHOWN_MAX]}"
         super().__init__(f"{job.job_id} is {job.status}{reason}")
         self.job = job
 
@@ -239,6 +241,7 @@ _RATE_STEP_S: Final = 10
 _ERROR_SHOWN_MAX: Final = 500
 # One long poll for a result. It is shorter than the idle timeout of most proxies.
 _WAIT_STEP_S: Final = 20.0
+_WAIT_GRACE_S: Final = 2.0
 _DEFAULTS: Final = {"window_s": 0, "priority": "default", "labels": {}}
 
 
@@ -377,27 +380,36 @@ class Jobs:
 
         Args:
             job: The job, or its id.
-            timeout_s: How long to wait. The default is no limit.
+            timeout_s: How long to wait. If no node responds, the wait ends at most 2 seconds later. The default is no limit.
         """
         timeout_s = seconds(timeout_s)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, not {timeout_s}")
         job_id, transport = job if isinstance(job, str) else job.job_id, self._calls.transport
         until_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
-        # The first request does not wait, so that a wrong address fails at once instead of passing for a restart.
-        current = await self._calls.ask("GET", _path(job_id), Job)
+        # A response that the server sends at the deadline needs a moment to arrive.
+        get = partial(self._calls.ask, "GET", _path(job_id), Job, until_s=until_s + _WAIT_GRACE_S)
+        try:
+            # The first request does not wait, so that a wrong address fails at once instead of passing for a restart.
+            current = await get()
+        except OutcomeUnknown as error:
+            if time.monotonic() < until_s:
+                raise
+            raise TimeoutError(f"the status of {job_id} is still unknown after {timeout_s:g} s: {error.detail}") from error
+        can_poll = True
         while not current.is_final:
             wait_s = min(until_s - time.monotonic(), _WAIT_STEP_S)
-            if wait_s <= 0:
+            if wait_s <= 0 and can_poll:
                 raise TimeoutError(f"{job_id} is still {current.status} after {timeout_s:g} s")
-            query = [("wait_s", f"{wait_s:.3f}")]
+            polls, can_poll = can_poll, True
             try:
-                current = await self._calls.ask("GET", _path(job_id), Job, query=query, timeout_s=wait_s + transport.timeout_s)
-            except (Unavailable, OutcomeUnknown):
-                await transport.pause(min(wait_s, 1.0))
-            except InvalidRequest:  # a node of release 0.1.0 does not know wait_s
-                await transport.pause(min(wait_s, 1.0))
-                current = await self._calls.ask("GET", _path(job_id), Job)
+                current = await (get(query=[("wait_s", f"{wait_s:.3f}")], timeout_s=wait_s + transport.timeout_s) if polls else get())
+            except (Unavailable, OutcomeUnknown, InvalidRequest) as error:
+                if isinstance(error, InvalidRequest):  # A node of release 0.1.0 does not know wait_s.
+                    if not polls:
+                        raise
+                    can_poll = False
+                await transport.pause(max(0.0, min(until_s - time.monotonic(), 1.0)))
         if current.status != "SUCCEEDED":
             raise JobFailed(current)
         return current

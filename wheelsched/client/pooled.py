@@ -1,11 +1,14 @@
-"""Calls beside an event loop, by aiohttp: pooled keep-alive connections, and for claims some of their own."""
+"""The asyncio transport, built on aiohttp. Short requests share a limited pool, while each claim and long poll has its own connection."""
 
 from __future__ import annotations
 
 import asyncio
 import io
+import math
 import socket
+import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -22,6 +25,7 @@ from wheelsched.client.transport import (
     Transport,
     Unreachable,
     is_silence,
+    reason_of,
     reset_on_close,
     unanswered,
 )
@@ -29,6 +33,8 @@ from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import NodeEndpoint
 
 _STREAMED_BYTES_MIN: Final = 256 * 1024
+# A request that has no connection after this share of its timeout fails as one that was never sent.
+_CONNECT_SHARE: Final = 0.9
 
 Exchanged = tuple[int, Headers, bytes]
 
@@ -39,8 +45,11 @@ class PooledTransport(Transport):
         self._connections_max = connections_max
         self._loop: asyncio.AbstractEventLoop | None = None
         self._session: aiohttp.ClientSession | None = None
-        # Those no claim waits on; there are as many lines as there were claims at once.
+        # Long polls have no limit, or enough of them would leave no connection for anything else.
+        self._poll_session: aiohttp.ClientSession | None = None
+        # There are as many lines as there have been claims at once.
         self._idle_lines: list[_ClaimLine] = []
+        self._busy_lines: set[_ClaimLine] = set()
         # A session of its own, so that a probe never waits for a free connection.
         self._probe_session: aiohttp.ClientSession | None = None
         self._watchdogs = {address.url: _Watchdog(partial(self._is_silent, address)) for address in self._addresses}
@@ -50,12 +59,16 @@ class PooledTransport(Transport):
         self._closed = True
         for watchdog in self._watchdogs.values():
             await watchdog.stop()
-        for session in (self._session, self._probe_session):
+        for session in (self._session, self._poll_session, self._probe_session):
             if session is not None:
                 await session.close()
-        self._session = self._probe_session = None
+        self._session = self._poll_session = self._probe_session = None
         while self._idle_lines:
             await self._idle_lines.pop().close()
+
+    def reset_claims(self) -> None:
+        for line in self._busy_lines.copy():
+            line.reset()
 
     async def pause(self, wait_s: float) -> None:
         await asyncio.sleep(wait_s)
@@ -88,16 +101,22 @@ class PooledTransport(Transport):
         return False
 
     async def _send(self, address: NodeEndpoint, request: Request) -> Exchanged:
+        if request.is_long_poll:
+            if self._poll_session is None:
+                self._poll_session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), response_class=_SendOnceResponse)
+            return await self._exchange(self._poll_session, address, request)
         if not request.is_claim:
             if self._session is None:
                 self._session = aiohttp.ClientSession(connector=self._connector(), response_class=_SendOnceResponse)
             return await self._exchange(self._session, address, request)
         line = self._idle_lines.pop() if self._idle_lines else _ClaimLine()
+        self._busy_lines.add(line)
         try:
             answer = await self._exchange(line.session, address, request)
             reset_on_close(line.connector.socket, on=False)
             return answer
         finally:
+            self._busy_lines.discard(line)
             if self._is_closed():
                 await line.close()
             else:
@@ -109,19 +128,25 @@ class PooledTransport(Transport):
             headers["Authorization"] = address.authorization
         # aiohttp writes bytes in one piece, and streams a file: a batch of 32 MiB is not to hold up the loop.
         data = io.BytesIO(body) if body is not None and len(body) > _STREAMED_BYTES_MIN else body
+        connect_s, pool_s = self._connect_s(request), _CONNECT_SHARE * request.timeout_s
+        # aiohttp would otherwise round long timeouts up to whole seconds, so that they could all expire together.
+        timeout = aiohttp.ClientTimeout(total=request.timeout_s, connect=pool_s, sock_connect=connect_s, ceil_threshold=math.inf)
         try:
             async with session.request(
                 request.method,
                 URL(url, encoded=True),
                 data=data,
                 headers=headers,
-                timeout=aiohttp.ClientTimeout(total=request.timeout_s, sock_connect=self._connect_s(request)),
+                timeout=timeout,
                 allow_redirects=False,
                 ssl=self._access.tls if address.url.startswith("https:") else True,
             ) as response:
                 content = await response.read()
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            raise Unreachable(f"cannot connect to {address.url}: {error or type(error).__name__}") from error
+        except aiohttp.ConnectionTimeoutError as error:
+            why = f"timed out while connecting, or while waiting for one of the client's {self._connections_max} connections"
+            raise Unreachable(f"cannot connect to {address.url}: {why}") from error
+        except aiohttp.ClientConnectorError as error:
+            raise Unreachable(f"cannot connect to {address.url}: {reason_of(error, connect_s)}") from error
         except aiohttp.InvalidURL as error:
             raise ValueError(f"{url} is not a URL") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -222,6 +247,21 @@ class _ClaimLine:
     def __init__(self) -> None:
         self.connector = _ClaimConnector(limit=1)
         self.session = aiohttp.ClientSession(connector=self.connector, response_class=_AbortingResponse)
+
+    def reset(self) -> None:
+        """Break the connection from any thread. Its descriptor stays open, because only the event loop may close that."""
+        if (connected := self.connector.socket) is None:
+            return
+        with suppress(OSError, ValueError), connected.dup() as copy:
+            if connected.fileno() < 0:  # The loop has just closed it, so the copy may be of another socket.
+                return
+            if sys.platform == "linux":
+                import ctypes
+
+                # Connecting to the address family AF_UNSPEC sends a reset. The socket module cannot express that address.
+                if ctypes.CDLL(None).connect(copy.fileno(), bytes(16), 16) == 0:
+                    return
+            copy.shutdown(socket.SHUT_WR)  # This ends a long poll, but does not return jobs that were already sent.
 
     async def close(self) -> None:
         await self.session.close()

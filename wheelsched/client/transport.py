@@ -15,6 +15,7 @@ import math
 import os
 import socket
 import struct
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -48,6 +49,8 @@ from wheelsched.core.urls import DEFAULT_URL, URL_VARIABLE, NodeEndpoint, parse_
 # If the server asks for a longer wait than this, the client does not retry. The caller finds the wait in the error's `retry_after_s`.
 RETRY_AFTER_S_MAX: Final = 30.0
 CONNECT_S_MAX: Final = 5.0
+# A try that begins just before its call's deadline still gets this long.
+TRY_S_MIN: Final = 0.05
 # The next three apply only if there is another address to try. The client leaves an unresponsive node within `QUIET_S + PROBE_S`.
 CONNECT_S_WITH_FALLBACK: Final = 2.0
 QUIET_S: Final = 3.0
@@ -134,7 +137,10 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Request(msgspec.Struct, frozen=True):
-    """One try of a request. `target` is the escaped path and query. `Transport` explains why a claim is treated differently."""
+    """One try of a request. `target` is the escaped path and query. `Transport` explains why a claim is treated differently.
+
+    `is_long_poll` marks any other request that waits on purpose. `until_s` is the deadline of the whole call, on the monotonic clock.
+    """
 
     method: str
     target: str
@@ -142,6 +148,8 @@ class Request(msgspec.Struct, frozen=True):
     headers: Mapping[str, str]
     timeout_s: float
     is_claim: bool
+    is_long_poll: bool = False
+    until_s: float = math.inf
 
 
 # Any response shows that the node is alive, whatever its status.
@@ -219,6 +227,9 @@ class Transport(ABC):
     async def close(self) -> None:
         """Close the connections. Later requests raise RuntimeError."""
 
+    def reset_claims(self) -> None:  # noqa: B027
+        """Break off the open claims from another thread, while their event loop is blocked. A transport without sockets cannot."""
+
     async def call(
         self,
         method: str,
@@ -232,6 +243,7 @@ class Transport(ABC):
         is_claim: bool = False,
         echo: type[WheelschedError] | None = None,
         failed: WheelschedError | None = None,
+        until_s: float = math.inf,
     ) -> Answer:
         """Send a request and return its 2xx response. Retry up to `retries` times, as far as `repeat` allows.
 
@@ -243,6 +255,7 @@ class Transport(ABC):
             echo: The error with which the server rejects a duplicate, such as a second release of a lease. After a try with an unknown
                 outcome, this error counts as a success with an empty body.
             failed: The error of a first try that was already made as part of a batch. Retrying continues from there.
+            until_s: A deadline on the monotonic clock that covers all tries and the pauses between them.
         """
         target = path + ("?" + urlencode(query, quote_via=quote, errors="backslashreplace") if query else "")
         # Bodies are small and the node is near: compressing them costs more than sending them.
@@ -251,12 +264,14 @@ class Transport(ABC):
             sent.setdefault("Content-Type", "application/json")
         if parent := tracing.traceparent():
             sent.setdefault("traceparent", parent)
+        is_long_poll = bool(query) and any(name == "wait_s" and value.strip("0.") for name, value in query)
         tries, renewed = 0, False
         unknown: OutcomeUnknown | None = None
         while True:
             tries += 1
             token = self._access.token
-            request = Request(method, target, body, self._access.headers() | sent, timeout_s or self.timeout_s, is_claim)
+            try_s = min(timeout_s or self.timeout_s, max(until_s - time.monotonic(), TRY_S_MIN))
+            request = Request(method, target, body, self._access.headers() | sent, try_s, is_claim, is_long_poll, until_s)
             address = self._addresses[self._base_index]
             try:
                 if tries == 1 and failed is not None:
@@ -271,7 +286,7 @@ class Transport(ABC):
                     return Answer(error.status, b"", after_unknown=True)
                 if isinstance(error, OutcomeUnknown):
                     unknown = error
-                if tries > self.retries or not is_repeatable(error, repeat):
+                if tries > self.retries or time.monotonic() >= until_s or not is_repeatable(error, repeat):
                     if unknown is not None and method not in READ_METHODS and (still_unknown := after_unknown(unknown.detail, error)):
                         raise still_unknown from error
                     raise
@@ -280,7 +295,7 @@ class Transport(ABC):
                 if isinstance(error, Unavailable) and tries == 1 < len(self._addresses):
                     continue  # This node may be shutting down, so its Retry-After need not apply to the others.
                 wait_s = self.wait_s(tries, retry_after_s=error.retry_after_s)
-            await self.pause(wait_s)
+            await self.pause(max(0.0, min(wait_s, until_s - time.monotonic())))
 
     def wait_s(self, tries: int, *, retry_after_s: float | None = None) -> float:
         """Return how many seconds to wait after the given number of failed tries."""
@@ -320,7 +335,14 @@ def is_silence(error: BaseException | None) -> bool:
 
 def unanswered(address: NodeEndpoint, request: Request, error: Exception) -> OutcomeUnknown:
     """Return the error for a request that got no response."""
-    return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {error or type(error).__name__}")
+    return OutcomeUnknown(f"{request.method} {request.target} got no response from {address.url}: {reason_of(error, request.timeout_s)}")
+
+
+def reason_of(error: Exception, timeout_s: float) -> str:
+    """Describe a network error. A timeout often has no message of its own."""
+    if isinstance(error, TimeoutError) and not isinstance(error, Silent) and error.errno is None:
+        return f"timed out after {timeout_s:.3g} s"
+    return str(error) or type(error).__name__
 
 
 def after_unknown(detail: str, error: object) -> OutcomeUnknown | None:
