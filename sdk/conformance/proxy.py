@@ -30,6 +30,7 @@ class Effect(Enum):
     REJECT_ITEMS = auto()  # 200, with a 503 for each item; a request that is not a batch gets a plain 503
     LOSE_REQUEST = auto()  # close the connection without forwarding the request
     LOSE_RESPONSE = auto()  # forward the request, and close the connection instead of responding
+    DELAY_RESPONSE = auto()  # forward the request, and respond once the proxy's `resume` is set
     STALL = auto()  # never respond, to this request or to any later one of its kind
 
 
@@ -59,6 +60,7 @@ class FaultyProxy:
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(), connector=aiohttp.TCPConnector(force_close=True))
         self.calls: list[Call] = []
         self.adds_unknown_fields = False
+        self.resume = asyncio.Event()
 
     @property
     def urls(self) -> list[str]:
@@ -134,6 +136,8 @@ class FaultyProxy:
             # The results of these completions would come only at the end of the long poll, and scenarios wait for them.
             body = msgspec.json.encode(msgspec.json.decode(body, type=dict[str, msgspec.Raw]) | {"wait_s": 0})
         response = await self._forward(node_url, request, body)
+        if effect is Effect.DELAY_RESPONSE:
+            await self.resume.wait()
         return None if effect is Effect.LOSE_RESPONSE else response
 
     async def _forward(self, node_url: str, request: web.BaseRequest, body: bytes) -> _Response | None:

@@ -11,6 +11,7 @@ class Rule(StrEnum):
     KEEP_CLAIMING = "keep-claiming"
     FETCH_BLOBS = "fetch-blobs"
     EXACT_INTEGERS = "exact-integers"
+    CONFIRM_OLD_CLAIMS = "confirm-old-claims"
     SEND_HEARTBEATS = "send-heartbeats"
     RETRY_HEARTBEATS = "retry-heartbeats"
     STOP_ON_STALE_LEASE = "stop-on-stale-lease"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -25,6 +26,8 @@ SHORT_LEASE: Final = (Timing(lease_s=2, patience_s=5), Timing(lease_s=10, patien
 SHORT_TIMEOUT: Final = (Timing(lease_s=600, patience_s=5, job_timeout_s=1), Timing(lease_s=600, patience_s=30, job_timeout_s=10))
 # An election can lose a claim, whose job then waits for its lease to expire.
 ELECTION: Final = (Timing(lease_s=12, patience_s=20), Timing(lease_s=30, patience_s=45))
+# How long to watch for a handler that must not start.
+HANDLER_START_S: Final = 0.3
 
 
 @dataclass(frozen=True)
@@ -128,6 +131,26 @@ async def partition(trial: Trial) -> None:
     await trial.wait_stopped(rule, job, f"its lease of {trial.timing.lease_s} s ran out with no response to its heartbeats")
     was_told = any(call.status == 409 for call in trial.proxy.find("heartbeat", job.token))
     require(not was_told, Rule.SEND_HEARTBEATS, "the lease expired while the node was still reachable")
+    await trial.echo(Rule.KEEP_CLAIMING)
+
+
+@scenario(SHORT_LEASE)
+async def late_claim(trial: Trial) -> None:
+    rule = Rule.CONFIRM_OLD_CLAIMS
+    await trial.connect()
+    job_id, hold = await trial.enqueue_held_job()
+    # To the worker, this is the same as an event loop that was blocked while the response arrived.
+    trial.proxy.inject("claim", Effect.DELAY_RESPONSE)
+    await trial.start_worker(slots=1)
+    await trial.wait_final(rule, job_id, "DEAD")
+    # The heartbeat's 409 is delayed too. Otherwise it could stop a handler before the suite has seen that start.
+    trial.proxy.inject("heartbeat", Effect.DELAY_RESPONSE)
+    trial.proxy.resume.set()
+    trial.proxy.resume = asyncio.Event()
+    await trial.wait(rule, "a heartbeat or another claim", lambda: hold.started or trial.proxy.calls[1:])
+    await asyncio.sleep(HANDLER_START_S)
+    trial.proxy.resume.set()
+    require(not hold.started, rule, "the handler of a job was started after its lease had expired")
     await trial.echo(Rule.KEEP_CLAIMING)
 
 

@@ -129,10 +129,14 @@ class Trial:
         retry = RetryPolicy(max_attempts=max_attempts, initial_backoff_s=0.1, max_backoff_s=0.1)
         return (await self.client.jobs.create(self._queue, payload, retry=retry, **options)).job_id
 
+    async def enqueue_held_job(self, **options: Any) -> tuple[str, Hold]:
+        """Enqueue a `hold` job, and return its id and its hold."""
+        hold = self._holds.add()
+        return await self.enqueue({"action": "hold", "url": hold.url}, **options), hold
+
     async def start_held_job(self, rule: Rule, **options: Any) -> HeldJob:
         """Enqueue a `hold` job, and wait until its handler runs."""
-        hold = self._holds.add()
-        job_id = await self.enqueue({"action": "hold", "url": hold.url}, **options)
+        job_id, hold = await self.enqueue_held_job(**options)
 
         async def has_started() -> bool:
             job = await self.client.jobs.get(job_id)

@@ -10,6 +10,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
@@ -24,7 +25,7 @@ from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
-from wheelsched.worker import handover, system
+from wheelsched.worker import dead_jobs, handover, system
 from wheelsched.worker.default_executor import DefaultExecutor
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
@@ -40,6 +41,9 @@ log = structlog.get_logger("wheelsched.worker")
 
 _THREADS_SPARE: Final = 8
 _CLEAN_UP_S_MIN: Final = 0.1
+# A signal to a process group arrives twice if a launcher such as `uv run` also forwards it. A repeat this soon is the same request.
+SAME_SIGNAL_S: Final = 0.5
+_REPEAT_WAIT_S: Final = 0.05
 
 P = TypeVar("P")
 R = TypeVar("R")
@@ -117,11 +121,13 @@ class App(LoadableApp):
         self._producer = Producer(self._settings.base_urls, access)
         self._runner: Runner | None = None
         self._signalled = False
+        self._first_signal = (0, 0.0)
         self._loop: asyncio.AbstractEventLoop | None = None
         # The worker command sets this. Running the command line again is safe only if it is known to do nothing else.
         self._restart_command: handover.Command | None = None
         self._processes = processes
         self._hooks = Hooks()
+        self._on_dead: list[dead_jobs.DeadHook] = []
         self._loaded_as: str | None = None
         self._created_in: str = sys._getframe(1).f_globals.get("__name__", "")
 
@@ -210,6 +216,16 @@ class App(LoadableApp):
         self._hooks.add("around", hook)
         return hook
 
+    def on_dead(self, hook: F) -> F:
+        """Register `hook`, a plain or async function, to run when a job in one of the app's queues has died, whatever the cause.
+
+        It receives the dead `wheelsched.client.Job`. The hooks run at least once for each death, on any one worker, as a job in the queue
+        `QUEUE.on-dead`. That job is retried if a hook raises. The worker's token needs the scopes `read` and `produce`.
+        """
+        dead_jobs.check_hook(hook)
+        self._on_dead.append(hook)
+        return hook
+
     def _import_name(self) -> str | None:
         """Return the `MODULE:APP` under which a pool process can import this app, or None if there is none."""
         if self._loaded_as is not None:
@@ -283,7 +299,7 @@ class App(LoadableApp):
             self._producer.turn_to(settings.base_urls, settings.access)
         tasks = {name: task for name, task in self._tasks.items() if task.queue not in settings.schedules.other_queues}
         self._loop = asyncio.get_running_loop()  # the liveness probe watches it
-        self._runner = Runner(settings, tasks, self._hooks)
+        self._runner = Runner(settings, tasks, self._hooks, self._on_dead)
         try:
             await self._runner.run()
         finally:
@@ -348,10 +364,14 @@ class App(LoadableApp):
         try:
             with system.handling_shutdown_signals(self._on_signal):
                 yield
+                if self._signalled:  # An idle worker stops at once, and the repeat of its signal would then kill the process.
+                    time.sleep(max(0.0, self._first_signal[1] + _REPEAT_WAIT_S - time.monotonic()))
         finally:
             self._signalled = False
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        if self._signalled and number == self._first_signal[0] and time.monotonic() - self._first_signal[1] < SAME_SIGNAL_S:
+            return
         if self._signalled or self._runner is None:
             try:
                 if self._runner is not None:
@@ -360,7 +380,7 @@ class App(LoadableApp):
                 sys.stderr.flush()
             finally:
                 os._exit(128 + number)
-        self._signalled = True
+        self._first_signal, self._signalled = (number, time.monotonic()), True
         self._runner.stop()
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 import structlog
 
 from wheelsched import tracing
-from wheelsched.client import AsyncClient, ClaimedJob, Completion
+from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
 from wheelsched.client.access import Access
 from wheelsched.client.blobs import holding
 from wheelsched.core.errors import StaleLease, WheelschedError
@@ -28,7 +28,7 @@ from wheelsched.worker.heartbeats import Heartbeats
 from wheelsched.worker.job import Job, Signs, mono_ms
 from wheelsched.worker.lanes import Lane
 from wheelsched.worker.leftovers import Leftovers
-from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of
+from wheelsched.worker.outcomes import GiveBack, Postponement, Stopped, StopReason, end_of, timed_out
 from wheelsched.worker.reporter import Answer, Reporter
 from wheelsched.worker.settings import WorkerSettings
 from wheelsched.worker.task import SERVER_TIMEOUT_S, Kind, Task
@@ -39,6 +39,8 @@ log = structlog.get_logger("wheelsched.worker")
 ABANDON_S: Final = 10.0
 # Reports without a response beyond this many, or the slots if they are more, hold up claims: the server is behind.
 REPORTS_PENDING_MAX: Final = 100
+# How much sooner than the worker the server may time an attempt out.
+TIMEOUT_LEAD_MS: Final = 1_000
 
 _COUNTER_BY_OUTCOME: Final = {
     "succeeded": "succeeded",
@@ -64,6 +66,8 @@ class _Attempt:
     timeout_timer: asyncio.TimerHandle | None = None
     abandon_timer: asyncio.TimerHandle | None = None
     wind_up_wait: asyncio.Future[None] | None = None
+    # If present, the handler starts only once a heartbeat has set this.
+    confirmed: asyncio.Event | None = None
     is_abandoned = False
     is_ending = False
     has_ended = False
@@ -92,6 +96,13 @@ class _Attempt:
         if signs.deadline_ms is not None and signs.deadline_ms <= now_ms:
             return StopReason.TIMEOUT
         return StopReason.SHUTDOWN if signs.shutting_down else None
+
+    def timeout_error(self) -> dict[str, str] | None:
+        """Return the error of a timeout if that can explain why the server has ended this attempt. The server's clock starts earlier."""
+        deadline_ms, timeout_s = self.signs.deadline_ms, self.timeout_s
+        if deadline_ms is None or timeout_s is None or deadline_ms - mono_ms() > min(TIMEOUT_LEAD_MS, timeout_s * 1000 / 4):
+            return None
+        return timed_out(timeout_s)
 
     def facts(self) -> dict[str, Any]:
         return {"job_id": self.claimed.job_id, "queue": self.claimed.queue, "attempt": self.claimed.attempt}
@@ -125,7 +136,7 @@ class Attempts:
         self.reports_pending_max = max(REPORTS_PENDING_MAX, settings.slots)
         self.heartbeats = Heartbeats(settings.base_urls, lease_ms=self._lease_ms, owner=self, access=Access(**settings.access))
         self.reporter = Reporter(client.complete_many, self)
-        self.failures = FailureLog()
+        self.failures = FailureLog(client)
         self.leftovers = Leftovers()
         self.unreleased: list[str] = []
         self.running_count = 0
@@ -151,6 +162,10 @@ class Attempts:
             if task.soft_timeout_s is not None:
                 signs.soft_deadline_ms = now_ms + round(task.soft_timeout_s * 1000)
             attempts[claimed.lease_token] = _Attempt(claimed, task, lane, timeout_s, signs, context)
+        if now_ms - asked_at_ms > 2 * self._lease_ms // 3:
+            # The lease may be over already, and the job may be running elsewhere.
+            for attempt in attempts.values():
+                attempt.confirmed = asyncio.Event()
         self._by_token.update(attempts)
         # The lease counts from some instant between request and response. If the response took long to arrive, nobody knows how much is
         # gone, so the first heartbeat goes out at once and says whether the lease is still ours.
@@ -171,19 +186,22 @@ class Attempts:
         if is_traced:
             attempt.span = ExitStack()
             attempt.span.enter_context(tracing.processing(attempt.claimed))
-        attempt.running = self._start_handler(attempt) if attempt.claimed.payload_ref is None else self._fetch_and_start(attempt)
+        is_ready = attempt.claimed.payload_ref is None and attempt.confirmed is None
+        attempt.running = self._start_handler(attempt) if is_ready else self._prepare_and_start(attempt)
         attempt.future = attempt.running.future
 
-    def _fetch_and_start(self, attempt: _Attempt) -> Running:
-        """Fetching the blob is part of the attempt: heartbeats go on, and it may fail or be stopped as the handler may."""
+    def _prepare_and_start(self, attempt: _Attempt) -> Running:
+        """Confirm the lease and fetch the blob first. Both are part of the attempt, so they can fail or be stopped like the handler."""
 
         async def both() -> Any:
-            assert attempt.claimed.payload_ref is not None
-            attempt.job = Job(holding(attempt.claimed, await self._client.get_blob(attempt.claimed.payload_ref)), attempt.signs)
+            if attempt.confirmed is not None:
+                await attempt.confirmed.wait()
+            if attempt.claimed.payload_ref is not None:
+                attempt.job = Job(holding(attempt.claimed, await self._client.get_blob(attempt.claimed.payload_ref)), attempt.signs)
             attempt.running = self._start_handler(attempt)
             return await attempt.running.future
 
-        task = self._loop.create_task(both(), name=f"blob of {attempt.claimed.job_id}")
+        task = self._loop.create_task(both(), name=f"start of {attempt.claimed.job_id}")
         return Running(task, task.cancel)
 
     def _start_handler(self, attempt: _Attempt) -> Running:
@@ -313,11 +331,11 @@ class Attempts:
         if isinstance(end, Completion):
             self._report(attempt, future, end)
             return
-        self.failures.on_ended(claimed, future, end)
+        if end is None:
+            self.failures.on_lost(claimed, future, attempt.timeout_error(), is_cancelled=attempt.signs.cancel_requested)
+        else:
+            self.failures.on_ended(claimed, future, end)
         tracing.processed("lease_lost" if end is None else "released")
-        if end is None and attempt.job.timed_out and not is_left:
-            # The server has noticed the timeout first, so there is no failure to report.
-            log.warning("attempt_timed_out", **attempt.facts())
         if end is GiveBack.RELEASE and is_left:
             self.unreleased.append(claimed.lease_token)
             return
@@ -429,6 +447,11 @@ class Attempts:
             attempt.signs.cancel_requested = True
             self._tell_loop(attempt, StopReason.CANCEL, "")
 
+    def on_lease_confirmed(self, token: str) -> None:
+        if (attempt := self._by_token.get(token)) is not None and attempt.confirmed is not None:
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(attempt.confirmed.set)
+
     def _tell_loop(self, attempt: _Attempt, reason: StopReason, why: str) -> None:
         with suppress(RuntimeError):  # the loop is closed: the run is over
             self._loop.call_soon_threadsafe(self._on_sign, attempt, reason, why)
@@ -436,7 +459,8 @@ class Attempts:
     def _on_sign(self, attempt: _Attempt, reason: StopReason, why: str) -> None:
         if reason is StopReason.LOST and not attempt.has_ended:
             self._counts["lost"] += 1
-            log.warning("lease_lost", job_id=attempt.claimed.job_id, attempt=attempt.claimed.attempt, why=why)
+            if attempt.timeout_error() is None:
+                log.warning("lease_lost", job_id=attempt.claimed.job_id, attempt=attempt.claimed.attempt, why=why)
         self._ask_to_stop(attempt, reason)
 
     # Reports
@@ -451,14 +475,15 @@ class Attempts:
         if self.reporter.pending + 1 >= self.reports_pending_max:
             for lane in self._lanes:
                 lane.freed.set()  # they may have waited for the reports
-        if outcome != "succeeded" or completion.error is not None:
+        if outcome != "succeeded" or completion.error is not None or type(answer) is not Completed:
             self.failures.on_reported(claimed, completion, answer)
         if answer is None:
             self._counts["stale" if attempt.signs.lease_lost else "unreported"] += 1
             log.warning("outcome_unreported", **attempt.facts(), outcome=outcome)
         elif isinstance(answer, WheelschedError):
             self._counts["stale" if isinstance(answer, StaleLease) else "unreported"] += 1
-            log.warning("outcome_refused", **attempt.facts(), outcome=outcome, code=answer.code, error=answer.detail)
+            if not (isinstance(answer, StaleLease) and outcome == "retryable_failure" and attempt.timeout_error()):
+                log.warning("outcome_refused", **attempt.facts(), outcome=outcome, code=answer.code, error=answer.detail)
         else:
             self._counts[_COUNTER_BY_OUTCOME[outcome]] += 1
             level = self._log.debug if outcome == "succeeded" else self._log.info

@@ -12,12 +12,13 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.client import AsyncClient, Backoff, ClaimedJob
-from wheelsched.core.errors import WheelschedError
+from wheelsched.core.errors import OutcomeUnknown, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.worker.attempts import Attempts
 from wheelsched.worker.job import mono_ms
 from wheelsched.worker.lanes import Claimer, Lane
 from wheelsched.worker.settings import WorkerSettings
+from wheelsched.worker.stalls import StallWatch
 from wheelsched.worker.stop_state import StopState
 
 log = structlog.get_logger("wheelsched.worker")
@@ -45,6 +46,7 @@ class ClaimLoops:
         self._backoff = Backoff(initial_s=0.2, cap_s=1.0)
         self._rng = Random()
         self.started_count = 0
+        self.stalls = StallWatch(client._transport.reset_claims, lease_s=settings.lease_s)
 
     async def run(self, claimer: Claimer, claiming: asyncio.TaskGroup) -> None:
         """Claim until the worker stops. Extra claims run in `claiming`.
@@ -160,8 +162,21 @@ class ClaimLoops:
             call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, claimer.queues, **wanted))
         else:
             call = client.claim(claimer.queues, wait_s=settings.wait_s if waits else 0, **wanted)
-        # Jobs in a response that is already on its way would be lost to their leases, so a busy worker waits for that response.
-        return await self._stop.unless_stopped(call, lingers=reports or not waits) or ()
+        stalls = self.stalls.count
+        try:
+            # Jobs in a response that is already on its way would be lost to their leases, so a busy worker waits for that response.
+            jobs = await self._stop.unless_stopped(call, lingers=reports or not waits) or ()
+        except OutcomeUnknown:
+            if self.stalls.count == stalls:
+                raise
+            jobs = ()
+        if self.stalls.count == stalls:
+            return jobs
+        # The server may or may not have taken these jobs back.
+        log.warning("claim_withdrawn", lane=claimer.lane.name)
+        self._counts["claimed"] += len(jobs)
+        await asyncio.gather(*map(self._attempts.release, jobs))
+        return ()
 
     async def _take(self, jobs: Sequence[ClaimedJob], lane: Lane, *, asked_at_ms: int) -> None:
         """Start the jobs of a response. Release those that have no handler here, and all of them if the worker is stopping."""

@@ -22,7 +22,7 @@ from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import WheelschedError
 from wheelsched.core.urls import URL_VARIABLE
 from wheelsched.outbox import Outbox, Relay
-from wheelsched.worker import logs, reloader
+from wheelsched.worker import init_process, logs, reloader
 from wheelsched.worker.app import App, _access_with, load_app
 from wheelsched.worker.handover import Command
 from wheelsched.worker.monitor import Watchdog, serving
@@ -60,6 +60,8 @@ def run_worker(application: str | App, options: WorkerOptions, *, say: Callable[
     is_deploy_step = options.schedules in ("sync", "prune")
     if is_deploy_step and options.queues:
         raise UsageError(f"--schedules {options.schedules} covers the whole application, so it cannot be combined with --queues")
+    if os.getpid() == 1 and not is_deploy_step:
+        init_process.become_init(command.arguments)
     logs.choose(options.log_level, options.log_format)
     logs.before_import()
     if options.reload and not is_deploy_step and not reloader.attach_to_supervisor():

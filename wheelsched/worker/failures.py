@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
-from wheelsched.client import ClaimedJob, Completed, Completion
+from wheelsched.client import AsyncClient, ClaimedJob, Completed, Completion
+from wheelsched.core.errors import NotFound, WheelschedError
 from wheelsched.worker.outcomes import GiveBack, Retry, Snooze, Stopped, describe, lost_result_reason
 
 log = logging.getLogger("wheelsched.worker")
@@ -24,6 +25,8 @@ _CAUSE_LENGTH_MAX: Final = 1_000
 _TRACEBACK_LENGTH_MAX: Final = 65_536
 _ORIGIN: Final = "_wheelsched_origin"
 _FAILED: Final = ("retryable_failure", "fatal_failure")
+_LEASE_LOST: Final = "its lease expired"
+_NOT_RECORDED: Final = "its lease or its timeout ended before its outcome was recorded"
 
 
 class ProcessTraceback(Exception):
@@ -76,8 +79,10 @@ class _Failure:
 class FailureLog:
     """Logs a failed attempt at WARNING, or at ERROR if it made the job dead. `Snooze` and `Retry` are logged only in the second case."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
         self._unreported: dict[str, _Failure] = {}
+        self._lookups: dict[asyncio.Task[None], Callable[[bool | None], None]] = {}
 
     def on_ended(self, claimed: ClaimedJob, future: asyncio.Future[Any], end: Completion | GiveBack | None) -> None:
         """Take note of a handler that has ended. `future` holds its exception, and `end` is what the worker tells the server."""
@@ -90,11 +95,26 @@ class FailureLog:
             # The job was cancelled or its lease was lost, so no failure is reported. The exception is still worth knowing.
             _write(claimed, _cause_of(describe(error)), error, dead=False)
 
+    def on_lost(self, claimed: ClaimedJob, future: asyncio.Future[Any], timeout: object, *, is_cancelled: bool) -> None:
+        """Take note of a handler that has ended without its lease. `timeout` is the error if the server has timed the attempt out."""
+        error = _raised_by(future)
+        is_own = error is not None and not _is_deliberate(error) and not _is_stop(error, None)
+        cause = _cause_of(describe(error) if error is not None and is_own else timeout or _LEASE_LOST)
+        if not is_cancelled:
+            self._log_unconfirmed(claimed, cause, error, warns=is_own or timeout is not None)
+        elif is_own:
+            _write(claimed, cause, error, dead=False)
+
     def on_reported(self, claimed: ClaimedJob, completion: Completion, answer: object) -> None:
         """Log the attempt if it failed, now that the server has responded or the worker has given up on a response."""
         failure = self._unreported.pop(claimed.lease_token, None)
         dead = isinstance(answer, Completed) and answer.status == "DEAD"
-        if failure is None:
+        if not isinstance(answer, Completed | NotFound) and completion.outcome != "cancelled":
+            if failure is not None and failure.timer is not None:
+                failure.timer.cancel()
+            cause, error = (_NOT_RECORDED, None) if failure is None else (_cause_of(failure.completion.error), failure.error)
+            self._log_unconfirmed(claimed, cause, error, warns=failure is not None and failure.timer is not None)
+        elif failure is None:
             if (reason := lost_result_reason(completion.error)) is not None:
                 with suppress(Exception):
                     facts = {"job_id": claimed.job_id, "queue": claimed.queue, "attempt": claimed.attempt}
@@ -108,6 +128,41 @@ class FailureLog:
         """Log the failures that are still waiting for the server's response."""
         while self._unreported:
             _log_without_status(self._unreported.popitem()[1])
+        while self._lookups:
+            lookup, write = self._lookups.popitem()
+            lookup.cancel()
+            write(None)
+
+    def _log_unconfirmed(self, claimed: ClaimedJob, cause: str, error: BaseException | None, *, warns: bool) -> None:
+        """Log an attempt that the server ends by itself, so that no response says whether the job is dead."""
+        limit = claimed.max_attempts
+
+        def write(dead: bool | None) -> None:
+            # Attempt numbers continue after a redrive, which usually follows a full set of attempts.
+            dead = (limit is not None and claimed.attempt % limit == 0) if dead is None else dead
+            if dead or warns:
+                _write(claimed, cause, error, dead=dead)
+
+        async def look_up() -> None:
+            dead = await self._is_dead(claimed)
+            self._lookups.pop(lookup)(dead)
+
+        if limit is None or claimed.attempt < limit:
+            write(False)
+        else:
+            lookup = asyncio.get_running_loop().create_task(look_up(), name=f"status of {claimed.job_id}")
+            self._lookups[lookup] = write
+
+    async def _is_dead(self, claimed: ClaimedJob) -> bool | None:
+        """Ask the server whether this attempt was the job's last. Return None if it cannot say yet, or the token may not read jobs."""
+        try:
+            async with asyncio.timeout(STATUS_WAIT_S):
+                job = await self._client.jobs.get(claimed.job_id, fetch_blob=False)
+        except NotFound:
+            return False
+        except (WheelschedError, TimeoutError, RuntimeError):  # RuntimeError means that the worker has closed its client.
+            return None
+        return None if (job.status, job.attempt) == ("RUNNING", claimed.attempt) else (job.status, job.attempt) == ("DEAD", claimed.attempt)
 
 
 def _is_stop(error: BaseException, end: Completion | GiveBack | None) -> bool:

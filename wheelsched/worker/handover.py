@@ -76,6 +76,10 @@ def replace_process(handover: Handover, *, status: int, restart: Command | None,
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
+    # From here on, a signal stays pending until the jobs have been released. Python's handlers would not survive the `exec`.
+    signal.pthread_sigmask(signal.SIG_BLOCK, system.SHUTDOWN_SIGNALS)
+    for number in system.SHUTDOWN_SIGNALS if threading.current_thread() is threading.main_thread() else ():
+        signal.signal(number, signal.SIG_DFL)
     try:
         order = _write(handover, status=status, restart=asdict(restart) if restart and not is_stopping() else None)
         os.execv(sys.executable, _command(order))
@@ -125,6 +129,9 @@ def main(handover: dict[str, Any], *, waits: bool = False, status: int = 0, rest
         with Client(jobs.urls, timeout_s=_REQUEST_S, **jobs.access) as client, ThreadPoolExecutor(_REQUESTS_AT_ONCE) as threads:
             list(threads.map(lambda token: _release(client, token), jobs.tokens))
     if restart is not None:
+        if signal.sigpending() & set(system.SHUTDOWN_SIGNALS):
+            sys.exit(0)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, system.SHUTDOWN_SIGNALS)
         command = Command(**restart)
         os.chdir(command.directory)
         os.execve(command.arguments[0], command.arguments, command.environment)

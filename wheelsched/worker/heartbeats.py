@@ -38,6 +38,9 @@ class HeartbeatOwner(Protocol):
 
     def on_cancel_requested(self, token: str) -> None: ...
 
+    def on_lease_confirmed(self, token: str) -> None:
+        """Called after the first successful heartbeat for a lease."""
+
 
 class _Beat(msgspec.Struct):
     status: int
@@ -177,8 +180,11 @@ class Heartbeats:
     def _on_extended(self, token: str, sent_at_ms: int, progress: bytes | None, result: _Beat) -> None:
         with self._wake:
             news = self._book.on_extended(token, sent_at_ms=sent_at_ms, progress=progress, cancel_requested=result.cancel_requested)
+            is_first = self._book.take_confirmation(token)
         if news:
             self._owner.on_cancel_requested(token)
+        if is_first:
+            self._owner.on_lease_confirmed(token)
 
     def _on_stale(self, token: str) -> None:
         with self._wake:

@@ -18,7 +18,7 @@ from typing import Final
 
 import structlog
 
-from wheelsched.worker import scope
+from wheelsched.worker import scope, system
 from wheelsched.worker.outcomes import Stopped
 
 log = structlog.get_logger("wheelsched.worker")
@@ -26,14 +26,15 @@ log = structlog.get_logger("wheelsched.worker")
 # An exception at an arbitrary point is a last resort, so the loop must have been blocked for this long.
 BLOCKED_S: Final = 5.0
 _INTERVAL_S: Final = 0.5
-# It is ignored by default, so it harms no child process, and programs rarely use it.
-_SIGNAL: Final = signal.SIGURG
+# These are ignored by default, so they harm no child process. The first that has no handler is used. Go's runtime handles SIGURG.
+_SIGNALS: Final = (signal.SIGURG, signal.SIGWINCH)
 
 
 @contextmanager
 def watching(loop: asyncio.AbstractEventLoop, on_blocked: Callable[[], None]) -> Iterator[None]:
     """Watch `loop`, if it runs in the main thread, where Python handles signals. `on_blocked` is called in place of the loop's timers."""
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(_SIGNAL) is not signal.SIG_DFL:
+    number = next(filter(system.has_default_handler, _SIGNALS), None)
+    if threading.current_thread() is not threading.main_thread() or number is None:
         yield
         return
     loop_thread, ended = threading.get_ident(), threading.Event()
@@ -54,7 +55,7 @@ def watching(loop: asyncio.AbstractEventLoop, on_blocked: Callable[[], None]) ->
                 asked_at_s = time.monotonic()
                 loop.call_soon_threadsafe(answer)
             elif is_blocked():
-                signal.pthread_kill(loop_thread, _SIGNAL)
+                signal.pthread_kill(loop_thread, number)
 
     def interrupt(_number: int, frame: FrameType | None) -> None:
         nonlocal asked_at_s
@@ -67,7 +68,7 @@ def watching(loop: asyncio.AbstractEventLoop, on_blocked: Callable[[], None]) ->
             loop.call_soon_threadsafe(lambda: log.warning("blocking_handler_interrupted", stack=stack))
             raise Stopped
 
-    signal.signal(_SIGNAL, interrupt)
+    signal.signal(number, interrupt)
     thread = threading.Thread(target=watch, name="wheelsched interrupts", daemon=True)
     thread.start()
     try:
@@ -75,4 +76,4 @@ def watching(loop: asyncio.AbstractEventLoop, on_blocked: Callable[[], None]) ->
     finally:
         ended.set()
         thread.join()
-        signal.signal(_SIGNAL, signal.SIG_DFL)
+        signal.signal(number, signal.SIG_DFL)

@@ -18,6 +18,7 @@ class HeldLease(msgspec.Struct, gc=False):
     expires_at_ms: int
     progress: bytes | None = None
     cancel_told: bool = False
+    is_confirmed: bool = False
 
 
 class LeaseBook:
@@ -70,6 +71,14 @@ class LeaseBook:
         news = cancel_requested and not lease.cancel_told
         lease.cancel_told = lease.cancel_told or cancel_requested
         return news
+
+    def take_confirmation(self, token: str) -> bool:
+        """Return True the first time that this is called for a held lease."""
+        lease = self._leases.get(token)
+        if lease is None or lease.is_confirmed:
+            return False
+        lease.is_confirmed = True
+        return True
 
     def on_stale(self, token: str) -> bool:
         """The server says that the lease is another's; whether it was believed to be ours."""

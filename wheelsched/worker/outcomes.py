@@ -27,7 +27,7 @@ class Retry(Exception):
 
     Args:
         after_s: Seconds until the next attempt. The default is the job's usual backoff.
-        error: Text or a JSON object to record in the job's history.
+        error: Text or a JSON object to record in the job's history. After `raise Retry(...) from cause`, the default is that cause.
     """
 
     # Of the class, too: a subclass may have a constructor that does not call this one.
@@ -38,6 +38,12 @@ class Retry(Exception):
         super().__init__(after_s, error)
         self.after_s = None if after_s is None else _checked_s(after_s)
         self.error = error
+
+    def __str__(self) -> str:
+        if len(self.args) != 2:  # A subclass has passed a message of its own.
+            return super().__str__()
+        when = "" if self.after_s is None else f" in {self.after_s:g} s"
+        return str(self.error) if self.error else f"the handler asked for a retry{when}"
 
 
 class Fatal(Exception):
@@ -132,9 +138,13 @@ def end_of(token: str, future: Future[Any], reason: StopReason | None, *, timeou
     if stopped and reason is StopReason.SHUTDOWN:
         return GiveBack.RELEASE
     if stopped and reason is StopReason.TIMEOUT:
-        message = f"the handler was stopped after its timeout_s of {timeout_s:g}"
-        return Completion(token, "retryable_failure", error={"type": "TimedOut", "message": message})
+        return Completion(token, "retryable_failure", error=timed_out(timeout_s))
     return failed(token, error)
+
+
+def timed_out(timeout_s: float | None) -> dict[str, str]:
+    """Return the error of an attempt that has exceeded its timeout."""
+    return {"type": "TimedOut", "message": f"the handler was stopped after its timeout_s of {timeout_s:g}"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +213,7 @@ def failed(token: str, error: BaseException) -> Completion:
 def _given(given: str | Mapping[str, Any] | None, error: BaseException) -> str | Mapping[str, Any]:
     """The error the handler gave, if the server will take it; a copy, which nobody changes on its way."""
     if not given:
-        return describe(error)
+        return describe(error.__cause__ or error)
     try:
         if len(encoded := encode_json(given)) <= ERROR_BYTES_MAX:
             copy: str | Mapping[str, Any] = decode_json(encoded)

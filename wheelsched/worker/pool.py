@@ -23,13 +23,17 @@ from wheelsched import tracing
 from wheelsched.worker import pool_process, system
 from wheelsched.worker.handlers import Handler, Running
 from wheelsched.worker.job import Job
-from wheelsched.worker.outcomes import WorkerProcessDied
+from wheelsched.worker.outcomes import Snooze, WorkerProcessDied
 from wheelsched.worker.pool_process import HEADER, Call, Finished, Progress, Setup, frame
 
 log = structlog.get_logger("wheelsched.worker")
 
 # How long a process may take to import the application and run its start hooks.
 START_S_MAX: Final = 60.0
+# The server counts an attempt's timeout from the claim. A job that has spent more than the first share of it waiting for a process is
+# released, so that it gets its full time with the next claim. It waits up to the second share, so that a process is ready by then.
+_WAIT_SHARE_MAX: Final = 0.1
+_HOLD_SHARE_MAX: Final = 0.5
 # How long a process may take to run its stop hooks and exit.
 EXIT_S_MAX: Final = 5.0
 # The socket shows a process's death at once, unless one of its children has inherited the other end.
@@ -77,7 +81,7 @@ class Processes:
 
     async def _run(self, handler: Handler, job: Job) -> Any:
         call = frame(Call(pickle.dumps(handler), job, tracing.traceparent(), tracing.is_exporting()))
-        process = await self._take()
+        process = await self._take_in_time(job.remaining_s)
         try:
             if (error := process.started.result()) is not None:
                 raise error
@@ -97,11 +101,26 @@ class Processes:
             raise finished.error
         return finished.result
 
+    async def _take_in_time(self, left_s: float | None) -> _Process:
+        """Return a process, or release the job without using an attempt if it has had to wait too long for one."""
+        if left_s is None:
+            return await self._take()
+        loop, was_ready = asyncio.get_running_loop(), bool(self._idle)
+        began_s = loop.time()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(left_s * _HOLD_SHARE_MAX):
+                process = await self._take()
+            if was_ready or loop.time() - began_s <= left_s * _WAIT_SHARE_MAX or process.started.result() is not None:
+                return process
+            self._idle.append(process)
+            self._changed.set()
+        raise Snooze(0, count=False)
+
     async def _take(self) -> _Process:
         """Return the first process that becomes idle or finishes starting. If its start has failed, that is the caller's failure.
 
         A process does not belong to the job that caused its start. Otherwise a burst of short jobs would wait for a new process each, and
-        a job whose timeout is shorter than the application's import would never run.
+        a job that is released would take its process along.
         """
         self._waiting += 1
         try:

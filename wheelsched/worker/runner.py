@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -16,6 +16,7 @@ from wheelsched.client import AsyncClient, Heartbeat
 from wheelsched.core.errors import WheelschedError
 from wheelsched.worker import attempts, system
 from wheelsched.worker.claims import ClaimLoops
+from wheelsched.worker.dead_jobs import DeadHook, DeadJobs
 from wheelsched.worker.gc_threshold import raised_gc_threshold
 from wheelsched.worker.handlers import Coroutines, Starter, Threads
 from wheelsched.worker.handover import LEASE_S as HANDOVER_LEASE_S
@@ -78,14 +79,16 @@ class WorkerStatistics:
 class Runner:
     """Made on the loop it runs on; `run` returns when everything has ended, after `stop` was called."""
 
-    def __init__(self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]], hooks: Hooks) -> None:
+    def __init__(self, settings: WorkerSettings, tasks: Mapping[str, Task[Any]], hooks: Hooks, on_dead: Sequence[DeadHook] = ()) -> None:
         self._hooks = hooks
         self._settings = settings
         self._tasks = tasks
+        self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, **settings.access)
+        self._dead_jobs = DeadJobs(self._client, tasks, on_dead)
+        tasks = {**tasks, **self._dead_jobs.tasks}
         lanes = lanes_of(tasks.values(), settings.slots)
         self._claimers = [claimer for lane in lanes for claimer in claimers_of(lane, strict_order=settings.strict_order)]
         self._loop = asyncio.get_running_loop()
-        self._client = AsyncClient(settings.base_urls, timeout_s=settings.timeout_s, retries=2, **settings.access)
         self._pool = Processes(
             cache(lambda: Setup(settings.application, hooks.references(), settings.base_urls, settings.access)),
             jobs_max=settings.limits.max_jobs_per_process,
@@ -137,7 +140,12 @@ class Runner:
         await self._hooks.start()
         try:
             self.leftovers.begin()
-            with containing_exits(self._loop), watching(self._loop, self._on_blocked), raised_gc_threshold(self._settings.slots):
+            with (
+                containing_exits(self._loop),
+                watching(self._loop, self._on_blocked),
+                self._claims.stalls.watching(self._loop),
+                raised_gc_threshold(self._settings.slots),
+            ):
                 await self._work()
         finally:
             await self._hooks.stop()
@@ -157,6 +165,8 @@ class Runner:
                         self._store(keep_schedules(self._client, self._tasks.values(), self._settings.schedules)), name="schedules"
                     )
                     claiming.create_task(self._watch_limits(), name="limits")
+                    if self._dead_jobs.tasks:
+                        claiming.create_task(self._store(self._dead_jobs.watch()), name="dead jobs")
                     if self._settings.schedules.store:
                         await self._store(store_limits(self._client, self._tasks.values()))
                         claiming.create_task(self._stop.unless_stopped(store_defaults(self._client, self._tasks.values())), name="defaults")
@@ -178,7 +188,7 @@ class Runner:
             log.info("worker_stopped", **{name: count for name, count in sorted(self._counts.items()) if count})
 
     async def _store(self, storing: Coroutine[Any, Any, object]) -> None:
-        """Store the app's schedules or its `max_concurrency_per_key` limits. If the server rejects one, the worker ends."""
+        """Store the app's schedules, its limits per key or its notices of dead jobs. If the server rejects one, the worker ends."""
         try:
             await self._stop.unless_stopped(storing)
         except WheelschedError as error:

@@ -155,6 +155,15 @@ class forks_exit:  # a context manager, and a class because it is entered for ev
         os._exit(int(error is not None))
 
 
+def has_default_handler(number: signal.Signals) -> bool:
+    """Return True if nothing handles this signal. Python does not know of a handler that native code has installed, but Linux does."""
+    with suppress(OSError, IndexError, ValueError):
+        caught = int(Path("/proc/self/status").read_bytes().partition(b"\nSigCgt:")[2].split()[0], 16)
+        if caught >> (number - 1) & 1:
+            return False
+    return signal.getsignal(number) is signal.SIG_DFL
+
+
 _replaced_handlers: dict[signal.Signals, Any] = {}
 _forking = threading.local()
 

@@ -18,6 +18,11 @@ class NoHeartbeats(Worker):
         return await asyncio.sleep(FOREVER_S, "lost")
 
 
+class TrustsOldClaims(Worker):
+    async def is_still_leased(self, job: Json, *, age_s: float) -> bool:
+        return True
+
+
 class NoBlobs(Worker):
     async def payload_of(self, job: Json) -> Any:
         return job.get("payload")

@@ -81,9 +81,20 @@ class Worker:
         body = {"wait_s": WAIT_S, "lease_s": self.lease_s}
         while not self.stopping.is_set():
             claim = self.call(f"/v1/queues/{self.queue}:claim", body, timeout_s=WAIT_S + 10)
+            sent_at_s = time.monotonic()
             response = await first_of(claim, self.stopping.wait())
             for job in response["jobs"] if isinstance(response, dict) else ():
-                await self.run_job(job)
+                if await self.is_still_leased(job, age_s=time.monotonic() - sent_at_s):
+                    await self.run_job(job)
+
+    async def is_still_leased(self, job: Json, *, age_s: float) -> bool:
+        """The lease began at some time after the claim was sent. If little of it may be left, ask the node."""
+        try:
+            if age_s > self.lease_s / 2:
+                await self.heartbeat(f"/v1/attempts/{job['lease_token']}")
+        except Rejected:
+            return False
+        return True
 
     async def run_job(self, job: Json) -> None:
         """Run the handler until it ends or something stops it, and tell the node what happened."""

@@ -25,6 +25,7 @@ WORKERS = ROOT / "sdk/conformance/workers"
 # Each fault, with the scenario that catches it, the rule that it breaks, and part of what the suite says that it observed.
 PLANTED = {
     "NoHeartbeats": ("heartbeats", "send-heartbeats", "lease_expired after 0 heartbeats"),
+    "TrustsOldClaims": ("late-claim", "confirm-old-claims", "started after its lease had expired"),
     "NoBlobs": ("blob", "fetch-blobs", "never requested the blob"),
     "LossyIntegers": ("large-integers", "exact-integers", "the node has {'id': 9007199254740992"),
     "RejectsUnknownFields": ("unknown-fields", "ignore-unknown-fields", "exited with status 1"),

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -118,6 +119,11 @@ def test_coroutines_and_functions_run_and_their_values_are_results(server: FakeS
     assert (statistics.claimed, statistics.succeeded, statistics.running, statistics.reporting) == (2, 2, 0, 0)
 
 
+def caused(error: Exception) -> Exception:
+    error.__cause__ = KeyError("customer")
+    return error
+
+
 class Broken(Exception):
     def __str__(self) -> str:
         raise RuntimeError
@@ -129,7 +135,9 @@ class Broken(Exception):
     [
         (ValueError("bad \udce9 user"), "retryable_failure", ("ValueError", "bad \\udce9 user"), None),
         (Broken(), "retryable_failure", (f"{__name__}.Broken", "<no message: its __str__ raises>"), None),
-        (Retry(), "retryable_failure", ("wheelsched.worker.outcomes.Retry", "(None, None)"), None),
+        (Retry(), "retryable_failure", ("wheelsched.worker.outcomes.Retry", "the handler asked for a retry"), None),
+        (caused(Retry(600)), "retryable_failure", ("KeyError", "'customer'"), 600),
+        (caused(Fatal()), "fatal_failure", ("KeyError", "'customer'"), None),
         (Retry(7, "busy"), "retryable_failure", "busy", 7),
         (Retry(error={"code": 5}), "retryable_failure", {"code": 5}, None),
         (Fatal("no such user"), "fatal_failure", "no such user", None),
@@ -960,6 +968,20 @@ def test_sigterm_drains_the_process_and_exits_cleanly(server: FakeServer, tmp_pa
         assert process.wait(WAIT_S) == 0
     assert server.bodies("/v1/claims")[0]["worker"] == "w-2"
     assert server.bodies("/v1/claims")[0]["max"] == 4
+
+
+def test_a_signal_that_arrives_twice_is_one_request_unless_time_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
+    app, events, now_s = App(), [], [100.0]
+    app._runner = SimpleNamespace(stop=lambda: events.append("stop"), kill_children=lambda: None)
+    monkeypatch.setattr("wheelsched.worker.app.time", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(os, "_exit", sys.exit)
+    app._on_signal(signal.SIGINT, None)
+    now_s[0] += 0.2
+    app._on_signal(signal.SIGINT, None)
+    assert events == ["stop"]
+    now_s[0] += 0.4
+    with pytest.raises(SystemExit, match="130"):
+        app._on_signal(signal.SIGINT, None)
 
 
 def test_a_second_signal_ends_the_process_at_once(server: FakeServer, tmp_path: Path) -> None:

@@ -1,0 +1,210 @@
+"""A worker and a real node: which jobs die, how a death is logged, and the hook that it runs."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import threading
+import time
+from contextlib import contextmanager
+
+import pytest
+from structlog.testing import capture_logs
+
+from benchmarks.harness.common import running_node
+from tests.unit.worker.test_stopping import until
+from tests.unit.worker.test_worker import running, wait
+from wheelsched.client import Client, JobFailed
+from wheelsched.worker import App, Fatal, Job
+
+pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.xdist_group("worker_deaths")]
+
+ONCE = {"max_attempts": 1}
+
+
+@pytest.fixture(scope="module")
+def url():
+    with running_node() as node:
+        yield node.url
+
+
+@pytest.fixture
+def client(url):
+    with Client(url) as client:
+        yield client
+
+
+def wait_dead(client, job):
+    with pytest.raises(JobFailed) as failed:
+        client.jobs.wait(job, timeout_s=60)
+    return failed.value.job
+
+
+def levels_of(caplog, job):
+    return [record.levelname for record in caplog.records if getattr(record, "job_id", None) == job.job_id]
+
+
+@contextmanager
+def command(folder, url, source):
+    (folder / "shop.py").write_text(source)
+    with subprocess.Popen([sys.executable, "-m", "wheelsched.worker", "shop:app", "--url", url], cwd=folder) as worker:
+        try:
+            yield worker
+        finally:
+            worker.kill()
+
+
+@pytest.mark.parametrize("noticed_by", ["report", "heartbeat"])
+def test_a_job_that_the_server_times_out_is_logged_once_as_an_error(url, client, caplog, noticed_by):
+    app, queue, dead = App(url, lease_s=45 if noticed_by == "report" else 6), f"timeout-{noticed_by}", threading.Event()
+
+    @app.task(queue)
+    def outlast(job: Job) -> None:
+        wait(dead)
+        until(lambda: job.timed_out and (job.lease_lost or noticed_by == "report"))
+        job.raise_if_stopped()
+
+    job = client.jobs.create(queue, timeout_s=1, retry=ONCE)
+    with capture_logs() as lines, running(app):
+        wait_dead(client, job)
+        dead.set()
+        until(lambda: levels_of(caplog, job))
+    assert levels_of(caplog, job) == ["ERROR"]
+    assert "is dead after attempt 1: TimedOut" in caplog.text
+    assert not {"outcome_refused", "lease_lost"} & {line["event"] for line in lines}
+
+
+def test_a_timeout_after_a_redrive_is_an_error_only_on_the_last_attempt(url, client, caplog):
+    app, late = App(url), threading.Semaphore(0)
+
+    @app.task("redriven")
+    def work(job: Job) -> None:
+        if job.attempt == 1:
+            raise Fatal("first")
+        late.acquire(timeout=60)
+        until(lambda: job.timed_out)
+        job.raise_if_stopped()
+
+    job = client.jobs.create("redriven", timeout_s=1, retry={"max_attempts": 2, "initial_backoff_s": 0.1})
+    with running(app):
+        wait_dead(client, job)
+        client.jobs.redrive(job.job_id)
+        until(lambda: client.jobs.get(job.job_id).attempt == 3)
+        late.release()
+        until(lambda: len(levels_of(caplog, job)) == 2)
+        wait_dead(client, job)
+        late.release()
+        until(lambda: len(levels_of(caplog, job)) == 3)
+    assert levels_of(caplog, job) == ["ERROR", "WARNING", "ERROR"]
+
+
+def test_on_dead_runs_once_for_each_death_whatever_its_cause(url, client):
+    seen, failures = [], [RuntimeError("the hook's first call fails")]
+
+    def make_app():
+        app = App(url)
+
+        @app.task("orders")
+        async def work(job: Job) -> None:
+            if job.payload == "fatal":
+                raise Fatal("no")
+            await asyncio.sleep(600 if job.payload == "timeout" else 0)
+
+        @app.on_dead
+        async def note(job) -> None:
+            if job.payload == "fatal" and failures:
+                raise failures.pop()
+            seen.append((job.payload, job.attempt, job.status))
+
+        return app
+
+    client.queues.set("orders.on-dead", retry={"initial_backoff_s": 0.1})
+    crashed = client.jobs.create("orders", "crashed", retry=ONCE)
+    client.claim("orders", lease_s=1, wait_s=10)  # a worker that is never heard of again
+    wait_dead(client, crashed)
+    with running(make_app()), running(make_app()):
+        until(lambda: seen)
+        client.jobs.create("orders", "fine")
+        client.jobs.create("orders", "timeout", timeout_s=1, retry=ONCE)
+        fatal = client.jobs.create("orders", "fatal")
+        until(lambda: len(seen) == 3)
+        client.jobs.redrive(fatal.job_id)
+        until(lambda: len(seen) == 4)
+    # A worker that starts later finds the same deaths among the dead letters.
+    with running(make_app()):
+        client.jobs.create("orders", "fatal")
+        until(lambda: len(seen) == 5)
+    assert sorted(seen) == [
+        (name, attempt, "DEAD") for name, attempt in (("crashed", 1), ("fatal", 1), ("fatal", 1), ("fatal", 2), ("timeout", 1))
+    ]
+    assert len(list(client.jobs.iterate(queue="orders.on-dead"))) == 5
+
+
+@pytest.mark.parametrize("hook", [lambda: None, lambda job, more: None, "text"])
+def test_an_on_dead_hook_must_take_the_job(hook):
+    with pytest.raises(TypeError, match="on_dead hook"):
+        App().on_dead(hook)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reset a connection without closing its descriptor")
+def test_a_job_that_is_claimed_while_the_loop_is_blocked_keeps_its_attempt(url, client):
+    app, blocking, done, runs = App(url, lease_s=4), threading.Event(), threading.Event(), []
+
+    @app.task("blocked")
+    async def work(job: Job) -> None:
+        runs.append(job.payload)
+        if job.payload == "block":
+            await asyncio.to_thread(until, lambda: client.queues.get("blocked").waiting_workers)
+            blocking.set()
+            wait(done)
+
+    with running(app):
+        client.jobs.create("blocked", "block")
+        wait(blocking)
+        second = client.jobs.create("blocked", "second", retry=ONCE)
+        time.sleep(4.5)  # longer than the lease
+        done.set()
+        assert client.jobs.wait(second, timeout_s=60).attempt == 1
+    assert runs == ["block", "second"]
+
+
+def test_starting_a_pool_process_does_not_use_up_a_jobs_timeout(url, client, tmp_path):
+    source = """
+import multiprocessing, time
+from wheelsched.worker import App
+if multiprocessing.parent_process():
+    time.sleep(3)
+app = App()
+
+@app.task("slow-import", processes=True)
+def work(job):
+    return "ran"
+"""
+    job = client.jobs.create("slow-import", timeout_s=3, retry=ONCE)
+    with command(tmp_path, url, source):
+        assert client.jobs.wait(job, timeout_s=60).result == "ran"
+
+
+def test_sentry_gets_an_event_for_a_dead_job_with_the_documented_setup(url, client, tmp_path):
+    source = """
+import asyncio, logging, pathlib, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from wheelsched.worker import App
+
+class Saving(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            pathlib.Path(event["extra"]["job_id"]).touch()
+
+integrations = [LoggingIntegration(event_level=logging.ERROR)]
+sentry_sdk.init("http://key@127.0.0.1/1", transport=Saving, auto_enabling_integrations=False, integrations=integrations)
+app = App()
+
+@app.task("tracked")
+async def work(job):
+    await asyncio.sleep(600 / job.payload)
+"""
+    jobs = [client.jobs.create("tracked", payload, timeout_s=1, retry=ONCE) for payload in (0, 1)]
+    with command(tmp_path, url, source):
+        until(lambda: all((tmp_path / job.job_id).exists() for job in jobs))
