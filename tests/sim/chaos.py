@@ -48,6 +48,7 @@ from tests.harness.links import Links, run_links
 from tests.harness.process import NodeFailed, NodeProcess
 from tests.harness.zone_data import ZoneUpgrades
 from tests.sim.crash import QUEUES, RETRY, STILL, Clients, Interrupted
+from tests.sim.patch_history import Patch, PatchHistory
 from wheelsched import __version__
 from wheelsched.model import keys
 from wheelsched.node.build import open_store
@@ -86,6 +87,9 @@ CAPPED_WORKERS: Final = 8
 KEYED: Final = "keyed"
 JOB_KEYS: Final = ("a", "b", "c", "d")
 KEYED_WORKERS: Final = 6
+# A few jobs that never come due, whose payloads several clients PATCH at once.
+PATCHED_JOBS: Final = 3
+PATCHERS: Final = 6
 PAUSES_S: Final = {
     "produce": 0.3,
     "work": 0.1,
@@ -97,6 +101,7 @@ PAUSES_S: Final = {
     "hold_capped": 0.0,
     "fill_keyed": 2.0,
     "hold_keyed": 0.0,
+    "patch": 0.2,
 }
 
 # kind -> how often it is drawn.
@@ -195,6 +200,7 @@ class ChaosClients(Clients):
         self.holds: list[Hold] = []
         self.holds_by_key: dict[str, list[Hold]] = defaultdict(list)
         self._job_keys: dict[str, str] = {}  # by job, as its claim said
+        self.patched: dict[str, PatchHistory] = {}  # by job id
         self.surprises: list[str] = []
         self.answers: Counter[int] = Counter()
         self.late_refused = 0
@@ -226,7 +232,7 @@ class ChaosClients(Clients):
         self.answers[status] += 1
         if status == 504:
             raise Interrupted(sent=True)
-        if status not in (200, 201, 202, 204, 404, 409, 503):
+        if status not in (200, 201, 202, 204, 404, 409, 503) and (method, status) != ("PATCH", 412):
             self.surprises.append(f"answer: {method} {path}: {status} {told}")
             raise Interrupted(sent=True)
         if status in (200, 201, 202):
@@ -354,6 +360,42 @@ class ChaosClients(Clients):
             for job_id in call.jobs:
                 self.holds_by_key[self._job_keys[job_id]].append(Hold(call.answered_at, max(until, call.answered_at), 1))
             await self.end_many(list(call.jobs.values()), call.worker)
+
+    # Concurrent updates.
+
+    async def _until_accepted(self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None) -> Any:
+        while True:
+            with suppress(Interrupted):
+                status, answer = await self.call(method, path, body, headers)
+                if status != 503:
+                    return answer
+            await asyncio.sleep(LOOK_S)
+
+    async def create_patched(self) -> None:
+        for number in range(PATCHED_JOBS):
+            body, key = {"queue": STILL, "payload": 0, "delay_s": 30 * 86_400}, key_in_group("patched", number, GROUP_COUNT)
+            self.patched[(await self._until_accepted("POST", "/v1/jobs", body, {"Idempotency-Key": key}))["job_id"]] = PatchHistory()
+
+    async def patch(self) -> None:
+        """Read a job and replace its payload, usually with `If-Match`."""
+        job_id, history = self.rng.choice(list(self.patched.items()))
+        status, job = await self.call("GET", f"/v1/jobs/{job_id}")
+        if status != 200:
+            return
+        history.reads.add((job["version"], job["payload"]))
+        patch = Patch(len(history.patches) + 1, job["version"] if self.rng.random() < 0.8 else 0)
+        history.patches.append(patch)
+        headers = {"If-Match": f'"v{patch.if_version}"'} if patch.if_version else None
+        status, job = await self.call("PATCH", f"/v1/jobs/{job_id}", {"payload": patch.payload}, headers)
+        patch.known, patch.is_conflict = Known.DONE if status == 200 else Known.REFUSED, status == 412
+        patch.shown = (job["version"], job["payload"]) if status == 200 else None
+
+    async def delete_patched(self) -> None:
+        """Read each patched job for the last time and delete it, so that the queues can be drained."""
+        for job_id, history in self.patched.items():
+            job = await self._until_accepted("DELETE", f"/v1/jobs/{job_id}")
+            history.reads.add((job["version"] - 1, job["payload"]))  # the cancellation is the last version
+            await self._until_accepted("POST", f"/v1/jobs/{job_id}:discard", {"finished": True})
 
     # The metronome.
 
@@ -934,6 +976,7 @@ async def run(plan: Plan, directory: Path, tell: Callable[[str], None] = lambda 
                 await clients.put(f"/v1/queues/{KEYED}", {"max_concurrency_per_key": 1})
                 for name, body in zones.schedules.items():
                     await clients.put(f"/v1/schedules/{name}", body)
+                await clients.create_patched()
                 await _play(plan, chaos, clients, rng, report, tell)
                 await _judge(cluster, chaos, clients, report, tell, _now_ms())
         report.took_s = time.monotonic() - began
@@ -943,7 +986,7 @@ async def run(plan: Plan, directory: Path, tell: Callable[[str], None] = lambda 
 async def _play(plan: Plan, chaos: Chaos, clients: ChaosClients, rng: random.Random, report: Report, tell: Callable[[str], None]) -> None:
     acts = [clients.produce] * plan.producers + [clients.work] * plan.workers
     acts += [clients.oversleep, clients.cancel, clients.read_one, clients.fill_capped] + [clients.hold_capped] * CAPPED_WORKERS
-    acts += [clients.fill_keyed] + [clients.hold_keyed] * KEYED_WORKERS
+    acts += [clients.fill_keyed] + [clients.hold_keyed] * KEYED_WORKERS + [clients.patch] * PATCHERS
     available = chaos.available(plan.kinds)
     report.skipped = [kind for kind in plan.kinds if kind not in available]
     until = time.monotonic() + plan.minutes * 60
@@ -980,6 +1023,7 @@ async def _judge(
     """Drain, look, compare."""
     for name in chaos.zones.schedules:
         await clients.drop(f"/v1/schedules/{name}")
+    await clients.delete_patched()
     tell("draining")
     await clients.drain()
     tell(f"looking at {len(clients.history.creations):,} jobs")
@@ -1002,6 +1046,9 @@ async def _judge(
         is_undelivered(job_id, row, clients.history.claims) for job_id, found in told.jobs.items() for row in found.attempts
     )
     report.faults += check_reads(clients.seen)
+    report.faults += [f"patch: {job_id}: {fault}" for job_id, history in clients.patched.items() for fault in history.check()]
+    known = Counter(patch.known for history in clients.patched.values() for patch in history.patches)
+    report.counts["patch"] = (known[Known.DONE], known[Known.REFUSED], known[Known.UNKNOWN])
     if report.capped_most > CAP:
         report.faults.append(f"cap: {report.capped_most} jobs of {CAPPED} ran at once, and its max_concurrency is {CAP}")
     if report.keyed_most > 1:
