@@ -304,10 +304,15 @@ async def test_a_start_deadline_counts_from_the_creation_of_a_job_that_takes_ove
         await api.node.advance(s=50)
         job = await create(api, **throttled)
     assert (job["fire_at"], job["start_deadline_s"]) == (first["fire_at"], 60)
+    await api.node.crash_and_restart()
     await api.node.advance(s=59)
-    assert (await get(api, job))["status"] == "QUEUED"
+    assert (await api.node.client.jobs.get(job["job_id"])).status == "QUEUED"
     await api.node.advance(s=2)
-    assert (await get(api, job))["last_error"]["message"].startswith("not started within start_deadline_s 60 of created_at; 60.")
+    assert (
+        (await api.node.client.jobs.get(job["job_id"]))
+        .last_error["message"]
+        .startswith("not started within start_deadline_s 60 of created_at; 60.")
+    )
 
 
 async def test_a_job_that_replaces_a_failed_one_runs_despite_its_start_deadline(api):

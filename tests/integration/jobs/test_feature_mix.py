@@ -1,0 +1,65 @@
+"""Features in random combinations keep the guides' promises. `tests/sim/feature_mix` has the model."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.sim.feature_mix.__main__ import run_seed
+
+
+def test_a_short_story_keeps_every_promise() -> None:
+    outcome = run_seed(0, step_count=100)
+    assert outcome.broken == {}
+    assert len(outcome.checked) >= 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+def test_one_node_and_three_keep_every_promise_and_tell_the_same_story(seed: int) -> None:
+    one, three = run_seed(seed), run_seed(seed, node_count=3)
+    assert one.broken == three.broken == {}, f"python -m tests.sim.feature_mix --range {seed} {seed + 1} --transcript"
+    assert one.transcript == three.transcript
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node_count", [1, 3])
+def test_the_compiled_and_the_python_code_tell_the_same_story(node_count: int) -> None:
+    command = [
+        sys.executable,
+        "-m",
+        "tests.sim.feature_mix",
+        "--range",
+        "4",
+        "5",
+        "--steps",
+        "150",
+        "--nodes",
+        str(node_count),
+        "--transcript",
+    ]
+    compiled, pure = (
+        subprocess.run(command, env=os.environ | {"WHEELSCHED_PURE": pure}, capture_output=True, text=True, check=True).stdout.splitlines()
+        for pure in "01"
+    )
+    assert len(compiled) > 200
+    assert compiled == pure
+
+
+@pytest.mark.slow
+def test_the_model_finds_the_faults_of_format_2() -> None:
+    left = {
+        "a job gets the whole of its start deadline",
+        "a throttle respects the backoff",
+        "an accepted request runs unless someone cancels it",
+        "a failure handler starts only while a failure stands",
+        "a repeated create returns its first job",
+        "a running flow keeps its results",
+    }
+    for seed in range(20):  # a new feature changes every script, so do not depend on one seed
+        if not (left := left - run_seed(seed, format_max=2).broken.keys()):
+            break
+    assert left == set()

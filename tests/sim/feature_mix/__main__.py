@@ -1,0 +1,45 @@
+"""Plays seeds from the command line, and compares one node with three."""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import sys
+
+from tests.harness.calling import on_virtual_loop
+from tests.sim.feature_mix.features import FEATURES
+from tests.sim.feature_mix.story import Outcome, play
+from tests.sim.simulate_node import quiet_logs
+
+STEPS_DEFAULT = 300
+
+
+def run_seed(seed: int, *, node_count: int = 1, step_count: int = STEPS_DEFAULT, format_max: int = 0) -> Outcome:
+    return on_virtual_loop(play(seed, FEATURES, node_count=node_count, step_count=step_count, format_max=format_max))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("python -m tests.sim.feature_mix", description="Combine features at random, and check their promises.")
+    parser.add_argument("--range", type=int, nargs=2, default=(0, 10), metavar=("FROM", "TO"), help="play the seeds FROM to TO - 1")
+    parser.add_argument("--nodes", type=int, nargs="+", default=(1, 3), help="the cluster sizes, whose transcripts must be equal")
+    parser.add_argument("--steps", type=int, default=STEPS_DEFAULT)
+    parser.add_argument("--format-max", type=int, default=0, help="hold the cluster at the rules of this format")
+    parser.add_argument("--transcript", action="store_true", help="print every action and every change of a job")
+    given = parser.parse_args()
+    quiet_logs()
+    failures = 0
+    for seed in range(*given.range):
+        first, *others = [run_seed(seed, node_count=count, step_count=given.steps, format_max=given.format_max) for count in given.nodes]
+        problems = [f"{promise}: {detail}" for outcome in (first, *others) for promise, detail in outcome.broken.items()]
+        for other in others:
+            if differences := list(difflib.unified_diff(first.transcript, other.transcript, lineterm=""))[2:14]:
+                problems.append("the transcripts differ:\n" + "\n".join(differences))
+        for line in [*(first.transcript if given.transcript else ()), *(f"seed {seed}: {problem}" for problem in dict.fromkeys(problems))]:
+            print(line)
+        failures += bool(problems)
+    print(f"{len(range(*given.range))} seeds, {failures} failed", file=sys.stderr)
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

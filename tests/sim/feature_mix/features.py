@@ -1,0 +1,459 @@
+"""The features that the story combines. Each promise is a sentence from the guides, checked with only what a client can see."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from tests.harness.calling import Answer, Calling
+from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, delay_s
+from wheelsched.core.instants import format_instant
+from wheelsched.model.states import Outcome
+from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
+
+# Without a backoff there is no random jitter. A failure that should wait sets `retry_after_s`.
+RETRY: Final = {"max_attempts": 3, "initial_backoff_s": 0, "max_backoff_s": 0}
+SHORT_RETENTION: Final = {"retention_s": 1}
+UNENDED: Final = frozenset({"BLOCKED", "SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED"})
+
+
+async def add_queue(story: Story, name: str, settings: dict[str, Any]) -> None:
+    await story.call("PUT", f"/v1/queues/{name}", settings)
+    story.worked_queues.append(name)
+
+
+class PlainJobs(Feature):
+    """Delayed jobs, updates and early runs."""
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "plain", SHORT_RETENTION)
+
+    def vary(self, body: dict[str, Any]) -> None:
+        body["retry"] = RETRY
+        if self.rng.random() < 0.4:
+            body["delay_s"] = delay_s(self.rng.randrange(8))
+
+    @action(2)
+    async def create(self) -> None:
+        await self.story.create(self.story.new_body("plain"))
+
+    @action(1)
+    async def move(self) -> None:
+        if job := self.story.pick(lambda job: job["status"] == "SCHEDULED" and job["queue"] != "throttled" and not job["schedule"]):
+            version = job["version"] + self.rng.choice((0, 0, 1))
+            is_accepted = await self.story.act_on(job, "PATCH", "", {"delay_s": delay_s(self.rng.randrange(8))}, If_Match=f'"v{version}"')
+            self.story.expect("If-Match decides a PATCH", is_accepted == (version == job["version"]), job.name)
+
+    @action(1)
+    async def run_now(self) -> None:
+        if job := self.story.pick(lambda job: job["status"] in ("SCHEDULED", "RETRYING") and job["queue"] != "throttled"):
+            await self.story.act_on(job, "POST", ":run")
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        due_ms = job.ms("next_attempt_at" if job["next_attempt_at"] else "fire_at")
+        self.story.expect("no job starts early", due_ms <= self.story.now_ms, job.name)
+
+    async def on_step(self) -> None:
+        if self.story.step % 20 == 0:
+            recent = (await self.story.call("GET", "/v1/jobs?order=activity&limit=1000&view=basic"))["jobs"]
+            missing = {job["job_id"] for job in self.story.select(lambda job: not job.is_finished)} - {job["job_id"] for job in recent}
+            self.story.expect("both listing orders have the same jobs", not missing, f"{[self.story.jobs[each].name for each in missing]}")
+
+
+class Attempts(Feature):
+    """A worker that claims from all shared queues, and then succeeds, fails, snoozes, releases or lets its lease expire."""
+
+    async def set_up(self) -> None:
+        self.leases: dict[str, tuple[Job, dict[str, Any]]] = {}  # by job name
+        self.last_claims: dict[str, dict[str, Any]] = {}
+
+    @action(9)
+    async def claim(self) -> None:
+        story, is_abandoned = self.story, not self.story.is_draining and self.rng.random() < 0.1
+        request = {"queues": story.worked_queues, "max": 100, "lease_s": delay_s(4) if is_abandoned else 3_600}
+        claims = []
+        while jobs := (await story.call("POST", "/v1/claims", request))["jobs"]:
+            claims += [(story.jobs[claimed["job_id"]], claimed) for claimed in jobs]
+        claims.sort(key=lambda claim: claim[0].name)
+        story.note(f"claim{' and abandon' * is_abandoned}: {[job.name for job, _ in claims]}")
+        for job, claimed in claims:
+            story.expect("only a QUEUED job is claimed", job["status"] == "QUEUED", f"{job.name} was {job['status']}")
+            if last := self.last_claims.get(job.name):
+                story.expect("fencing tokens grow", claimed["fencing_token"] > last["fencing_token"], job.name)
+                story.expect("attempts share an idempotency key", claimed["idempotency_key"] == last["idempotency_key"], job.name)
+            self.last_claims[job.name] = claimed
+            for feature in story.features:
+                await feature.on_claim(job, claimed)
+            if not is_abandoned:
+                self.leases[job.name] = job, claimed
+
+    @action(9)
+    async def finish_some(self) -> None:
+        for name in sorted(self.leases):
+            if self.story.is_draining or self.rng.random() < 0.6:
+                await self._finish(*self.leases.pop(name))
+
+    async def _finish(self, job: Job, claimed: dict[str, Any]) -> None:
+        wait_s = delay_s(self.rng.choice((1, 6, 20)))
+        endings = [
+            ("complete", {"outcome": "succeeded", "result": job.name}),
+            ("complete", {"outcome": "retryable_failure", "retry_after_s": wait_s}),
+            ("complete", {"outcome": "fatal_failure"}),
+            ("release", {"delay_s": wait_s}),
+            ("release", {}),
+        ]
+        verb, body = endings[0] if self.story.is_draining else self.rng.choices(endings, (8, 4, 4, 2, job["queue"] != "throttled"))[0]
+        if job["status"] == "CANCEL_REQUESTED" and self.rng.random() < 0.7:
+            verb, body = "complete", {"outcome": "cancelled"}
+        await self.story.call("POST", f"/v1/attempts/{claimed['lease_token']}:{verb}", body)
+        self.story.note(f"{verb} {job.name}: {body}")
+
+    async def drain(self) -> None:
+        await (self.finish_some() if self.leases else self.claim())
+
+
+class Cancels(Feature):
+    """Cancellation by id and by key."""
+
+    @action(1.5)
+    async def cancel(self) -> None:
+        if (job := self.story.pick(lambda job: not job.is_finished)) and await self.story.act_on(job, "DELETE", ""):
+            job.cancelled_in = self.story.step
+
+    @action(1.5)
+    async def cancel_by_key(self) -> None:
+        story = self.story
+        if job := story.pick(lambda job: job["job_key"] and job["status"] == "RUNNING"):
+            chosen = {"queue": job["queue"], "job_key": job["job_key"]}
+            jobs = story.select(lambda other: chosen.items() <= other.shown.items() and not other.is_finished)
+            changed = (await story.call("POST", "/v1/jobs:cancel", {"filter": chosen}))["changed"]
+            story.note(f"cancel {chosen}: {changed}")
+            story.expect(
+                "a cancel by key reaches all its jobs", changed == sum(each["status"] != "CANCEL_REQUESTED" for each in jobs), job.name
+            )
+            for each in jobs:
+                each.cancelled_in = story.step
+
+    def on_change(self, job: Job) -> None:
+        if job["status"] == "CANCELLED" and not job["flow_run"] and not job["schedule"]:
+            detail = f"{job.name} was requested in step {job.requested_in}, after its cancellation in step {job.cancelled_in}"
+            self.story.expect("an accepted request runs unless someone cancels it", job.cancelled_in >= job.requested_in, detail)
+
+
+class Deadlines(Feature):
+    """Start deadlines."""
+
+    def vary(self, body: dict[str, Any]) -> None:
+        if self.rng.random() < 0.4:
+            body["start_deadline_s"] = delay_s(self.rng.choice((2, 6))) + STEP_MS / 4_000
+
+    def on_change(self, job: Job) -> None:
+        if job["status"] == "SKIPPED" and job["start_deadline_s"]:
+            waited_s = (job.ms("finished_at") - max(job.ms("created_at"), job.ms("fire_at"))) / 1_000
+            detail = f"{job.name} was skipped after {waited_s} s of its {job['start_deadline_s']} s"
+            self.story.expect("a job gets the whole of its start deadline", waited_s >= job["start_deadline_s"], detail)
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        if job["start_deadline_s"] and job["version"] == 1:
+            waited_s = (self.story.now_ms - max(job.ms("created_at"), job.ms("fire_at"))) / 1_000
+            self.story.expect("no job starts after its deadline", waited_s <= job["start_deadline_s"], job.name)
+
+
+class DeadLetters(Feature):
+    """Redriving and discarding."""
+
+    def _pick(self) -> Job | None:
+        def is_free_to_retry(job: Job) -> bool:
+            # When the other tasks of a cancelled or deleted flow are purged is up to each leader.
+            flow = self.story.jobs.get(job["flow_run"])
+            return job["queue"] != "throttled" and (flow is None or (flow["status"] != "CANCELLED" and not flow.is_discarded))
+
+        return self.story.pick(lambda job: job["status"] == "DEAD" and is_free_to_retry(job))
+
+    @action(3)
+    async def redrive(self) -> None:
+        if job := self._pick():
+            await self.story.act_on(job, "POST", ":redrive")
+
+    @action(0.5)
+    async def discard(self) -> None:
+        if job := self._pick():
+            job.is_discarded = await self.story.act_on(job, "POST", ":discard")
+
+
+class JobKeys(Feature):
+    """Every conflict policy under `max_concurrency_per_key`, and creates that are repeated with their idempotency keys."""
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "keys", SHORT_RETENTION | {"max_concurrency_per_key": 1})
+        self.sent: list[tuple[dict[str, Any], str, Job]] = []
+
+    @action(8)
+    async def create(self) -> None:
+        story, on_conflict = self.story, self.rng.choice(("allow", "keep", "keep", "keep", "replace", "replace_payload"))
+        body = story.new_body("keys", job_key=self.rng.choice("ab"), on_conflict=on_conflict)
+        if self.rng.random() < 0.1:
+            body = {name: value for name, value in body.items() if name not in ("retry", "start_deadline_s")}
+            body["tasks"] = {"only": {"queue": "plain", "retry": RETRY}}
+        key = self.rng.choice(("", "", body["payload"], f"wheelsched-retry:{body['payload']}"))
+        job = await story.create(body, **{"Idempotency_Key": key} if key else {})
+        if job and key:
+            self.sent.append((body, key, job))
+
+    @action(2)
+    async def repeat(self) -> None:
+        for body, key, job in self.rng.sample(self.sent, min(len(self.sent), 3)):
+            response = await self.story.call("POST", "/v1/jobs", body, may_fail=(409, 422, 429), Idempotency_Key=key)
+            result, wanted = response.get("error") or response["job_id"], 409 if job.is_discarded else job["job_id"]
+            self.story.expect("a repeated create returns its first job", result == wanted, f"{body} got {result}")
+
+    async def on_step(self) -> None:
+        for key in "ab":
+            jobs = self.story.select(lambda job, key=key: (job["queue"], job["job_key"]) == ("keys", key) and not job.is_finished)
+            is_flow = {task["flow_run"] for task in self.story.jobs.values()}
+            leased = [job.name for job in jobs if job["status"] in ("RUNNING", "CANCEL_REQUESTED") and job["job_id"] not in is_flow]
+            self.story.expect("a key runs one job at a time", len(leased) <= 1, f"{leased}")
+            if self.story.step % 5 == 0:
+                listed = (await self.story.call("GET", f"/v1/jobs?queue=keys&job_key={key}"))["jobs"]
+                is_same = {each["job_id"] for each in listed} == {job["job_id"] for job in jobs}
+                self.story.expect("a key lists its unfinished jobs", is_same, key)
+
+
+class Throttle(Feature):
+    """`replace_payload` with a delay."""
+
+    PERIOD_S: Final = delay_s(6)
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "throttled", SHORT_RETENTION)
+        self.last_start_ms = 0
+
+    @action(5)
+    async def request(self) -> None:
+        story = self.story
+        waiting = story.select(lambda job: job["queue"] == "throttled" and job["status"] in ("SCHEDULED", "QUEUED", "RETRYING"))
+        job = await story.create(story.new_body("throttled", job_key="k", on_conflict="replace_payload", delay_s=self.PERIOD_S))
+        if job and [each["status"] for each in waiting] == ["RETRYING"]:
+            story.expect("a throttle respects the backoff", job.ms("fire_at") >= waiting[0].ms("next_attempt_at"), job.name)
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        if job["queue"] == "throttled" and not job["started_at"]:
+            gap_s = (self.story.now_ms - self.last_start_ms) / 1_000
+            self.story.expect("a throttled key starts once per period", gap_s >= self.PERIOD_S, f"{job.name} started after {gap_s} s")
+            self.last_start_ms = self.story.now_ms
+
+
+class Flows(Feature):
+    """Flows with a failure handler and a clean-up task, whose tasks' queue has a short retention."""
+
+    TASKS: Final = {
+        "charge": {"queue": "steps"},
+        "ship": {"queue": "steps", "after": ["charge"]},
+        "refund": {"queue": "steps", "after": ["ship"], "when": "failed"},
+        "close": {"queue": "last", "after": ["charge", "ship"], "when": "ended"},
+    }
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "steps", SHORT_RETENTION)
+        await add_queue(self.story, "last", {})
+        self.failed: list[Job] = []  # the flows that have become DEAD since the previous step
+
+    @action(1.5)
+    async def create(self) -> None:
+        tasks = {name: task | {"retry": RETRY} for name, task in self.TASKS.items()}
+        body = self.story.new_body("flows", tasks=tasks)
+        if "start_deadline_s" in body:
+            tasks[self.rng.choice(list(tasks))]["start_deadline_s"] = body.pop("start_deadline_s")
+        del body["retry"]
+        await self.story.create(body)
+
+    @action(1)
+    async def clear(self) -> None:
+        if flow := self.story.pick(lambda job: job["queue"] == "flows" and job["status"] in ("RUNNING", "DEAD")):
+            await self.story.act_on(flow, "POST", ":clear", self.rng.choice(({}, {"tasks": [self.rng.choice(list(self.TASKS))]})))
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        story, flow = self.story, self.story.jobs.get(job["flow_run"])
+        if flow is None or flow["queue"] != "flows":
+            return
+        tasks = (await story.call("GET", flow.path))["tasks"]
+        task = tasks[job["flow_task"]]
+        before = {name: tasks[name]["status"] for name in task["after"]}
+        statuses, detail = set(before.values()), f"{job.name} started after {before}"
+        if task["when"] == "failed":
+            story.expect("a failure handler starts only while a failure stands", statuses - UNENDED - {"SUCCEEDED"}, detail)
+        elif task["when"] == "succeeded":
+            story.expect("a task starts after its dependencies have succeeded", statuses <= {"SUCCEEDED"}, detail)
+        elif not job["started_at"] and job["version"] == 1:
+            story.expect("a clean-up task starts after its dependencies have ended", not statuses & UNENDED, detail)
+        for name in [name for name, status in before.items() if status == "SUCCEEDED"]:
+            earlier = story.jobs[tasks[name]["job_id"]]
+            result = (await story.call("GET", earlier.path, may_fail=(404,))).get("result")
+            story.expect("a running flow keeps its results", result == earlier.name, f"{job.name} got {result} for {name}")
+
+    def on_change(self, job: Job) -> None:
+        if job["queue"] == "flows" and job["status"] == "DEAD":
+            self.failed.append(job)
+
+    async def on_step(self) -> None:
+        while self.failed:
+            flow = self.failed.pop()
+            tasks = (await self.story.call("GET", flow.path))["tasks"]
+            statuses = {name: task["status"] for name, task in tasks.items() if task["when"] != "failed"}
+            self.story.expect("a flow that was repaired succeeds", set(statuses.values()) != {"SUCCEEDED"}, f"{flow.name} is DEAD")
+
+
+class Schedules(Feature):
+    """A schedule for each overlap policy that keeps runs apart, with pauses and bulk cancels."""
+
+    POLICIES: Final = ("forbid", "buffer_one", "replace")
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "runs", SHORT_RETENTION)
+        anchor_at = format_instant(self.story.start_ms + STEP_MS // 2)
+        for overlap in self.POLICIES:
+            template = {"queue": "runs", "payload": overlap, "retry": RETRY}
+            body = {"every_s": self.rng.choice((3, 5)), "anchor_at": anchor_at, "start_at": anchor_at, "overlap": overlap}
+            await self.story.call("PUT", f"/v1/schedules/{overlap}", body | {"job_template": template})
+        self.succeeded: dict[tuple[str, str], str] = {}
+        self.is_stopped = False
+
+    @action(0.7)
+    async def pause_or_resume(self) -> None:
+        path = f"/v1/schedules/{self.rng.choice(self.POLICIES)}:{self.rng.choice(('pause', 'resume', 'resume'))}"
+        self.story.note(path)
+        await self.story.call("POST", path)
+
+    @action(0.3)
+    async def cancel_upcoming(self) -> None:
+        name = self.rng.choice(self.POLICIES)
+        upcoming = self.story.select(lambda job: job["schedule"] == name and job["status"] == "SCHEDULED")
+        changed = (await self.story.call("POST", "/v1/jobs:cancel", {"filter": {"schedule": name, "status": ["SCHEDULED"]}}))["changed"]
+        self.story.expect("a bulk cancel takes the jobs that matched", changed == len(upcoming), f"{changed} runs of {name}")
+
+    def on_change(self, job: Job) -> None:
+        if job["schedule"] and job["status"] == "SUCCEEDED":
+            first = self.succeeded.setdefault((job["schedule"], job["scheduled_for"]), job["job_id"])
+            self.story.expect("an occurrence runs once", first == job["job_id"], job.name)
+
+    async def on_step(self) -> None:
+        for name in self.POLICIES:
+            active = self.story.select(
+                lambda job, name=name: job["schedule"] == name and job["status"] in ("QUEUED", "RUNNING", "RETRYING")
+            )
+            # A redrive may join an active run. It shows as a `fire_at` that was moved after the run had started.
+            active = [job.name for job in active if not job["started_at"] or job.ms("fire_at") <= job.ms("started_at")]
+            self.story.expect("runs of a schedule do not overlap", len(active) <= 1, f"{active}")
+
+    async def drain(self) -> None:
+        for name in () if self.is_stopped else self.POLICIES:
+            await self.story.call("DELETE", f"/v1/schedules/{name}")
+        self.is_stopped = True
+
+
+class Callbacks(Feature):
+    """HTTP callbacks with job keys. Each node has a simulated executor, and the host's name says how the receiver responds."""
+
+    RESPONSES: Final = {
+        "ok": Answer(0.01, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED),
+        "gone": Answer(0.01, CircuitBreakerCallOutcome.ALIVE, Outcome.FATAL_FAILURE),
+        "busy": Answer(0.01, CircuitBreakerCallOutcome.ALIVE, Outcome.RETRYABLE_FAILURE),
+        "slow": Answer(3 * STEP_MS / 1_000 + 0.01, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED),
+    }
+
+    async def set_up(self) -> None:
+        await self.story.call("PUT", "/v1/queues/hooks", SHORT_RETENTION)
+        self.executors = [
+            Calling(node.face_now, lambda host, *_: self.RESPONSES[host.partition(".")[0]]) for node in self.story.cluster.up()
+        ]
+        for executor in self.executors:
+            self.story.stack.callback(asyncio.create_task(executor.run()).cancel)
+
+    @action(2)
+    async def create(self) -> None:
+        target = {"type": "http", "url": f"http://{self.rng.choice(list(self.RESPONSES))}.example/"}
+        on_conflict = self.rng.choice(("allow", "keep", "replace"))
+        await self.story.create(self.story.new_body("hooks", target=target, job_key="k", on_conflict=on_conflict))
+
+    def on_change(self, job: Job) -> None:
+        if job["queue"] == "hooks" and job.is_finished:
+            calls = [call for executor in self.executors for call in executor.calls if f"job_{call.job_id.hex()}" == job["job_id"]]
+            self.story.expect("a callback is called once per attempt", len(calls) == job["attempt"], f"{job.name}: {len(calls)} calls")
+
+
+class Limits(Feature):
+    """A paused queue, a queue's `max_concurrency`, and a tenant that may create no jobs for a while."""
+
+    async def set_up(self) -> None:
+        await self.story.call("PUT", "/v1/queues/capped", {"max_concurrency": 2})
+        self.paused: set[str] = set()
+        self.blocked_until = 0
+
+    @action(1)
+    async def pause_or_resume(self) -> None:
+        queue = self.paused.pop() if self.paused else self.rng.choice([name for name in self.story.worked_queues if name != "last"])
+        is_paused = (await self.story.call("GET", f"/v1/queues/{queue}"))["paused"]
+        self.paused |= set() if is_paused else {queue}
+        await self.story.call("POST", f"/v1/queues/{queue}:{'resume' if is_paused else 'pause'}")
+        self.story.note(f"{'resume' if is_paused else 'pause'} {queue}")
+
+    @action(0.4)
+    async def block_creates(self) -> None:
+        await self.story.call("PUT", "/v1/tenants/default", {"creates_per_s": 0})
+        self.blocked_until = self.story.step + 4
+
+    @action(0.3)
+    async def work_capped_queue(self) -> None:
+        """Run a burst of jobs to the end in one action, because which of them get the capacity first depends on the nodes."""
+        story = self.story
+        left = [job for _ in range(3) if (job := await story.create({"queue": "capped", "payload": story.new_body("")["payload"]}))]
+        while left:
+            held = []
+            for wait_s in (1, 0, 0):
+                held += (await story.call("POST", "/v1/queues/capped:claim", {"max": 3, "wait_s": wait_s}))["jobs"]
+            story.expect("a queue keeps to its max_concurrency", 1 <= len(held) <= 2, f"{len(held)} jobs were leased")
+            for claimed in held:
+                await story.call("POST", f"/v1/attempts/{claimed['lease_token']}:complete", {"outcome": "succeeded"})
+            left = left[len(held) or len(left) :]
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        self.story.expect("a paused queue hands out nothing", job["queue"] not in self.paused, job.name)
+
+    async def on_step(self) -> None:
+        if self.story.step == self.blocked_until:
+            await self.story.call("PUT", "/v1/tenants/default", {})
+
+    async def drain(self) -> None:
+        if self.paused:
+            await self.pause_or_resume()
+
+
+class QueueDeletion(Feature):
+    """Deleting the queue of the flows' last task."""
+
+    @action(0.7)
+    async def delete(self) -> None:
+        story = self.story
+        for job in story.select(lambda job: job["queue"] == "last" and job.is_finished):
+            job.is_discarded = await story.act_on(job, "POST", ":discard", {"finished": True})
+        users = story.select(lambda job: job["queue"] == "last" or (job["queue"] == "flows" and not job.is_finished))
+        is_deleted = await story.call("DELETE", "/v1/queues/last", may_fail=(409,)) is None
+        story.note(f"delete the queue: {is_deleted}")
+        story.expect("a queue can be deleted only when nothing uses it", is_deleted == (not users), f"{[job.name for job in users]}")
+        await story.call("PUT", "/v1/queues/last", {})
+
+
+FEATURES: Final = (
+    PlainJobs,
+    Attempts,
+    Cancels,
+    Deadlines,
+    DeadLetters,
+    JobKeys,
+    Throttle,
+    Flows,
+    Schedules,
+    Callbacks,
+    Limits,
+    QueueDeletion,
+)
