@@ -212,6 +212,8 @@ def set_(session: CommandContext, queue: str, reset: bool, **given: Any) -> int:
         raise click.UsageError("nothing to change; give at least one option, or --reset for the defaults")
     answer = session.remote.call_json(session.client.queues.put if reset else session.client.queues.set, queue, **changes)
     session.output.result(answer, f"{queue}: " + ", ".join(f"{name} {_told(value)}" for name, value in answer.get("settings", {}).items()))
+    for warning in answer.get("warnings", ()):
+        session.output.say(f"warning: {warning}")
     return OK
 
 

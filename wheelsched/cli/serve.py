@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 import click
+import structlog
 
 import wheelsched
 from wheelsched import tracing
@@ -35,12 +36,15 @@ from wheelsched.core.settings import ClockKind, LogFormat, LogLevel, Settings, o
 from wheelsched.node.config_reload import ConfigReloadHandler
 from wheelsched.node.systemd import SystemdNotifier
 from wheelsched.runtime.config import RawSettingListItem, Value, data_dir, load_settings
+from wheelsched.runtime.config_warnings import ineffective_settings
 from wheelsched.runtime.logs import setup_logs
 from wheelsched.runtime.system_calls import allow_open_files
 
 if TYPE_CHECKING:
     from wheelsched.api import ExecutorProcessPool
     from wheelsched.node import Node
+
+log = structlog.get_logger()
 
 DEV_GROUP_COUNT: Final = 8
 # After the drain (http.drain_s) the node has this long to apply, flush and close.
@@ -126,6 +130,7 @@ def serve(output: Output, file: Path, node_id: str | None, without: tuple[str, .
     if settings.cluster.processes == 1:
         return run_node(settings, load, output, without=without)
     setup_logs(level=settings.logging.level, format=settings.logging.format)
+    _log_ineffective(settings)
     return run_loop(lambda: _supervise(settings, load, output, without))
 
 
@@ -157,8 +162,15 @@ def run_node(
     """
     allow_open_files()
     setup_logs(level=settings.logging.level, format=settings.logging.format)
+    if settings.cluster.processes == 1:  # otherwise the parent process has done so
+        _log_ineffective(settings)
     tracing.start_export("wheelsched")
     return run_loop(lambda: _serve(settings, load, output, without, if_removed))
+
+
+def _log_ineffective(settings: Settings) -> None:
+    for name, message in ineffective_settings(settings):
+        log.warning("setting_has_no_effect", setting=name, detail=message)
 
 
 def run_loop(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
@@ -320,7 +332,7 @@ def _announce(settings: Settings, port: int, output: Output) -> None:
         started = {"url": url, "node": settings.node.id, "data_dir": directory, "pid": os.getpid(), "version": wheelsched.__version__}
         click.echo(json.dumps(started))
     where = f"data in {directory}" if kept else "data in memory only"
-    clock = ", virtual clock" if settings.clock.kind == "virtual" else ""
+    clock = ", virtual clock" if settings.clock.kind == "virtual" and not settings.cluster.nodes else ""
     output.say(f"wheelsched {wheelsched.__version__} listens on {url}, {where}{clock}; press Ctrl-C to stop")
     if settings.http.console:
         output.say(f"console: {url}/ui/")

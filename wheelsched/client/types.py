@@ -202,6 +202,7 @@ class Queue(_Record, frozen=True, kw_only=True):
         waiting_workers: How many claims are waiting for a job.
         empty_in_s: The estimated time until the backlog is drained.
         trouble: The codes of the queue's current problems.
+        warnings: The settings that have no effect, and why.
     """
 
     name: str
@@ -217,6 +218,7 @@ class Queue(_Record, frozen=True, kw_only=True):
     empty_in_s: float | None = None
     trouble: tuple[str, ...] = ()
     settings: QueueSettings = QueueSettings()
+    warnings: tuple[str, ...] = ()
 
 
 class Target(_Record, frozen=True, kw_only=True):

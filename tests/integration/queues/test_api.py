@@ -281,3 +281,21 @@ async def test_a_prefix_narrows_the_lists_of_names_page_by_page() -> None:
             assert found == ["web-a", "web-b", "web-c"]
             assert (await api.call("GET", f"/v1/{kind}?prefix=none")).json[kind] == []
             assert (await api.call("GET", f"/v1/{kind}?prefix=a%20b")).pointers == ["?prefix"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "warning"),
+    [
+        ({"rate_burst": 5}, "rate_burst has no effect without rate_per_s"),
+        ({"private": True}, "private has no effect while auth.mode is none"),
+        ({"retry": {"max_attempts": 1, "initial_backoff_s": 5}}, "the backoffs of retry have no effect"),
+        ({"retry": {"initial_backoff_s": 5, "max_backoff_s": 4}}, "retry.initial_backoff_s has no effect"),
+    ],
+)
+async def test_a_setting_that_has_no_effect_is_stored_and_reported(settings, warning):
+    async with serving() as api:
+        for answer in (await api.call("PUT", "/v1/queues/mail", settings), await api.call("GET", "/v1/queues/mail")):
+            assert settings.items() <= answer.json["settings"].items()
+            assert [text[: len(warning)] for text in answer.json["warnings"]] == [warning]
+        effective = {"rate_per_s": 1, "rate_burst": 5, "retry": {"max_attempts": 2, "initial_backoff_s": 5}}
+        assert "warnings" not in (await api.call("PUT", "/v1/queues/mail", effective)).json

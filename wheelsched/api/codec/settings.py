@@ -6,7 +6,7 @@ as the row's default, which is -1 for a limit. A setting that is stored differen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
@@ -115,3 +115,16 @@ QUEUE_SETTINGS: Final = SettingsCodec(
     show={"weights": _show_weights, "retry": _show_retry, "rate_burst": _show_burst},
 )
 TENANT_SETTINGS: Final = SettingsCodec(TenantPut, TenantRow, TenantSettings)
+
+
+def ineffective_queue_settings(settings: QueueSettings, *, has_auth: bool) -> Iterator[str]:
+    """Yield a warning for each of a queue's settings that has no effect. They are not rejected, because earlier releases accepted them."""
+    if settings.rate_burst > 0 and settings.rate_per_s < 0:
+        yield "rate_burst has no effect without rate_per_s; set a rate, or remove the burst"
+    if settings.private and not has_auth:
+        yield "private has no effect while auth.mode is none, because every request has full access"
+    max_attempts, initial_backoff_ms, max_backoff_ms = settings.retry or (-1, -1, -1)
+    if max_attempts == 1 and max(initial_backoff_ms, max_backoff_ms) >= 0:
+        yield "the backoffs of retry have no effect with max_attempts 1, because a job is never retried"
+    elif 0 <= max_backoff_ms < initial_backoff_ms:
+        yield "retry.initial_backoff_s has no effect, because it is above retry.max_backoff_s, which limits every delay"

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from wheelsched.api.codec import cursors, redaction, responses
 from wheelsched.api.codec.query_params import choice_in, name_in
-from wheelsched.api.codec.settings import QUEUE_SETTINGS
+from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.cluster.routing.paging import in_slices
@@ -34,7 +35,9 @@ def queue_in_path(request: Request) -> str:
 
 
 def _render(node: Node, view: QueueView) -> Queue:
-    return responses.queue(view, node.upgrade.format)
+    queue = responses.queue(view, node.upgrade.format)
+    queue.warnings = list(ineffective_queue_settings(view.settings, has_auth=not node.access.is_open)) or UNSET
+    return queue
 
 
 async def list_queues(node: Node, request: Request) -> Response:

@@ -154,6 +154,9 @@ class Queue(ResponseModel, kw_only=True):
     empty_in_s: Annotated[float, Meta(description="The time to drain the QUEUED jobs at the current start rate.")] | None
     trouble: list[TroubleCode]
     settings: QueueSettingsInfo
+    warnings: (
+        Annotated[list[str], Meta(description="The settings that have no effect, and why. Omitted if there are none.")] | UnsetType
+    ) = UNSET
 
 
 class QueuePage(ResponseModel, kw_only=True):

@@ -1095,6 +1095,8 @@ export interface Queue {
   emptyInS: number | null;
   trouble: Array<"at-cap" | "clock-off" | "disk-low" | "dispatch-late" | "dying" | "held" | "late" | "machine-risk" | "no-leader" | "no-worker" | "node-down" | "paused" | "standby-behind" | "zone-risk">;
   settings: QueueSettingsInfo;
+  /** The settings that have no effect, and why. Omitted if there are none. */
+  warnings?: Array<string>;
 }
 
 export interface QueueDue {

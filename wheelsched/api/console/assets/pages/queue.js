@@ -49,7 +49,7 @@ function DeleteButton({ name, depth, waiting_workers }) {
 }
 
 function body(queue, history) {
-  const notices = [queue.pause && pauseText(queue.pause), ...queue.trouble.map((code) => ADVICE[code])];
+  const notices = [queue.pause && pauseText(queue.pause), ...queue.trouble.map((code) => ADVICE[code]), ...(queue.warnings ?? [])];
   return html`
     ${notices.map((text) => text && html`<p class="notice warn">${text}</p>`)}
     <${Facts} look="figures" of=${Object.fromEntries(Object.entries(FIGURES).map(([title, figure]) => [title, figure(queue)]))} />
