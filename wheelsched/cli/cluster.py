@@ -150,7 +150,7 @@ def _under_way(group: dict[str, Any]) -> str | None:
 @_watch
 @remote_options
 def add(session: CommandContext, node: str, http: str, peer: str, standby: bool, watch: bool) -> int:
-    """Add a node, or undrain one.
+    """Add a node, or put a drained one back in service.
 
     Start a new node after you have added it.
 

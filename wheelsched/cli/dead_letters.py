@@ -71,7 +71,7 @@ def _choice_options(command: Any) -> Any:
             click.option("--all", "everything", is_flag=True, help="Select all matching dead jobs."),
             click.option("--error-contains", help="Only jobs whose last error contains this text."),
             click.option("--limit", type=click.IntRange(min=1), help="The maximum number of jobs to change."),
-            click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat."),
+            click.option("--idempotency-key", "--key", "key", type=KEY, help="An idempotency key, which makes the command safe to repeat."),
         )
     ):
         command = option(command)

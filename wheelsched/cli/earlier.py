@@ -93,7 +93,10 @@ def with_release_flag(restore: Callable[..., int]) -> Callable[..., int]:
 @click.option("--list", "list_only", is_flag=True, help="List the benchmarks without running them.")
 @json_option
 def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) -> int:
-    """Run the benchmarks of a source tree, like `python -m benchmarks.run`."""
+    """Run the benchmarks of a source tree, like `python -m benchmarks.run`.
+
+    Running them all takes several minutes. The results are written to benchmarks/results.json in that tree.
+    """
     import subprocess
 
     root = _source_tree()
@@ -103,6 +106,10 @@ def bench(output: Output, names: tuple[str, ...], size: str, list_only: bool) ->
         return OK
     if unknown := [name for name in names if name not in found]:
         raise CommandFailed(f"no benchmark is called {', '.join(unknown)}; choose from {', '.join(found)}", exit_code=USAGE, code="usage")
+    if not output.as_json:
+        click.echo(
+            f"running benchmarks, which may take several minutes, and writing {root / 'benchmarks/results.json'}; Ctrl-C stops", err=True
+        )
     command = [sys.executable, "-m", "benchmarks.run", "--size", size, *(f"--only={name}" for name in names), *["--json"] * output.as_json]
     if subprocess.run(command, cwd=root, env={**os.environ, "PYTHONPATH": str(root)}, check=False).returncode:
         raise CommandFailed("a benchmark failed; see its output above")

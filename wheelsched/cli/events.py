@@ -78,9 +78,10 @@ def sinks() -> None:
 @click.option("--batch-max", type=int, help="The most events per request, 1 to 1,000.  [default: 100]")
 @remote_options
 def put(session: CommandContext, name: str, to: str, headers: tuple[str, ...], secrets: tuple[str, ...], **fields: Any) -> None:
-    """Create or replace a sink.
+    """Create or replace a sink, a webhook for job events.
 
-    A new sink receives events from now on. A replaced sink keeps its position in the feed.
+    The cluster posts the tenant's events to the sink's URL. A new sink receives events from now on. A replaced sink keeps its
+    position in the feed.
 
     \b
     Example:

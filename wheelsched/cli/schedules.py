@@ -150,7 +150,7 @@ def _whole(options: Mapping[str, Any]) -> dict[str, Any]:
 @schedules.command()
 @click.argument("name")
 @_spec_options
-@click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
+@click.option("--idempotency-key", "--key", "key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
 @remote_options
 def create(session: CommandContext, name: str, key: str | None, **options: Any) -> None:
     """Create a schedule, failing if the name exists.
@@ -458,7 +458,7 @@ def _state(schedule: dict[str, Any] | None) -> str:
 @click.option("--payload", type=JSON, metavar="JSON", help="Override the schedule's payload (JSON, @FILE, or @- for stdin).")
 @click.option("--payload-ref", metavar="BLOB", help="Override the schedule's payload with a blob.")
 @click.option("--covers", "data_interval", nargs=2, metavar="FROM TO", help="The run's data interval, as two timestamps.")
-@click.option("--key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
+@click.option("--idempotency-key", "--key", "key", type=KEY, help="An idempotency key, which makes the command safe to repeat.")
 @remote_options
 def run(session: CommandContext, name: str, key: str | None, **options: Any) -> None:
     """Start a manual run without shifting the schedule.
