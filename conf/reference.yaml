@@ -101,7 +101,7 @@ scheduler:
   zone_check_interval_s: 60.0
   # Seconds between canary jobs, which show that each group is working. 0 disables them.
   canary_interval_s: 60.0
-  # Event loop lag above which new jobs and long polls get 503. (at least 10)
+  # Event loop lag above which new jobs get 503. (at least 10)
   loop_lag_max_ms: 500
 
 executor:

@@ -206,7 +206,7 @@ class SchedulerSettings(_Section, frozen=True):
     canary_interval_s: Annotated[
         float, Meta(ge=0, le=86_400, description="Seconds between canary jobs, which show that each group is working. 0 disables them.")
     ] = 60.0
-    loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event loop lag above which new jobs and long polls get 503.")] = 500
+    loop_lag_max_ms: Annotated[int, Meta(ge=10, description="Event loop lag above which new jobs get 503.")] = 500
 
 
 class CallbackSettings(_Section, frozen=True):

@@ -237,7 +237,7 @@ class NodeComponents:
             self.allowances = LimitShareClient(dispatcher, replicas, leaders, request, clock, rng)
             self.background_tasks["format upgrade"] = self.upgrade.run
             self.background_tasks |= {"leaders": leaders.run, "remote claims": claims.run, "allowances of queues": self.allowances.run}
-        self.claims = ClaimService(attempts, queues, dispatcher.leases, leaders, self.remote_claims)
+        self.claims = ClaimService(attempts, queues, dispatcher, leaders, self.remote_claims)
         self.claim = self.claims.take
 
     def _name_of(self, node: int) -> str:

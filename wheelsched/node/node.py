@@ -223,7 +223,8 @@ class Node(NodeComponents):
     def check_admission(self, *, new_jobs: bool = True) -> None:
         """Raise `Unavailable` if the node is draining, its event loop is lagging, or its disk is low.
 
-        A low disk rejects only requests that create jobs (`new_jobs`), because claiming and finishing existing jobs is what frees space.
+        Lag and a low disk reject only requests that create jobs (`new_jobs`). Claiming and finishing jobs is what ends an overload and
+        frees space, and a rejected long poll would only come back and cost as much again.
         """
         if self._draining:
             raise Unavailable("the node is shutting down; retry shortly", retry_after_s=1)
@@ -232,7 +233,7 @@ class Node(NodeComponents):
                 "the disk is nearly full, so new jobs are rejected while existing jobs continue; free space in the data directory",
                 retry_after_s=10,
             )
-        if self.lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
+        if new_jobs and self.lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
             raise Unavailable("the node is overloaded; retry shortly", retry_after_s=1)
 
     async def propose(self, command: AnyCommand) -> Reply:

@@ -2,7 +2,8 @@
 
 The executor claims from all queues at once. Precise jobs come before flexible ones. Within a lane, tenants are served by weight (deficit
 round robin, with a cost of one per job). Within a tenant, priorities get shares as they do in a queue, and the earliest job of a priority
-goes first. A job's target is known only once its row is read; `callback_targets.py` then admits or parks the job.
+goes first. A job's target is known only once its row is read; `callback_targets.py` then admits or parks the job. Flexible
+callbacks also need the node's `FlexibleBudget`, in whose line they wait together, with the weight of all their tenants.
 
 A dead endpoint may have half a million jobs due at once, and parking them takes seconds. So a tenant whose jobs were mostly parked is
 delayed until no other job is about to start, and every second claim takes from its queues round robin instead of earliest first.
@@ -13,10 +14,10 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.model.rows import (
@@ -29,7 +30,7 @@ from wheelsched.model.rows import (
     ready_index_of_flags,
     split_job,
 )
-from wheelsched.model.states import TimingLane
+from wheelsched.model.states import LANES, TimingLane
 from wheelsched.scheduler.callback_targets import (
     PACE_MS,
     CallbackConcurrencySlot,
@@ -38,13 +39,19 @@ from wheelsched.scheduler.callback_targets import (
     CallbackTargetLimiter,
 )
 from wheelsched.scheduler.circuit_breaker import BreakerState, CircuitBreakerCallOutcome
+from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.parked_jobs import ReadyQueueRef
 from wheelsched.scheduler.queues import PRIORITY_COUNT, CallbackReservation, QueueState, ReadyJobReservation
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
 from wheelsched.scheduler.structures import DeficitRoundRobin, PriorityRoundRobin
 
-# The most queues that one claim examines, which takes a few hundred microseconds. The others get their turn in later claims.
+# The most tenants that one claim takes from, and the most queues of one tenant. The others get their turn in later claims.
 QUEUES_LOOKED_AT: Final = 256
+# A claim stops examining tenants once it has this many, and they can fill it with `_JOBS_PER_WEIGHT` jobs for each unit of their weights.
+_TENANTS_MIN: Final = 16
+_JOBS_PER_WEIGHT: Final = 4
+# The part of the call slots that flexible callbacks leave free for precise ones.
+_PRECISE_HEADROOM: Final = 0.1
 SWEEP_S: Final = 1.0
 _FEW: Final = 16  # this many jobs can be parked in a quarter of a millisecond
 
@@ -62,20 +69,27 @@ class ClaimBrokerInterface(Protocol):
     def serve(self, queue: QueueState) -> None: ...
 
 
+Key = TypeVar("Key")
+_ReadyQueues = dict[str, dict[QueueState, None]]  # by tenant
+
+
 class _QueueCandidate(NamedTuple):
     """A queue that one claim may take callbacks from, with its remaining capacity and the records taken so far."""
 
     queue: QueueState
-    capacity: list[int]  # a one-element list, so that all lanes and priorities can decrement it
+    capacity: list[int]  # a one-element list, so that all priorities can decrement it
     taken: CallbackReservation
 
 
 class CallbackJobDispatcher:
     """Hands ready callback jobs from all queues to the executor (the process that makes HTTP calls), and tracks the calls in flight."""
 
+    tenant: Final = ""  # its name in the line of the `FlexibleBudget`
+
     def __init__(
         self,
         claims: ClaimBrokerInterface,
+        budget: FlexibleBudget,
         slot_count: int,
         weight_of: Callable[[str], int],
         yield_to_due_jobs: Callable[[], Awaitable[None]],
@@ -88,13 +102,16 @@ class CallbackJobDispatcher:
             yield_to_due_jobs: Awaited before background work; see `FireLoop.yield_to_due_jobs`.
         """
         self._claims = claims
+        self._budget = budget
+        self._has_turn = False
+        self._headroom = int(slot_count * _PRECISE_HEADROOM)
         self._weight_of = weight_of
         self.yield_to_due_jobs = yield_to_due_jobs
         self._loop = asyncio.get_running_loop()
         self.targets = CallbackTargetLimiter(slot_count, self.now_ms)
-        # Queues that may have ready callbacks. They are grouped by tenant, so that a tenant without capacity is skipped in one step even if
-        # it has thousands of queues.
-        self._ready: dict[str, dict[QueueState, None]] = {}
+        # Queues that may have ready callbacks, by lane. They are grouped by tenant, so that a tenant without capacity is skipped in one
+        # step even if it has thousands of queues.
+        self._ready: tuple[_ReadyQueues, _ReadyQueues] = ({}, {})
         self._fair_queues = (DeficitRoundRobin(), DeficitRoundRobin())  # by lane
         self._shares: dict[str, PriorityRoundRobin] = {}  # by tenant
         self._waiters: dict[asyncio.Future[None], None] = {}
@@ -141,8 +158,10 @@ class CallbackJobDispatcher:
             self.targets.sweep()
             self._unpark()
             # Tasks and callbacks split a queue's capacity. Serve the queues so that one kind can use what the other has left.
-            for queue in self._next_queues(self._ready):
-                self._claims.serve(queue)
+            for ready in self._ready:
+                tenants = _rotate(ready, QUEUES_LOOKED_AT)
+                for queue in [queue for tenant in tenants for queue in _rotate(ready[tenant], QUEUES_LOOKED_AT // len(tenants))]:
+                    self._claims.serve(queue)
 
     # Waiting claims.
 
@@ -155,9 +174,17 @@ class CallbackJobDispatcher:
 
     def on_capacity(self, queue: QueueState) -> None:
         """Note that a queue has newly ready callbacks, or has capacity for them again."""
-        if queue.callback_count:
-            self._ready.setdefault(queue.tenant, {})[queue] = None
+        if self._list(queue):
             self._wake()
+
+    def _list(self, queue: QueueState) -> bool:
+        """List a queue for each lane in which it has ready callbacks, and return whether it has any."""
+        has_any = False
+        for lane in LANES:
+            if any(queue.callbacks_in(lane)):
+                self._ready[lane].setdefault(queue.tenant, {})[queue] = None
+                has_any = True
+        return has_any
 
     def drain(self) -> None:
         """End all waiting claims and let no new one wait, because the node is stopping."""
@@ -202,26 +229,47 @@ class CallbackJobDispatcher:
 
     def _take(self, jobs_max: int) -> list[tuple[QueueState, ReadyJobReservation]]:
         """Reserve up to `jobs_max` callbacks: precise before flexible, then divided among tenants and priorities by their weights."""
-        if not self._claims.is_open or not self._ready or self._is_draining:
+        precise, flexible = self._ready
+        if not self._claims.is_open or not (precise or flexible) or self._is_draining:
             return []
         self._review_last_take()
-        by_tenant = self._choices()
-        left = jobs_max
-        for lane in TimingLane:
-            fair_queue = self._fair_queues[lane]
-            available = {}
-            for tenant, choices in by_tenant.items():
-                count = sum(min(choice.capacity[0], sum(_ready_in(choice.queue, lane))) for choice in choices)
-                if (cap := choices[0].queue.tenant_cap) is not None:
-                    count = min(count, cap.capacity())  # each queue's capacity included the whole of the tenant's
-                if count := min(count, self.targets.tenant_capacity(tenant)):
-                    available[tenant] = count
-                    fair_queue.add(tenant, self._weight_of(tenant))
-            for tenant, count in fair_queue.allot(left, available).items() if left else ():
-                taken = self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityRoundRobin()), lane, count)
-                self._parked_surplus[tenant] += taken
-                left -= taken
-        return [(choice.queue, choice.taken) for choices in by_tenant.values() for choice in choices if choice.taken]
+        reserved: list[tuple[QueueState, ReadyJobReservation]] = []
+        taken = self._take_lane(TimingLane.PRECISE, jobs_max, reserved) if precise else 0
+        left = min(jobs_max, self.targets.free - self._headroom) - taken
+        if left > 0 and flexible:
+            budget, has_turn, self._has_turn = self._budget, self._has_turn, False
+            if not budget.is_paused and (has_turn or budget.allows(self)):
+                self._take_lane(TimingLane.FLEXIBLE, left, reserved)
+            elif self not in budget.waiting:
+                budget.wait(self, self._begin_turn, None)
+        return reserved
+
+    def _begin_turn(self) -> None:
+        self._has_turn = True
+        self._wake()
+
+    def _take_lane(self, lane: int, jobs_max: int, reserved: list[tuple[QueueState, ReadyJobReservation]]) -> int:
+        """Reserve up to `jobs_max` callbacks of one lane, add them to `reserved` and charge them to the budget. Return how many."""
+        ready, fair_queue = self._ready[lane], self._fair_queues[lane]
+        by_tenant, available = self._choices(lane, jobs_max)
+        total = 0
+        for tenant, share in fair_queue.allot(jobs_max, available).items():
+            ready[tenant] = ready.pop(tenant)  # to the back of the line
+            taken = self._take_of(by_tenant[tenant], self._shares.setdefault(tenant, PriorityRoundRobin()), lane, share)
+            self._parked_surplus[tenant] += taken
+            total += taken
+            for queue, _, reservation in by_tenant[tenant]:
+                if reservation:
+                    reserved.append((queue, reservation))
+                    count = sum([len(records) for _, records in reservation]) // TIMER_BYTES
+                    if lane:
+                        self._budget.charge_flexible(queue, count)
+                    else:
+                        self._budget.charge_precise(queue, count, TIMER.unpack_from(reservation[0][1])[0])
+        if lane and total:
+            mean_weight = sum(map(self._weight_of, available)) / len(available)
+            self._budget.spend(self.tenant, total / (mean_weight * len(ready)))
+        return total
 
     def _review_last_take(self) -> None:
         """Adjust how the next claim picks callbacks, so that jobs for an unavailable endpoint do not hold up the others.
@@ -242,48 +290,59 @@ class CallbackJobDispatcher:
                 self._delay_began.set()
         self._parked_surplus.clear()
 
-    def _choices(self) -> dict[str, list[_QueueCandidate]]:
-        """Return, by tenant, the queues that have ready callbacks and capacity for them."""
-        by_tenant: dict[str, list[_QueueCandidate]] = {}
-        for queue in self._next_queues(
-            tenant for tenant in self._ready if tenant not in self._delayed and self.targets.tenant_capacity(tenant) > 0
-        ):
-            if not queue.callback_count:
-                self._forget(queue)
-                continue
-            capacity = queue.callback_capacity()
-            if capacity > 0:
-                by_tenant.setdefault(queue.tenant, []).append(
-                    _QueueCandidate(queue, [capacity], CallbackReservation.under(queue.limits.epoch))
-                )
-            elif not queue.limits.capacity():  # if only the tenant's cap is full, stay listed: the next slot goes to its oldest job
-                self._forget(queue)  # `on_capacity` lists it again
-                self._claims.arm_rate(queue)
-        return by_tenant
+    def _choices(self, lane: int, jobs_max: int) -> tuple[dict[str, list[_QueueCandidate]], dict[str, int]]:
+        """Examine the next tenants that have ready callbacks in a lane, until there are enough to fill a claim for `jobs_max` jobs.
 
-    def _next_queues(self, tenants: Iterable[str]) -> list[QueueState]:
-        """Choose up to `QUEUES_LOOKED_AT` queues with ready callbacks for the next claim, with an equal quota for each tenant.
-
-        The chosen tenants and queues move to the back of the line, so that later claims reach the others.
+        Return, by tenant, the queues to take from and how many jobs may be taken. So a claim costs the same however many tenants wait.
         """
-        queues = []
-        looked_at = list(islice(tenants, QUEUES_LOOKED_AT))
-        for tenant in looked_at:
-            ready = self._ready[tenant] = self._ready.pop(tenant)
-            for queue in list(islice(ready, QUEUES_LOOKED_AT // len(looked_at))):
-                ready[queue] = ready.pop(queue)
-                queues.append(queue)
-        return queues
+        ready = self._ready[lane]
+        by_tenant: dict[str, list[_QueueCandidate]] = {}
+        available: dict[str, int] = {}
+        skipped: list[str] = []
+        quota, offered = QUEUES_LOOKED_AT // min(len(ready) or 1, _TENANTS_MIN), 0
+        for tenant, queues in ready.items():
+            if len(available) >= QUEUES_LOOKED_AT or (offered >= jobs_max and len(available) >= _TENANTS_MIN):
+                break
+            slots = 0 if tenant in self._delayed else self.targets.tenant_capacity(tenant)
+            choices = self._candidates(queues, lane, quota) if slots else []
+            count = min(sum([min(capacity[0], sum(queue.callbacks_in(lane))) for queue, capacity, _ in choices]), slots)
+            if count and (cap := choices[0].queue.tenant_cap) is not None:
+                count = min(count, cap.capacity())  # each queue's capacity included the whole of the tenant's
+            if not count:
+                skipped.append(tenant)
+                continue
+            weight = self._weight_of(tenant)
+            self._fair_queues[lane].add(tenant, weight)
+            by_tenant[tenant], available[tenant] = choices, count
+            offered += min(count, weight * _JOBS_PER_WEIGHT)
+        for tenant in skipped:
+            if queues := ready.pop(tenant):
+                ready[tenant] = queues
+        return by_tenant, available
 
-    def _forget(self, queue: QueueState) -> None:
-        ready = self._ready[queue.tenant]
-        del ready[queue]
-        if not ready:
-            del self._ready[queue.tenant]
+    def _candidates(self, queues: dict[QueueState, None], lane: int, count: int) -> list[_QueueCandidate]:
+        """Return up to `count` of a tenant's listed `queues` that may start callbacks of a lane. Unlist those that have none to start."""
+        choices: list[_QueueCandidate] = []
+        unlisted: list[QueueState] = []
+        for looked_at, queue in enumerate(queues):
+            if looked_at - len(unlisted) >= count:
+                break
+            if not any(queue.callbacks_in(lane)):
+                unlisted.append(queue)
+            elif capacity := queue.callback_capacity():
+                choices.append(_QueueCandidate(queue, [capacity], CallbackReservation.under(queue.limits.epoch)))
+            elif not queue.limits.capacity():  # if only the tenant's cap is full, stay listed: the next slot goes to its oldest job
+                unlisted.append(queue)  # `on_capacity` lists it again
+                self._claims.arm_rate(queue)
+        for queue in unlisted:
+            del queues[queue]
+        if len(queues) > count:
+            _rotate(queues, count)
+        return choices
 
     def _take_of(self, choices: Sequence[_QueueCandidate], shares: PriorityRoundRobin, lane: int, count: int) -> int:
         """Reserve up to `count` callbacks of one lane from one tenant's queues, split among priorities by `shares`. Return how many."""
-        ready = [_ready_in(choice.queue, lane) for choice in choices]
+        ready = [choice.queue.callbacks_in(lane) for choice in choices]
         critical, default, bulk = (sum(of_queue[priority] for of_queue in ready) for priority in range(PRIORITY_COUNT))
         taken = 0
         for priority, share in enumerate(shares.split(min(count, critical + default + bulk), (critical, default, bulk))):
@@ -392,8 +451,8 @@ class CallbackJobDispatcher:
     def _unpark(self) -> None:
         self._is_unpark_scheduled = False
         for queue in self.targets.unpark():
-            self._ready.setdefault(queue.tenant, {})[queue] = None
-        if self._ready:
+            self._list(queue)
+        if any(self._ready):
             self._wake()  # a tenant that had no free slot may have one now
 
 
@@ -401,10 +460,12 @@ def _url_of(job: ReservedJob) -> str:
     return decode_target(decode_spec(split_job(job.row)[0]).target).url
 
 
-def _ready_in(queue: QueueState, lane: int) -> tuple[int, int, int]:
-    """Return how many callbacks a queue has ready in one lane (precise or flexible), by priority."""
-    critical, default, bulk = (len(queue.ready_queue(lane, CALLBACK_INDEX_BASE + priority)) for priority in range(PRIORITY_COUNT))
-    return critical, default, bulk
+def _rotate(line: dict[Key, Any], count: int) -> list[Key]:
+    """Move the first `count` keys of `line` to its end, so that the others come next, and return them."""
+    keys = list(islice(line, count))
+    for key in keys:
+        line[key] = line.pop(key)
+    return keys
 
 
 def _take_first(choices: Sequence[_QueueCandidate], lane: int, priority: int, count: int, *, in_turn: bool) -> int:

@@ -3,6 +3,7 @@
 Records are reserved in the same loop iteration in which they are examined, so two claims never see the same record. The log has the final
 say, by comparing job versions. A long poll is a `ClaimWaiter` in each queue that it names. Newly ready jobs go to waiters at once, and a
 new claim gets ready jobs at once. Jobs with no local waiter are offered to other nodes through `RemoteClaimHook`.
+Flexible jobs are reserved only as far as the node's `FlexibleBudget` allows.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.model.commands import AnyCommand, Claim, ReleaseLease, Reply
-from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags
+from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags, split_job
+from wheelsched.model.states import LANES, TimingLane
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.fast_path import find, hand_over
+from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.limits import QueueLimits, StartLimits, TenantConcurrencyLimit
 from wheelsched.scheduler.queues import ClaimWaiter, QueueState, ReadyJobReservation
 from wheelsched.scheduler.reserved_job_rows import ReservedJob
@@ -32,6 +35,7 @@ from wheelsched.store import Store
 STRAGGLERS_S: Final = 1.0
 # A claim stops looking for further jobs once caps have parked this many, which takes a few milliseconds.
 _PARKED_AT_ONCE: Final = 256
+_PRECISE_ONLY: Final = LANES[:1]
 
 
 class _ClaimPart(NamedTuple):
@@ -109,6 +113,7 @@ class ClaimBroker:
         replicas: MultiRaft,
         group_count: int,
         caps: ConcurrencyLimitRegistry,
+        budget: FlexibleBudget,
         on_started: Callable[[QueueState, list[JobState]], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -116,6 +121,7 @@ class ClaimBroker:
         self._replicas = replicas
         self._group_count = group_count
         self._caps = caps
+        self.budget = budget
         self._on_started = on_started
         self._open = False  # True after `open`, unless `withhold` is in force
         self._is_opened = self._is_withheld = False
@@ -182,11 +188,42 @@ class ClaimBroker:
         for queue in queues:
             if jobs_max <= 0:
                 break
-            reservation = queue.take(jobs_max)
+            reservation = self._take(queue, jobs_max)
             if reservation:
                 reserved.append((queue, reservation))
                 jobs_max -= sum(len(records) for _, records in reservation) // TIMER.size
         return reserved
+
+    def _take(self, queue: QueueState, jobs_max: int) -> ReadyJobReservation:
+        """Reserve up to `jobs_max` jobs of a queue, and charge them to the budget. If it holds jobs back, the queue waits in line."""
+        budget = self.budget
+        is_allowed = budget.allows(queue)
+        reservation = queue.take(jobs_max, LANES if is_allowed else _PRECISE_ONLY)
+        flexible = 0
+        for lane, records in reservation:
+            count = len(records) // TIMER.size
+            jobs_max -= count
+            if lane:
+                flexible += count
+            else:
+                budget.charge_precise(queue, count, TIMER.unpack_from(records)[0])
+        if flexible:
+            budget.charge_flexible(queue, flexible)
+        elif not is_allowed and jobs_max and queue not in budget.waiting and (first := queue.first_flexible()) and queue.may_take():
+            budget.wait(queue, partial(self.serve, queue), self._window_end_ms(*first))
+        return reservation
+
+    def _window_end_ms(self, fire_at_ms: int, serial: int) -> int:
+        """Return when the window of a ready flexible job ends. This reads the job into the cache, where its claim will look for it."""
+        job_cache = self._replicas.job_cache
+        find(self._store, job_cache, [(TimingLane.FLEXIBLE, TIMER.pack(fire_at_ms, serial, 0, 0))], self._group_count)
+        cached = job_cache.by_serial.get(serial)
+        return fire_at_ms if cached is None else cached.state.run_at_ms + decode_spec(split_job(cached.row)[0]).window_ms
+
+    def ready_count(self, queue: QueueState) -> int:
+        """Return how many of a queue's jobs are ready for workers, leaving out the flexible jobs that the budget is holding back."""
+        count = queue.ready_count
+        return count if not count or self.budget.allows(queue) else count - queue.flexible_count
 
     async def _wait(
         self, queues: Sequence[QueueState], jobs_max: int, lease_ms: int | None, worker: str, deadline: float
@@ -244,6 +281,8 @@ class ClaimBroker:
         Local workers come first because they need no network round trip. Fast local workers could therefore starve remote ones. To prevent
         that, a node that has waited for a second gets the next job (`RemoteClaimHook.serve_starved`).
         """
+        if queue in self.budget.charges:
+            self.budget.settle(queue)
         if queue.tenant_cap is not None:
             self._serve_in_turn(queue.tenant_cap, queue)
         elif self._open:
@@ -294,7 +333,7 @@ class ClaimBroker:
             if waiter.future.done():
                 waiter.leave()
                 continue
-            reservation = queue.take(waiter.jobs_max)
+            reservation = self._take(queue, waiter.jobs_max)
             if not reservation:
                 self.arm_rate(queue)
                 return
@@ -324,7 +363,7 @@ class ClaimBroker:
         """Reserve ready jobs to offer to another node. Follow this with `claim_reserved` or `put_back`."""
         if not self._open:
             return ReadyJobReservation.under(queue.limits.epoch)
-        reservation = queue.take(jobs_max)
+        reservation = self._take(queue, jobs_max)
         if not reservation:
             self.arm_rate(queue)
         return reservation
@@ -580,7 +619,7 @@ class ClaimBroker:
             # If no job has passed yet, `claim` retries anyway.
             if not parked or not by_group or reservation.are_callbacks or parked_count > _PARKED_AT_ONCE:
                 break
-            more, runs, stale = find(self._store, self._replicas.job_cache, queue.take(parked), self._group_count)
+            more, runs, stale = find(self._store, self._replicas.job_cache, self._take(queue, parked), self._group_count)
             self._drop_stale(queue, reservation, stale)
             for group, of_group in more.items():
                 by_group.setdefault(group, []).extend(of_group)

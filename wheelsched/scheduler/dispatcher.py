@@ -63,6 +63,7 @@ from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
 from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceJobCreator
 from wheelsched.scheduler.fast_path import Tracker
 from wheelsched.scheduler.firing import FireLoop
+from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.job_changes import Ready
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
 from wheelsched.scheduler.job_metrics import JobMetrics
@@ -123,7 +124,7 @@ class Dispatcher:
 
         Args:
             callback_slots: How many callbacks may be in flight at once.
-            weight_of: Returns a tenant's weight in the fair sharing of callback slots.
+            weight_of: Returns a tenant's weight in the fair sharing of callback slots and flexible starts.
             make_purger: Builds a replacement for the default `JobPurger` from the queue registry and the live list of led groups.
         """
         self._store = store
@@ -147,9 +148,10 @@ class Dispatcher:
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
         recorder = JobMetrics(metrics, self.queues)
-        self.claims = ClaimBroker(store, replicas, group_count, self.caps, recorder.on_started)
+        self.budget = FlexibleBudget(clock, weight_of, lambda: self.firing.wakeup.wake())
+        self.claims = ClaimBroker(store, replicas, group_count, self.caps, self.budget, recorder.on_started)
         self.callbacks = self.claims.callback_hook = CallbackJobDispatcher(
-            self.claims, callback_slots, weight_of, lambda: self.firing.yield_to_due_jobs()
+            self.claims, self.budget, callback_slots, weight_of, lambda: self.firing.yield_to_due_jobs()
         )
         self.loader = TimerLoader(
             store,
@@ -189,6 +191,7 @@ class Dispatcher:
             on_step_back=self._reload,
             on_named=self._hold_again,
             occurrences=self.occurrences,
+            budget=self.budget,
         )
         self.ahead = EarlyOccurrenceJobCreator(
             replicas,
@@ -462,6 +465,8 @@ class Dispatcher:
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         """Let waiting workers claim due jobs in the same log entry that fires them (see `claim_on_fire.py`)."""
         if self.claims.waiter_count and self.claims.is_open:
+            if self.budget.fire_delay_ms:
+                swept = [due for due in swept if due.lane == TimingLane.PRECISE]
             for queue in claim_on_fire.enqueue_copies(swept, self._replicas.job_cache, self.queues):
                 self.claims.serve(queue)
 

@@ -17,6 +17,7 @@ from wheelsched.model.commands import Fire
 from wheelsched.model.rows import TIMER_BYTES, TIMER_KEY
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.precise_timer import alarm
+from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.inflight_proposals import PATIENCE_S, InflightProposals
 from wheelsched.scheduler.occurrences import OUTAGE_MS, OccurrenceLoop
 from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers
@@ -53,6 +54,7 @@ class FireLoop:
         on_named: Called with the held jobs that a completed `Fire` listed. It must set new timers for any that did not fire. That
             happens if the `Fire` has a timestamp before the job's due time.
         occurrences: Receives the due occurrences of schedules.
+        budget: Says how long flexible jobs may wait to be fired.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class FireLoop:
         on_step_back: Callable[[], Awaitable[None]],
         on_named: Callable[[int, Sequence[OverflowTimerRecord]], None],
         occurrences: OccurrenceLoop,
+        budget: FlexibleBudget,
     ) -> None:
         self._clock = clock
         self._timers = timers
@@ -75,6 +78,7 @@ class FireLoop:
         self._on_step_back = on_step_back
         self._on_named = on_named
         self._occurrences = occurrences
+        self._budget = budget
         self._swept_ms = clock.wall_ms()
         self._pending: dict[int, deque[_JobsAwaitingWatermark]] = {}
         self._unnamed: dict[int, list[OverflowTimerRecord]] = {}  # by group: due held jobs that no `Fire` has named yet
@@ -152,7 +156,7 @@ class FireLoop:
 
     def lag_ms(self) -> int:
         """Return how far firing is behind the clock: the age of the oldest due timer that is still in a wheel."""
-        deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
+        deadline_ms = None if self.on_hold else self._timers.next_deadline_with_delay_ms(self._budget.fire_delay_ms)
         return 0 if deadline_ms is None else max(self._clock.wall_ms() - deadline_ms, 0)
 
     @property
@@ -260,7 +264,7 @@ class FireLoop:
                 if await self.run_once(patience_s=PATIENCE_S):
                     await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
                     continue
-                deadline_ms = None if self.on_hold else self._timers.next_deadline_ms()
+                deadline_ms = None if self.on_hold else self._timers.next_deadline_with_delay_ms(self._budget.fire_delay_ms)
                 now_ms = self._clock.wall_ms()
                 self._next_ms = now_ms + IDLE_MS if deadline_ms is None else min(deadline_ms, now_ms + IDLE_MS)
                 set_alarm(self._next_ms - now_ms)

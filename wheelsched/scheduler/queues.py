@@ -257,6 +257,20 @@ class QueueState:
         return sum(map(len, filter(None, self._ready)))
 
     @property
+    def flexible_count(self) -> int:
+        """The number of flexible jobs in `ready_count`."""
+        return sum(map(len, filter(None, self._ready[PRIORITY_COUNT:])))
+
+    def first_flexible(self) -> tuple[int, int] | None:
+        """Return (fire_at, serial) of the earliest flexible job that is ready for workers, or None if no such job is in memory."""
+        return min([head for queue in self._ready[PRIORITY_COUNT:] if queue is not None and (head := queue.head())], default=None)
+
+    def callbacks_in(self, lane: int) -> tuple[int, int, int]:
+        """Return how many callbacks are ready in one lane, by priority. The queue must have `has_callbacks` set."""
+        critical, default, bulk = self._callbacks[lane * PRIORITY_COUNT : (lane + 1) * PRIORITY_COUNT]
+        return len(critical or ()), len(default or ()), len(bulk or ())
+
+    @property
     def callback_count(self) -> int:
         """The number of callback jobs in the ready queues, including stale records of jobs that have since changed."""
         return sum(len(queue) for queue in self._callbacks if queue is not None)
@@ -320,8 +334,8 @@ class QueueState:
         self._reserve(len(records) // TIMER_BYTES)
         return records
 
-    def take(self, jobs_max: int) -> ReadyJobReservation:
-        """Reserve up to `jobs_max` ready jobs for a worker, as far as the limits allow.
+    def take(self, jobs_max: int, lanes: Sequence[int] = LANES) -> ReadyJobReservation:
+        """Reserve up to `jobs_max` ready jobs of these `lanes` for a worker, as far as the limits allow.
 
         Precise jobs come before flexible ones. Within each of those lanes, priorities are served by their weights, each in order of
         `fire_at`. The caller must later end each job's reservation, by claiming the job or by calling `put_back` or `drop_reserved`.
@@ -336,7 +350,7 @@ class QueueState:
         wanted = min(jobs_max, capacity)
         reservation = ReadyJobReservation()
         reservation.epoch = self.limits.epoch
-        for lane in LANES:
+        for lane in lanes:
             if wanted <= 0:
                 break
             wanted -= self._take_lane(lane, wanted, reservation)

@@ -225,6 +225,14 @@ class Timers:
         """Return when the next precise job is due, not counting retries, or None if there is no such timer."""
         return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
 
+    def next_deadline_with_delay_ms(self, flexible_delay_ms: int) -> int | None:
+        """Return when the next sweep is due if flexible timers may be late by `flexible_delay_ms`, or None if there is no timer."""
+        first_ms = self.next_deadline_ms()
+        if first_ms is None or not flexible_delay_ms:
+            return first_ms
+        deadlines = [self._wheels.wheel(index).next_deadline() for index in range(_FLEXIBLE * self._group_count)]
+        return min([first_ms + flexible_delay_ms, *(deadline for deadline in deadlines if deadline >= 0)])
+
     def sweep(self, now_ms: int) -> tuple[list[DueTimers], bool]:
         """Remove the timers that are due by `now_ms`, at most `SWEEP_RECORDS_MAX`. Return them, and whether more are due."""
         # Timers with details are looked up one by one, at about 5 us each. If there are many, use a smaller budget so that the sweep does

@@ -34,7 +34,7 @@ from wheelsched.core.limits import CLAIM_JOBS_MAX
 from wheelsched.model.commands import Reply
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.model.states import Outcome
-from wheelsched.scheduler.leases import LeaseTracker
+from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.forwarded_claims import (
     ForwardedClaimRequest,
@@ -50,6 +50,10 @@ _SUCCEEDED: Final = int(Outcome.SUCCEEDED)
 # The least time that a claim with completions waits under a cluster-wide concurrency limit. The slot that it freed may first have to move
 # to the node that has the next job, which takes a few round trips.
 _SLOT_TRANSFER_MS: Final = 100
+# How long a claim without `wait_s` waits for flexible jobs that are ready, but must first wait for their turn in the node's budget.
+_BUDGET_TURN_MS: Final = 1_000
+# A claim for at most this many jobs is assumed to get them all.
+_SMALL_CLAIM_JOBS: Final = 4
 # A larger claim is not forwarded as a whole. Its completions take the general path, which splits them to fit between nodes.
 _FORWARDED_BYTES_MAX: Final = 1024 * 1024
 
@@ -88,11 +92,13 @@ class ClaimService:
     """Serves workers' claims from the whole cluster. `remote` is None on a single node."""
 
     def __init__(
-        self, attempts: AttemptService, queues: QueueService, leases: LeaseTracker, leaders: LeaderRouter, remote: RemoteClaims | None
+        self, attempts: AttemptService, queues: QueueService, dispatcher: Dispatcher, leaders: LeaderRouter, remote: RemoteClaims | None
     ) -> None:
         self._attempts = attempts
         self._queues = queues
-        self._leases = leases
+        self._leases = dispatcher.leases
+        self._ready_count = dispatcher.claims.ready_count
+        self._find_queue = dispatcher.queues.get
         self._leaders = leaders
         self._remote = remote
 
@@ -118,6 +124,16 @@ class ClaimService:
         """Raise `Unavailable` if this node is too far behind the cluster to accept a claim."""
         if self._leaders.reach.connectivity is NodeServingStatus.BEHIND:
             raise self._cut_off()
+
+    def expected_jobs(self, wanted: WorkerClaim) -> int:
+        """Estimate how many jobs a claim will get without waiting, which is its size in the fair queue of requests.
+
+        Counting every claim as `jobs_max` would admit only a few at a time, although most of them find one job or none.
+        """
+        if wanted.jobs_max <= _SMALL_CLAIM_JOBS:
+            return wanted.jobs_max
+        ready = sum([self._ready_count(queue) for name in wanted.queues if (queue := self._find_queue(wanted.tenant, name)) is not None])
+        return min(max(ready * (1 if self._remote is None else len(self._remote.demand.nodes) + 1), 1), wanted.jobs_max)
 
     async def claim(
         self,
@@ -152,12 +168,16 @@ class ClaimService:
                 # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
                 take = partial(take, trusts_hints=True)
             states = self._queues.claimed_from(tenant, queues)
-            if any(queue.ready_count and queue.may_take() for queue in states):
+            if any(self._ready_count(queue) and queue.may_take() for queue in states):
                 with suppress(Unavailable):  # the claim is tried again below
                     jobs = await take(wait_ms=0)
             if not jobs:
                 if ends and any(queue.shares_a_cap for queue in states):
                     wait_ms = max(wait_ms, _SLOT_TRANSFER_MS)
+                elif (
+                    not ends and not wait_ms and any(queue.ready_count > self._ready_count(queue) and queue.may_take() for queue in states)
+                ):
+                    wait_ms = _BUDGET_TURN_MS
                 # An isolated node may still lead some groups, so it hands out the jobs that are ready. If it finds none, it returns 503,
                 # because other nodes may have some.
                 reach = self._leaders.reach
@@ -207,7 +227,7 @@ class ClaimService:
         for queue in self._queues.claimed_from(tenant, queues):
             if queue.may_take() < jobs_max:
                 return False
-            ready += queue.ready_count
+            ready += self._ready_count(queue)
         if ready < jobs_max:
             return False
         lease_of = self._leases.get

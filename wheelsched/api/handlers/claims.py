@@ -55,13 +55,14 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     wanted = WorkerClaim(tenant, queues, jobs_max, lease_ms, wait_ms, worker, completions, request.request_id, len(request.body))
     completed = None
     # Hold a fair-queue slot while taking jobs that are ready, but not while waiting for more.
-    work_queue, size = request.shared.work_queue, max(jobs_max, len(ends))
+    work_queue, size = request.shared.work_queue, max(node.claims.expected_jobs(wanted), len(ends))
     slot = work_queue.try_take(tenant, size)
     if slot is None and ends:
         # Completions must not wait behind other work, so they use their own lane (`context/fair_queue.py`).
         with await request.shared.lanes[RequestCategory.COMPLETIONS].take(tenant, len(ends)):
             node.access.check_valid(request.caller, tenant)
-            completed, size = await node.claims.complete(tenant, ends, request.request_id, RENDERER), jobs_max
+            completed = await node.claims.complete(tenant, ends, request.request_id, RENDERER)
+        size = node.claims.expected_jobs(wanted)
     slot = slot or await work_queue.take(tenant, size)
     with slot:
         node.access.check_valid(request.caller, tenant)  # the token may have been revoked during the wait

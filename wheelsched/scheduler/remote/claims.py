@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -34,9 +35,11 @@ from wheelsched.scheduler.remote.forwarded_claims import (
     ForwardedClaimResponse,
     RemotelyClaimedJobs,
 )
-from wheelsched.scheduler.remote.offers import CLAIM_NOW, DELIVER, DEMAND, OFFER, RENEW_MS, RPC_ERRORS, WITHDRAW, JobOfferSender
+from wheelsched.scheduler.remote.offers import BURST, CLAIM_NOW, DELIVER, DEMAND, OFFER, RENEW_MS, RPC_ERRORS, WITHDRAW, JobOfferSender
 
 TICK_MS: Final = 250
+# How often a burst of precise jobs is announced. It must be well below `flexible_budget.LINGER_S`.
+BURST_MS: Final = 90
 # The timeout of a claim on another node. Such a claim waits only for that node's log, never for jobs to become ready.
 CLAIM_MS: Final = 2_000
 # A peer's jobs take precedence only if they are older by this much, because claiming them costs a round trip.
@@ -128,6 +131,8 @@ class RemoteClaims:
         self.acceptor = OfferAcceptor(self._claims, self._queues, self.demand, clock, epoch)
         self.offers = JobOfferSender(self._claims, self._queues, request, clock, self._spawn, self.give_back, salt=epoch)
         self._claims.remote = self
+        self._announce_at_ms = 0
+        self._claims.budget.on_burst = self._on_burst
 
     # Lifecycle.
 
@@ -178,6 +183,7 @@ class RemoteClaims:
         server.serve(DEMAND, self.offers.on_demand, with_sender=True)
         server.serve(OFFER, self.acceptor.on_offer, with_sender=True)
         server.serve(WITHDRAW, self.acceptor.on_withdraw, with_sender=True)
+        server.serve(BURST, self._claims.budget.pause)
         server.serve(DELIVER, self.acceptor.on_deliver)
 
     def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any] | None:
@@ -265,9 +271,9 @@ class RemoteClaims:
             asked.update(plan)
             if jobs := await self._claim_from(wanted, plan):
                 return jobs
-        if not any(self._lacks_share(queue) for queue in queues):
+        if not any(self._lacks_share(queue) or self._lacks_turn(queue) for queue in queues):
             return []
-        # A share goes only to a node whose jobs a worker is waiting for, so the claim has to be a long poll for a moment.
+        # A share or a turn goes only to jobs that a worker is waiting for, so the claim has to be a long poll for a moment.
         return await self._claim_local(wanted, wanted.jobs_max, self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
 
     def _lacks_share(self, queue: QueueState) -> bool:
@@ -281,6 +287,11 @@ class RemoteClaims:
         return bool(queue.ready_count) or any(
             now_ms < cached.until_ms and not cached.is_empty for cached in self.demand.hints.get(queue, {}).values()
         )
+
+    def _lacks_turn(self, queue: QueueState) -> bool:
+        """Return whether another node has reported flexible jobs of the queue that are waiting for their turn in its budget."""
+        now_ms = self._clock.mono_ms()
+        return any(now_ms < cached.until_ms and cached.is_held_back for cached in self.demand.hints.get(queue, {}).values())
 
     def _wait_budget_ms(self, base_ms: int, round_trips: int) -> int:
         return min(base_ms + round_trips * max(self.demand.round_trip_ms.values(), default=0), CLAIM_MS)
@@ -469,6 +480,17 @@ class RemoteClaims:
 
     def on_wait(self, waiter: ClaimWaiter) -> None:
         self.demand.on_wait(waiter)
+
+    def _on_burst(self) -> None:
+        """Have the other nodes hold back their flexible jobs, because those would compete for the same workers and replicas."""
+        if (now_ms := self._clock.mono_ms()) >= self._announce_at_ms:
+            self._announce_at_ms = now_ms + BURST_MS
+            for node in self.demand.nodes:
+                self._spawn(self._announce_burst(node), "announce a burst")
+
+    async def _announce_burst(self, node: int) -> None:
+        with suppress(*RPC_ERRORS):
+            await self._request(node, BURST.name, BURST.encode(()), TICK_MS)
 
     def on_surplus(self, queue: QueueState) -> None:
         self.offers.on_surplus(queue)

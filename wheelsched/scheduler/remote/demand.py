@@ -35,6 +35,7 @@ class CachedReadyJobsSummary:
     fire_at_ms: int
     is_empty: bool
     until_ms: int
+    is_held_back: bool  # by the node's budget for flexible jobs
 
 
 class DemandSender:
@@ -169,7 +170,9 @@ class DemandSender:
     def take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyJobsSummary]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
-            self.hints.setdefault(queue, {})[node] = CachedReadyJobsSummary(hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms)
+            self.hints.setdefault(queue, {})[node] = CachedReadyJobsSummary(
+                hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms, not hint.ready and hint.lane >= 0
+            )
 
     def renew(self, now_ms: int) -> None:
         """Tell all other nodes again which jobs this node's workers want.

@@ -48,7 +48,8 @@ class ReadyJobsSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A summary of the jobs that a node has ready in one queue.
 
     `ready`: how many jobs may be claimed now.
-    `lane`, `fire_at_ms`: the lane (precise or flexible) and due time of the first of those jobs, or -1 if there is none.
+    `lane`, `fire_at_ms`: the lane (precise or flexible) and due time of the first of those jobs, or -1 if there is none. They are also
+        set if jobs wait only for the node's budget for flexible jobs.
     `is_empty`: the node has no ready job at all, not even one that a limit holds back. Older releases do not send this field.
     """
 
@@ -105,6 +106,8 @@ CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str],
 DEMAND: Final[Rpc[list[ReadyJobsSummary]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyJobsSummary], is_safe=True)
 OFFER: Final[Rpc[JobOfferResponse]] = Rpc("offer", tuple[JobOffer], JobOfferResponse)
 WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
+# Announces that the sender is starting a burst of precise jobs. Older releases reject it.
+BURST: Final[Rpc[None]] = Rpc("precise_burst", tuple[()], None, is_safe=True)
 # Returns the promises whose waiter has gone, or None if the receiver has restarted since it made them.
 DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[LeasedJobsMessage]], list[int] | None, is_safe=True)
 
@@ -208,11 +211,13 @@ class JobOfferSender:
         self._demand[queue] = dict(turns)
         return demand
 
-    @staticmethod
-    def _hint(queue: QueueState) -> ReadyJobsSummary:
-        ready = min(queue.ready_count, queue.may_take()) if queue.ready_count else 0
-        head = queue.head() if ready else None
-        return ReadyJobsSummary(0, is_empty=not (queue.ready_count or queue.reserved)) if head is None else ReadyJobsSummary(ready, *head)
+    def _hint(self, queue: QueueState) -> ReadyJobsSummary:
+        if not queue.ready_count:
+            return ReadyJobsSummary(0, is_empty=not queue.reserved)
+        capacity = queue.may_take()
+        if not capacity or (head := queue.head()) is None:
+            return ReadyJobsSummary(0)
+        return ReadyJobsSummary(min(self._claims.ready_count(queue), capacity), *head)
 
     def _note_wanted(self, queue: QueueState) -> None:
         by_node = self._demand.get(queue, {})
