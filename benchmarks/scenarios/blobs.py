@@ -1,6 +1,7 @@
-"""What large uploads cost everybody else: `python -m benchmarks.scenarios.blobs [--seconds 50] [--url s3://bucket/prefix] [--check]`.
+"""Measure how large uploads affect other jobs: `python -m benchmarks.scenarios.blobs [--seconds 50] [--url s3://bucket/prefix] [--check]`.
 
-Lateness of precise jobs as in `lateness.py`, in turns alone and while curl keeps 8 uploads of 64 MiB under way.
+It measures the lateness of precise jobs as `lateness.py` does. Rounds alternate between no other load and 8 concurrent uploads of 64 MiB
+from curl. Benchmarks are confined to loopback, so set `TESTS_USE_NETWORK=1` if `--url` names a real bucket.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What the event feed costs those who do not read it: `python -m benchmarks.scenarios.feed [--jobs 3000] [--seconds 20] [--check]`.
+"""Measure what the event feed costs other jobs: `python -m benchmarks.scenarios.feed [--jobs 3000] [--seconds 20] [--check]`.
 
-First the CPU time of a job's whole life with the feed and without, in turns. No setting switches the feed off, so that node runs in this
-process, on RocksDB, and the client's time is in both figures. Then the lateness of precise jobs on a node of its own: alone, and beside
-sinks whose receiver refuses every connection.
+The first part compares the CPU time to create, claim and complete a job with and without the feed. No setting turns the feed off, so the
+node runs in this process, where it can be patched, and both figures include the client's time. The second part runs a node as a separate
+process, and compares the lateness of precise jobs with and without sinks whose receiver refuses every connection.
 """
 
 from __future__ import annotations

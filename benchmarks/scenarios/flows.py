@@ -1,9 +1,9 @@
-"""How late plain precise jobs start beside flows.
+"""Measure how flows affect the lateness of ordinary precise jobs.
 
-`python -m benchmarks.scenarios.flows [--running 1000] [--wide 100] [--seconds 10] [--check]`.
+`python -m benchmarks.scenarios.flows [--running 1000] [--wide 100] [--seconds 10] [--check]`
 
-Measured as by `lateness.py`, three times on one node: alone; beside flows that run and wait for a task; and in the one second at whose
-beginning flows of 200 first tasks are all due.
+It measures lateness as `lateness.py` does, on one node, in three situations: with no other load, beside running flows that each wait for a
+task, and during the second in which many flows of 200 parallel tasks start.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What a long history costs: `python -m benchmarks.scenarios.history [--jobs 1000000] [--check]`.
+"""Check that finished jobs do not slow a node down: `python -m benchmarks.scenarios.history [--jobs 1000000] [--check]`.
 
-Jobs are created, claimed and completed; then the first listing of the queue and the first claim are made, while /status is asked for the
-loop's lag. What finished jobs leave behind in RocksDB must not be scanned: no turn may stall for more than 5 ms because of it. The
-lag of the same node before there was anything in it is the machine's own share.
+It creates, claims and completes many jobs. It then sends listings, a claim and a create for their queue, and reads the event loop's lag
+from `/status` after each. None of them may scan what the finished jobs left in RocksDB, so the lag may exceed that of the empty node by at
+most 5 ms.
 """
 
 from __future__ import annotations

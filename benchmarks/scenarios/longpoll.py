@@ -1,9 +1,8 @@
-"""Long polls: `python -m benchmarks.scenarios.longpoll [--waiters 1000] [--wakes 500] [--rounds 1000] [--check]`.
+"""Measure long polls: `python -m benchmarks.scenarios.longpoll [--waiters 1000] [--wakes 500] [--rounds 1000] [--check]`.
 
-1. Many idle workers wait on one queue; single jobs come due. From the due instant to the answer in a worker's hands.
-2. Clients that hang up within 5 ms of a job becoming ready: half of them close before the answer can have been sent, half
-   leave it unread and reset. The job has to reach the next worker at once, as its first attempt: none lost, none waiting for
-   a lease to end.
+1. Many idle workers wait on one queue while jobs come due one at a time. It measures the time until a worker has received each job.
+2. Workers disconnect within 5 ms of a job's due time. Half of them close before the response can have been sent, and half reset the
+   connection without reading it. Every job must reach the next worker as its first attempt, without waiting for a lease to expire.
 """
 
 from __future__ import annotations

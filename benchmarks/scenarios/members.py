@@ -1,15 +1,15 @@
-"""A cluster whose members and settings change under load: `python -m benchmarks.scenarios.members [--parts routes,growth] [--check]`.
+"""Change a cluster's members and settings under load: `python -m benchmarks.scenarios.members [--parts routes,growth] [--check]`.
 
-Real processes of this machine, and the commands that an operator would give. Each part starts a cluster of its own:
+Each part starts its own cluster of real processes, and uses the commands that an operator would.
 
-`routes`    Every node's worker is given the jobs of every other node's groups; what was acknowledged at one node is read at another; any
-            node answers any call.
-`growth`    Two nodes join three, then the one that leads most is drained and removed.
-`setting`   A shared setting is changed in the file and the nodes restarted one by one.
-`snapshot`  A node that lost its data is replaced, and needs a snapshot that takes `--snapshot-minutes` at 1 MiB/s.
+`routes`    Checks that a worker on any node gets every other node's jobs, that a write to one node can be read at once from another, and
+            that any node serves any request.
+`growth`    Adds two nodes to three, and then drains and removes the original node that leads the most groups.
+`setting`   Changes a shared setting in the configuration file, and restarts the nodes one at a time.
+`snapshot`  Replaces a node that has lost its data. The new node needs a snapshot that takes `--snapshot-minutes` at 1 MiB/s.
 
-The last three under the load of `traffic.py`: no call may fail beyond the SDK's retries, no job be lost or run twice by one trigger, no
-precise job start more than a second late.
+The last three run under the load of `harness/traffic.py`. No request may fail after the SDK's retries, no job may be lost or run twice
+for one trigger, and no precise job may start more than a second late.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What being watched costs: `python -m benchmarks.scenarios.observed [--seconds 20] [--rounds 80] [--check]`.
+"""Measure the cost of metrics and tracing: `python -m benchmarks.scenarios.observed [--seconds 20] [--rounds 80] [--check]`.
 
-Scrapes: lateness of precise jobs beside 1,000 queues, with a scrape every second and with none. Traces: whole lives of jobs (a single
-create, claim, completion) on nodes without the extra, with it switched off, and exporting 1 %; every create has a `traceparent`, one in
-a hundred sampled. All in turns; medians are told.
+The first part compares the lateness of precise jobs with and without a scrape every second, on a node with 1,000 queues. The second
+compares the CPU time to create, claim and complete a job on three nodes: one without OpenTelemetry installed, one with tracing off, and
+one that exports spans. Every create has a `traceparent` header, and 1% are sampled. The variants take turns, and medians are reported.
 """
 
 from __future__ import annotations
