@@ -1,5 +1,5 @@
-# make setup | test | soak | demo | chaos | bench | conformance | generate | lint | docs | release-record | dist | image | image-test | chart | clean.
-# Everything lives in .venv and sdk/typescript/node_modules; nothing outside the tree is touched.
+# make setup | test | soak | demo | chaos | bench | peers | conformance | generate | lint | docs | release-record | dist | image | image-test | chart | clean.
+# Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
 SHELL := /bin/bash -eu -o pipefail
@@ -31,7 +31,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test soak demo chaos bench conformance cron-year generate lint docs release-record dist image image-test chart clean
+.PHONY: setup test soak demo chaos bench peers conformance cron-year generate lint docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
@@ -87,6 +87,16 @@ chaos: $(VENV)/.extra-test
 bench: $(VENV)/.extra-test
 	@$(PYTHON) -m benchmarks.run --size $(or $(SIZE),small) $(if $(ONLY),--only $(ONLY))
 
+# Needs Node.js, redis-server and the PostgreSQL server programs. make peers ARGS="--rounds 1 --jobs 5000"
+peers: $(VENV)/.extra-test $(if $(NODE_STAMP),benchmarks/peers/node_modules/.installed)
+	@$(PYTHON) -m benchmarks.scenarios.peers $(ARGS)
+
+# A benchmark has no network, so it cannot install these itself.
+benchmarks/peers/node_modules/.installed: benchmarks/peers/package-lock.json
+	@echo "installing BullMQ and Graphile Worker"
+	@npm --prefix benchmarks/peers ci --ignore-scripts --loglevel error $(WITHOUT_HOSTS)
+	@touch $@
+
 # make conformance WORKER="node my-worker.js" SCENARIO="cancel timeout"
 conformance: $(STAMP)
 	@$(PYTHON) -m sdk.conformance "$${WORKER:-}" $(SCENARIO)
@@ -136,5 +146,5 @@ chart: $(VENV)/.extra-test $(VENV)/.extra-release
 
 clean:
 	rm -rf build dist *.egg-info native/*.c wheelsched/_native/*.so demo-output .pytest_cache .hypothesis .mypy_cache .ruff_cache $(STAMP)
-	rm -rf $(addprefix $(TYPESCRIPT)/,node_modules dist build *.tgz)
+	rm -rf $(addprefix $(TYPESCRIPT)/,node_modules dist build *.tgz) benchmarks/peers/node_modules
 	find . -name __pycache__ -not -path './$(VENV)/*' -prune -exec rm -rf {} +

@@ -4,6 +4,7 @@ run.py      runs everything in `micro/` and writes one results file (`make bench
 micro/      short measurements of one layer each, beside a baseline
 scenarios/  long runs on whole nodes, with bounds that `--check` enforces
 baselines/  the systems that wheelsched is compared with
+peers/      the producers and workers for the comparison with BullMQ and Graphile Worker (`make peers`)
 harness/    the load generator, node processes and result tables that all of them share
 
 Importing this package confines the process to loopback.

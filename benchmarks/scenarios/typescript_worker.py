@@ -2,7 +2,7 @@
 
 Each worker is one process, and drains a full queue on a fresh server with a handler that does nothing. The queue is filled by 64 concurrent
 Node.js callers that create one job at a time. Redis runs with `appendfsync always`, so both servers fsync before they respond. BullMQ is
-installed into a temporary directory, and is skipped if that fails or there is no `redis-server`.
+skipped if there is no `redis-server`, or if `make peers` has not installed it.
 """
 
 from __future__ import annotations
@@ -13,12 +13,10 @@ import json
 import logging
 import multiprocessing
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,14 +24,14 @@ from statistics import median
 
 import structlog
 
+from benchmarks.baselines.redis_server import running_redis
 from benchmarks.harness.client import run_loop
 from benchmarks.harness.common import BenchmarkFailed, Figure, process_cpu_s, report, running_node, temporary_directory
-from tests.harness.links import free_ports
+from benchmarks.peers import PACKAGES
 from tests.harness.typescript import NO_NODE, has_node, install_packed, run
 from wheelsched.worker import App, Job
 
 PROGRAM = Path(__file__).parents[1] / "harness/drain.cjs"
-BULLMQ = ("bullmq@6.9.0", "ioredis@5")
 PHASE_S_MAX = 1_800
 # The TypeScript worker may take this many times as long as the Python worker, which allows for noise if the node limits both.
 TIME_RATIO_MAX = 1.25
@@ -102,31 +100,15 @@ def bullmq_round(project: Path, jobs: int, concurrency: int) -> Round:
         return Round(filled, in_node(project, "bullmq", "drain", port, jobs, concurrency), process_cpu_s(pid) - cpu_s)
 
 
-@contextmanager
-def running_redis() -> Iterator[tuple[str, int]]:
-    """Yield the port and the process id of a durable Redis server on loopback."""
-    port = str(free_ports(1)[0])
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-    with temporary_directory() as folder, subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            assert server.stdout is not None
-            if not any("Ready to accept connections" in line for line in server.stdout):
-                raise BenchmarkFailed("redis-server did not start")
-            yield port, server.pid
-        finally:
-            server.kill()
-
-
-def install_bullmq(project: Path) -> bool:
-    """Install BullMQ, or say why it is skipped and return False."""
+def link_bullmq(project: Path) -> bool:
+    """Make BullMQ available in the project, or say why it is skipped and return False."""
     if not shutil.which("redis-server"):
         print("BullMQ is skipped: there is no redis-server")
         return False
-    try:
-        run("npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", *BULLMQ, cwd=project)
-    except (RuntimeError, subprocess.TimeoutExpired):
-        print(f"BullMQ is skipped: npm could not install {' '.join(BULLMQ)}")
+    if not (PACKAGES / "bullmq").is_dir():
+        print("BullMQ is skipped: install it with `npm ci` in benchmarks/peers")
         return False
+    (project / "node_modules/bullmq").symlink_to(PACKAGES / "bullmq")
     return True
 
 
@@ -159,7 +141,7 @@ def main() -> int:
             "TypeScript": partial(wheelsched_round, project, partial(in_node, project, "wheelsched", "drain")),
             "Python": partial(wheelsched_round, project, in_python),
         }
-        if install_bullmq(project):
+        if link_bullmq(project):
             systems["BullMQ"] = partial(bullmq_round, project)
         rounds: dict[str, list[Round]] = {name: [] for name in systems}
         for _ in range(given.rounds):

@@ -1,0 +1,15 @@
+"""The producers and workers that `scenarios/peers.py` runs, and the pinned npm packages of BullMQ and Graphile Worker.
+
+`node_driver.cjs` and `sdk_driver.py` take the same commands, and print their results as one line of JSON. Times are Unix seconds.
+
+    ADDRESS enqueue JOBS BATCH CALLERS DUE_S
+        Enqueues jobs that are due at DUE_S, or at once if that is 0. Prints `start_s`, `end_s` and how many are `unfinished`.
+    ADDRESS work JOBS CONCURRENCY
+        Prints "ready", and runs a worker until every job has started and the server has no unfinished job. Prints when each of these
+        two things happened, as `last_start_s` and `end_s`.
+"""
+
+from pathlib import Path
+from typing import Final
+
+PACKAGES: Final = Path(__file__).with_name("node_modules")

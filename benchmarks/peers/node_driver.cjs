@@ -1,0 +1,98 @@
+// The producers and workers of BullMQ and Graphile Worker. `__init__.py` describes the commands.
+//
+//   node node_driver.cjs bullmq|graphile ADDRESS COMMAND NUMBER...
+const { randomBytes } = require("node:crypto");
+const { setTimeout: sleep } = require("node:timers/promises");
+
+const [system, address, command, ...numbers] = process.argv.slice(2);
+// Random text brings a payload to about 500 bytes that cannot be compressed away.
+const PADDING = randomBytes(354).toString("base64");
+const POLL_MS = 5;
+
+const nowS = () => (performance.timeOrigin + performance.now()) / 1000;
+
+function fail(error) {
+  console.error(error);
+  process.exit(1);
+}
+
+const systems = {
+  async bullmq() {
+    const { Queue, Worker } = require("bullmq");
+    const connection = { host: "127.0.0.1", port: Number(address), maxRetriesPerRequest: null };
+    const queue = new Queue("noop", { connection });
+    await queue.waitUntilReady();
+    function options(dueS) {
+      // Removing finished jobs is BullMQ's fastest setting. It counts a delay from `timestamp`.
+      const timestamp = Date.now();
+      return { removeOnComplete: true, ...(dueS && { timestamp, delay: Math.round(dueS * 1000) - timestamp }) };
+    }
+    return {
+      add: (data, dueS) => queue.add("noop", data, options(dueS)),
+      addMany: (payloads, dueS) => queue.addBulk(payloads.map((data) => ({ name: "noop", data, opts: options(dueS) }))),
+      countUnfinished: () => queue.getJobCountByTypes("waiting", "delayed", "active"),
+      work(handler, concurrency) {
+        return new Worker("noop", async (job) => handler(job.data), { connection, concurrency }).on("error", fail).waitUntilReady();
+      },
+    };
+  },
+
+  async graphile(connections) {
+    const { Logger, makeWorkerUtils, run } = require("graphile-worker");
+    const { Pool } = require("pg");
+    const logger = new Logger(() => (level, message) => level === "error" && fail(message));
+    const pgPool = new Pool({ connectionString: address, max: connections });
+    pgPool.on("error", fail).on("connect", (client) => client.on("error", fail));
+    const utils = await makeWorkerUtils({ pgPool, logger });
+    await utils.migrate();
+    // Open every connection before the timing starts.
+    await Promise.all(Array.from({ length: connections }, () => pgPool.query("SELECT 1")));
+    const options = (dueS) => (dueS ? { runAt: new Date(dueS * 1000) } : {});
+    return {
+      add: (payload, dueS) => utils.addJob("noop", payload, options(dueS)),
+      addMany: (payloads, dueS) => utils.addJobs(payloads.map((payload) => ({ identifier: "noop", payload, ...options(dueS) }))),
+      countUnfinished: async () => Number((await pgPool.query("SELECT count(*) FROM graphile_worker.jobs")).rows[0].count),
+      // A server that has been running for a while would have statistics for its query planner by the time the jobs are due.
+      prepareToWait: () => pgPool.query("ANALYZE"),
+      work(handler, concurrentJobs) {
+        // Graphile Worker is fastest when it fetches and completes jobs in batches. It finds delayed jobs only by polling.
+        const batching = { localQueue: { size: 500 }, completeJobBatchDelay: 0, failJobBatchDelay: 0 };
+        const worker = { connectionString: address, concurrentJobs, maxPoolSize: concurrentJobs + 2, pollInterval: 100, logger, ...batching };
+        return run({ preset: { worker }, taskList: { noop: async (payload) => handler(payload) }, parsedCronItems: [] });
+      },
+    };
+  },
+};
+
+const commands = {
+  async enqueue(jobs, batch, callers, dueS) {
+    const queue = await systems[system](callers);
+    let next = 0;
+    const nextPayload = () => ({ number: next++, padding: PADDING });
+    async function call() {
+      while (next < jobs) {
+        if (batch === 1) await queue.add(nextPayload(), dueS);
+        else await queue.addMany(Array.from({ length: Math.min(batch, jobs - next) }, nextPayload), dueS);
+      }
+    }
+    const startS = nowS();
+    await Promise.all(Array.from({ length: callers }, call));
+    const endS = nowS();
+    if (dueS) await queue.prepareToWait?.();
+    return { start_s: startS, end_s: endS, unfinished: await queue.countUnfinished() };
+  },
+
+  async work(jobs, concurrency) {
+    const queue = await systems[system](1);
+    const started = new Set();
+    let lastStartS = 0;
+    await queue.work(({ number }) => {
+      if (started.add(number).size === jobs) lastStartS ||= nowS();
+    }, concurrency);
+    console.log("ready");
+    while (!lastStartS || (await queue.countUnfinished())) await sleep(POLL_MS);
+    return { last_start_s: lastStartS, end_s: nowS() };
+  },
+};
+
+commands[command](...numbers.map(Number)).then((result) => process.stdout.write(`${JSON.stringify(result)}\n`, () => process.exit(0)), fail);
