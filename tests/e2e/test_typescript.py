@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -56,6 +57,28 @@ Promise.all([0, 1, 2].map((number) => client.jobs.create("trip", number))).then(
   console.log(finished.map((job) => job.result).join());
 });
 """
+# One handler blocks the event loop for longer than the lease, while another process enqueues a job that has a single attempt.
+BLOCKING = """
+import { execFileSync } from "node:child_process";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client, Worker } from "wheelsched";
+const client = new Client();
+const enqueue = `new (require("wheelsched").Client)().jobs.create("blocking", "second", { retry: { maxAttempts: 1 } })`;
+let second;
+async function blocking({ payload }) {
+  if (payload === "second") return "ran";
+  while (!(await client.queues.get("blocking")).waitingWorkers) await sleep(20);
+  second = execFileSync("node", ["-e", `${enqueue}.then((job) => setTimeout(console.log, 4500, job.jobId))`]).toString().trim();
+}
+async function main() {
+  const worker = new Worker(client, { blocking }, { leaseS: 4 }).on("error", (error) => console.log(error.message));
+  worker.run();
+  await client.jobs.wait(await client.jobs.create("blocking", "first"));
+  console.log((await client.jobs.wait(second)).result);
+  await worker.close();
+}
+main();
+"""
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +113,7 @@ def test_the_examples_in_the_manual_compile_and_run(project: Path, url: str) -> 
     for block in blocks_of(ROOT / "docs/typescript.md"):
         names.append(block.text.partition("\n")[0].removeprefix("// "))
         (project / names[-1]).write_text(block.text, encoding="utf-8")
-    types = ("--typeRoots", SDK / "node_modules/@types", "--types", "node")
+    types = ("--typeRoots", SDK / "node_modules/@types")  # The package's declarations must refer to Node's types themselves.
     run(SDK / "node_modules/.bin/tsc", "--strict", "--module", "nodenext", "--target", "es2022", *types, *names, cwd=project)
     with started("worker.mjs", cwd=project) as worker:
         printed = [run("node", name.replace(".mts", ".mjs"), cwd=project) for name in names if name != "worker.mts"]
@@ -150,10 +173,24 @@ def test_every_job_is_completed_when_a_node_is_killed_under_load(project: Path, 
 
 
 def test_a_worker_without_its_thread_file_warns_and_still_sends_heartbeats(project: Path, url: str, tmp_path: Path) -> None:
-    """A bundler leaves that file behind."""
+    """A bundler that takes the CommonJS build leaves that file behind."""
     shutil.copytree(project / "node_modules", tmp_path / "node_modules", ignore=shutil.ignore_patterns("heartbeat-thread-main.js"))
     warning, *results = run("node", "-e", ROUND_TRIP, "{}", cwd=tmp_path).splitlines()
     assert "no thread could be started" in warning and results[-1] == "0,1,2"
+
+
+@pytest.mark.parametrize("build", ["module", "commonjs", "module bundle", "commonjs bundle"])
+def test_every_kind_of_build_keeps_a_job_that_arrives_while_the_event_loop_is_blocked(project: Path, url: str, build: str) -> None:
+    source = (
+        BLOCKING if "module" in build else re.sub(r"import (\{.*\}) from (.*);", r"const \1 = require(\2);", BLOCKING.replace(" as ", ": "))
+    )
+    program = project / f"blocking.{'mjs' if 'module' in build else 'cjs'}"
+    program.write_text(source)
+    if "bundle" in build:
+        options = ("--bundle", "--platform=node", "--minify", f"--format={'esm' if 'module' in build else 'cjs'}")
+        run(SDK / "node_modules/.bin/esbuild", program, *options, f"--outfile=bundle{program.suffix}", cwd=project)
+        program = program.with_stem("bundle")
+    assert run("node", program, cwd=project).splitlines() == ["ran"]
 
 
 def test_requests_and_heartbeats_use_the_token_and_mutual_tls(project: Path, make_node: MakeNode, tmp_path: Path) -> None:

@@ -9,7 +9,19 @@ export const snakeCase = cached((name) => name.replace(/[A-Z]/g, (letter) => `_$
 const camelCase = cached((name) => name.replace(/_([a-z])/g, (_match, letter: string) => letter.toUpperCase()));
 
 export function encode(body: object): string {
+  checkFields(body, "");
   return stringify(renamed(body, snakeCase));
+}
+
+/** Throws for a value that JSON would turn into null, which the server takes for "none". */
+export function checkFields(value: unknown, path: string, keysAreData = false): void {
+  if (typeof value === "number" && !Number.isFinite(value)) throw new RangeError(`${path} must be a finite number, not ${value}`);
+  if (typeof value !== "object" || value === null) return;
+  if (value instanceof Date && Number.isNaN(value.getTime())) throw new RangeError(`${path} is an invalid Date`);
+  for (const [key, item] of Object.entries(value)) {
+    if (typeof item === "string" || (!keysAreData && VERBATIM_FIELDS.has(key))) continue;
+    checkFields(item, path ? `${path}.${key}` : key, !keysAreData && MAP_FIELDS.has(key));
+  }
 }
 
 export function decode<T>(text: string): T {

@@ -1,11 +1,13 @@
 /** Sends the creates that a program makes at the same time as one request. Each still succeeds or fails by itself. */
 
+import { AsyncResource } from "node:async_hooks";
 import { backoffMs, pause } from "./backoff.js";
 import { WheelschedError } from "./error.js";
 import { InvalidRequestError } from "./generated/errors.js";
 import { BATCH_BYTES_MAX, BATCH_ITEMS_MAX } from "./generated/limits.js";
 import type { Job, JobResults } from "./generated/models.js";
 import { Semaphore } from "./semaphore.js";
+import { activeSpan, NO_CALLER } from "./tracing.js";
 import { afterUnknown, bodyOf, isRetryable, type Transport } from "./transport.js";
 
 // With this many requests in flight, further creates wait to form a larger batch, but only for LINGER_MS.
@@ -23,6 +25,11 @@ interface Create {
   /** The job as a JSON object, without its idempotency key. */
   json: string;
   key: string | undefined;
+  /** The caller's asynchronous context, from which a tracer takes the `traceparent` of a request. */
+  context: AsyncResource;
+  span: object | undefined;
+  /** The same for creates that are known to have one caller. */
+  caller: object | undefined;
   lastError?: WheelschedError;
   resolve(job: Job): void;
   reject(error: unknown): void;
@@ -43,9 +50,10 @@ export class CreateBatcher {
     this.#headers = admit === "each" ? { "wheelsched-admit": "each" } : {};
   }
 
-  create(json: string, key: string | undefined): Promise<Job> {
+  create(json: string, key: string | undefined, caller?: object): Promise<Job> {
+    const [context, span] = [new AsyncResource("wheelsched"), activeSpan()];
     return new Promise((resolve, reject) => {
-      if (this.#waiting.push({ json, key, resolve, reject }) > 1) return;
+      if (this.#waiting.push({ json, key, context, span, caller: span ?? caller, resolve, reject }) > 1) return;
       setImmediate(() => {
         if (this.#sending.size < BUSY_REQUESTS) this.#flush();
         else this.#lingerTimer ??= setTimeout(() => this.#flush(), LINGER_MS);
@@ -73,11 +81,22 @@ export class CreateBatcher {
   #flush(): void {
     clearTimeout(this.#lingerTimer);
     this.#lingerTimer = undefined;
-    const batches = split(this.#waiting);
+    // A request has one trace, so creates share it only if they have the same span or none.
+    const bySpan = new Map<object | undefined, Create[]>();
+    for (const create of this.#waiting) {
+      if (!bySpan.get(create.span)?.push(create)) bySpan.set(create.span, [create]);
+    }
     this.#waiting = [];
+    for (const creates of bySpan.values()) this.#sendAll(split(creates));
+  }
+
+  #sendAll(batches: Create[][]): void {
     for (const batch of batches) {
+      const { context, span, caller } = batch[0] as Create;
+      const hasOneCaller = caller !== undefined && batch.every((create) => create.caller === caller);
+      const send = () => (hasOneCaller ? context : NO_CALLER).runInAsyncScope(() => this.#send(batch));
       const isFull = batches.length > 1 || batch.length === BATCH_ITEMS_MAX;
-      const sending = (isFull ? this.#fullBatches.run(() => this.#send(batch)) : this.#send(batch)).then(() => {
+      const sending = (isFull ? this.#fullBatches.run(send) : span ? this.#alone.run(send) : send()).then(() => {
         this.#sending.delete(sending);
         if (this.#lingerTimer) this.#flush();
       });
@@ -107,7 +126,9 @@ export class CreateBatcher {
   }
 
   async #sendEach(creates: Create[]): Promise<void> {
-    for (const { json, key, resolve, reject } of creates) await this.#sendAlone(json, key).then(resolve, reject);
+    for (const { json, key, context, resolve, reject } of creates) {
+      await context.runInAsyncScope(() => this.#sendAlone(json, key)).then(resolve, reject);
+    }
   }
 
   /** Sends one request, and returns the creates to try again. */

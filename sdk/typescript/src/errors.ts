@@ -15,12 +15,19 @@ export class JobFailedError extends WheelschedError {
   override readonly name = "JobFailedError";
 
   constructor(readonly job: Job) {
-    const reason = job.lastError == null ? "" : `: ${stringify(job.lastError).slice(0, ERROR_SHOWN_MAX)}`;
+    const reason = job.lastError == null ? "" : `: ${errorLine(job.lastError).slice(0, ERROR_SHOWN_MAX)}`;
     super(`${job.jobId} is ${job.status}${reason}`, { code: "job-failed", status: 409 });
   }
 }
 
-/** A job that was waited for is still unfinished. It has not been cancelled. */
+/** Returns the first line of a job's error, as `type: message` if it has those fields. */
+function errorLine(error: unknown): string {
+  const { type, message } = error as { type?: unknown; message?: unknown };
+  const text = typeof error === "string" ? error : [type, message].filter((part) => part && typeof part === "string").join(": ");
+  return (text || stringify(error)).trimStart().split(/[\r\n]/, 1)[0] ?? "";
+}
+
+/** A job that was waited for is still unfinished. It has not been cancelled. If no node responded, `job` may have only its id. */
 export class WaitTimeoutError extends WheelschedError {
   override readonly name = "WaitTimeoutError";
 
@@ -28,7 +35,7 @@ export class WaitTimeoutError extends WheelschedError {
     readonly job: Job,
     timeoutS: number,
   ) {
-    super(`${job.jobId} is still ${job.status} after ${timeoutS} s`, { code: "wait-timeout", status: 408 });
+    super(`${job.jobId} is still ${job.status ?? "unknown"} after ${timeoutS} s`, { code: "wait-timeout", status: 408 });
   }
 }
 

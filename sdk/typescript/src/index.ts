@@ -1,3 +1,5 @@
+/// <reference types="node" preserve="true" />
+
 /** The client and worker for wheelsched. Start reading at `client.ts` and `worker/worker.ts`. */
 
 export type { Backoff } from "./backoff.js";

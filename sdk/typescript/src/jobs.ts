@@ -9,13 +9,14 @@ import { BatchFailedError, JobFailedError, WaitTimeoutError } from "./errors.js"
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
-import { atVersion, checkKey, checkRange, segment, type Transport } from "./transport.js";
+import { atVersion, type CallOptions, checkKey, checkRange, segment, type Transport } from "./transport.js";
 
 /** The label that holds a job's name. Python workers route by the same label. */
 export const NAME_LABEL = "task";
 const FINAL_STATUSES: ReadonlySet<JobStatus> = new Set(["SUCCEEDED", "DEAD", "CANCELLED", "SKIPPED"]);
 // One long poll for a result. It is shorter than the idle timeout of most proxies.
 const WAIT_STEP_S = 20;
+const WAIT_GRACE_MS = 2_000;
 
 export type JobStatus = api.Job["status"];
 
@@ -101,23 +102,30 @@ export class Jobs<Payloads = AnyPayloads> {
     }
   }
 
-  async #create(batcher: CreateBatcher, queue: string, payload: unknown, { name, idempotencyKey, ...fields }: JobOptions): Promise<Job> {
+  async #create(
+    batcher: CreateBatcher,
+    queue: string,
+    payload: unknown,
+    { name, idempotencyKey, ...fields }: JobOptions,
+    caller?: object,
+  ): Promise<Job> {
     if (typeof queue !== "string") throw new TypeError(`queue must be a string, not ${typeof queue}`);
     if (idempotencyKey !== undefined) checkKey(idempotencyKey);
     if (name !== undefined) fields.labels = { ...fields.labels, [NAME_LABEL]: name };
     const json = await encodeWithBlobs(this.#transport, { ...fields, queue, payload });
     // The response to a batch omits the tasks of a flow, and quotes around a key count in a batch but not in a header.
     const isAlone = fields.tasks !== undefined || idempotencyKey?.startsWith('"');
-    const job = await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey));
+    const job = await (isAlone ? batcher.createAlone(json, idempotencyKey) : batcher.create(json, idempotencyKey, caller));
     if (job.payloadRef !== undefined && payload !== undefined && !job.conflict) job.payload = payload;
     return job;
   }
 
   /** Enqueues any number of jobs and returns them in order. Throws `BatchFailedError`, which has every result, if any was not created. */
   async createMany(jobs: Iterable<NewJob<Payloads>>): Promise<Job[]> {
+    const caller = {};
     const results = await Promise.all(
       Array.from(jobs, ({ queue, payload, ...options }) =>
-        this.#track(this.#create(this.#lists, queue, payload, options)).catch((cause) =>
+        this.#track(this.#create(this.#lists, queue, payload, options, caller)).catch((cause) =>
           cause instanceof WheelschedError ? cause : new InvalidRequestError(String(cause), { cause }),
         ),
       ),
@@ -148,25 +156,35 @@ export class Jobs<Payloads = AnyPayloads> {
   /**
    * Waits until a job has succeeded and returns it, with its `result`. The wait outlasts restarts and failovers.
    *
-   * Throws `JobFailedError` if the job finishes in another way, and `WaitTimeoutError` after `timeoutS`.
+   * Throws `JobFailedError` if the job finishes in another way, and `WaitTimeoutError` after `timeoutS`, or at most 2 seconds later
+   * if no node responds.
    */
   async wait<Result = unknown>(job: JobRef, options: WaitOptions = {}): Promise<Job<unknown, Result>> {
     const { signal, timeoutS = Number.POSITIVE_INFINITY } = options;
     const untilMs = performance.now() + 1000 * checkRange("timeoutS", timeoutS, 0, Number.POSITIVE_INFINITY);
     const transport = this.#transport;
     const path = pathOf(job);
+    // A response that the server sends at the deadline needs a moment to arrive.
+    const get = (more?: CallOptions) =>
+      transport.json<Job<unknown, Result>>("GET", path, { signal, untilMs: untilMs + WAIT_GRACE_MS, ...more });
     // The first request does not wait, so that a wrong address fails at once instead of passing for a restart.
-    let current = await transport.json<Job<unknown, Result>>("GET", path, { signal });
+    let current = await get().catch((error) => {
+      if (!(error instanceof OutcomeUnknownError && performance.now() >= untilMs)) throw error;
+      throw new WaitTimeoutError((typeof job === "string" ? { jobId: job } : job) as Job, timeoutS);
+    });
+    let canPoll = true;
     while (!FINAL_STATUSES.has(current.status)) {
       const waitS = Math.min(Math.ceil(untilMs - performance.now()) / 1000, WAIT_STEP_S);
-      if (waitS <= 0) throw new WaitTimeoutError(current, timeoutS);
+      if (waitS <= 0 && canPoll) throw new WaitTimeoutError(current, timeoutS);
+      const polls: boolean = canPoll;
+      canPoll = true;
       try {
-        current = await transport.json("GET", path, { query: { waitS }, timeoutS: waitS + transport.timeoutS, signal });
+        current = await get(polls ? { query: { waitS }, timeoutS: waitS + transport.timeoutS } : {});
       } catch (error) {
-        const isOldNode = error instanceof InvalidRequestError; // Release 0.1.0 does not know wait_s.
+        const isOldNode: boolean = polls && error instanceof InvalidRequestError; // Release 0.1.0 does not know wait_s.
         if (!(isOldNode || error instanceof UnavailableError || error instanceof OutcomeUnknownError)) throw error;
-        await pause(1000 * Math.min(waitS, 1), signal);
-        if (isOldNode) current = await transport.json("GET", path, { signal });
+        canPoll = !isOldNode;
+        await pause(Math.max(0, Math.min(untilMs - performance.now(), 1000)), signal);
       }
     }
     if (current.status !== "SUCCEEDED") throw new JobFailedError(current);

@@ -7,7 +7,7 @@
 import { randomUUID } from "node:crypto";
 import { Access, type AccessOptions, type Address, checkHeaderValue } from "./access.js";
 import { type Backoff, backoffMs, pause, RETRY_AFTER_S_MAX } from "./backoff.js";
-import { decode, snakeCase } from "./codec.js";
+import { checkFields, decode, snakeCase } from "./codec.js";
 import { Connections, type HttpRequest, type HttpResponse } from "./connections.js";
 import { WheelschedError } from "./error.js";
 import { errorOf, type PartialProblem, UnreachableError } from "./errors.js";
@@ -19,6 +19,8 @@ import { Semaphore } from "./semaphore.js";
 // A batch or a blob may take this many times the timeout of a single request.
 const LONG_TIMEOUT_FACTOR = 4;
 const TIMEOUT_S_MAX = 86_400;
+// A try that begins just before its call's deadline still gets this long.
+const TRY_MS_MIN = 50;
 // A node accepts 8 blob uploads at once, from all of its clients together.
 const UPLOADS_MAX = 4;
 const PLACE = /^[0-9a-f]{16}$/;
@@ -55,6 +57,8 @@ export interface CallOptions {
   repeat?: Repeat | undefined;
   retries?: number | undefined;
   timeoutS?: number | undefined;
+  /** A deadline on the clock of `performance.now` that covers all tries and the pauses between them. */
+  untilMs?: number | undefined;
   signal?: AbortSignal | undefined;
   /** The code with which the server rejects a request that it has already carried out. After a lost response, that counts as success. */
   alreadyDone?: Problem["code"] | undefined;
@@ -97,6 +101,10 @@ export class Transport {
 
   get #address(): Address {
     return this.#access.addresses[this.#index] as Address;
+  }
+
+  get isClosed(): boolean {
+    return this.#isClosed;
   }
 
   close(): void {
@@ -149,9 +157,9 @@ export class Transport {
 
   /** Returns the 2xx response to a request, or throws the error of its last try. `UnavailableError` means that no try was accepted. */
   async call(method: string, path: string, options: CallOptions = {}): Promise<CallResponse> {
-    const { body, signal, repeat = "always", retries = this.retries } = options;
+    const { body, signal, repeat = "always", retries = this.retries, untilMs = Number.POSITIVE_INFINITY } = options;
     const target = path + queryString(options.query);
-    const timeoutMs = (options.timeoutS ?? this.timeoutS) * 1000;
+    const leftMs = () => Math.ceil(untilMs - performance.now());
     const nodeCount = this.#access.addresses.length;
     let unknown: OutcomeUnknownError | undefined;
     let isRenewed = false;
@@ -161,6 +169,7 @@ export class Transport {
       const { token } = this.#access;
       const headers = this.#access.headers(address);
       if (body !== undefined) headers["content-type"] = "application/json";
+      const timeoutMs = Math.min((options.timeoutS ?? this.timeoutS) * 1000, Math.max(leftMs(), TRY_MS_MIN));
       try {
         const request = { method, target, headers: Object.assign(headers, options.headers), body, timeoutMs, signal };
         return Object.assign(await this.#try(address, request), { earlierUnknown: unknown });
@@ -172,10 +181,10 @@ export class Transport {
         }
         if (unknown && error.code === options.alreadyDone) return { status: 204, headers: {}, body: Buffer.alloc(0), url: address.url };
         if (error instanceof OutcomeUnknownError) unknown = error;
-        if (tries > retries || !isRetryable(error, repeat)) throw method === "GET" ? error : afterUnknown(unknown, error);
+        if (tries > retries || leftMs() <= 0 || !isRetryable(error, repeat)) throw method === "GET" ? error : afterUnknown(unknown, error);
         // One node's trouble says nothing about the next, which is therefore tried at once.
         if (tries < nodeCount && (error instanceof UnreachableError || (error instanceof UnavailableError && tries === 1))) continue;
-        await pause(backoffMs(this.backoff, tries, error.retryAfterS), signal);
+        await pause(Math.min(backoffMs(this.backoff, tries, error.retryAfterS), Math.max(0, leftMs())), signal);
       }
     }
   }
@@ -238,7 +247,9 @@ export function checkRange(name: string, value: number, min: number, max: number
   return value;
 }
 
-function queryString(query: object = {}): string {
+function queryString(query?: object): string {
+  if (query === undefined) return "";
+  checkFields(query, "");
   const pairs = Object.entries(query).flatMap(([name, values]) =>
     [values ?? []].flat().map((value) => `${snakeCase(name)}=${encodeURIComponent(value instanceof Date ? value.toISOString() : value)}`),
   );

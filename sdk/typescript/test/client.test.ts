@@ -211,3 +211,31 @@ test("bad arguments are rejected before anything is sent", async (t) => {
   await assert.rejects(client.jobs.cancelByKey("q", undefined as never), /jobKey must be/);
   assert.deepEqual(node.requests, []);
 });
+
+test("a value that JSON would turn into null is rejected by name, except in user data", async (t) => {
+  const node = await fakeNode(t, accept);
+  const client = clientOf(t, node.url);
+  await assert.rejects(client.queues.put("q", { ratePerS: Number.NaN }), /ratePerS must be a finite number, not NaN/);
+  await assert.rejects(client.jobs.create("q", 1, { runAt: new Date("never") }), /runAt is an invalid Date/);
+  const tasks = { payload: { retry: { maxBackoffS: Number.POSITIVE_INFINITY } } };
+  await assert.rejects(client.jobs.create("q", 1, { tasks }), /tasks.payload.retry.maxBackoffS must be a finite number/);
+  await assert.rejects(client.jobs.list({ limit: Number.NaN }), /limit must be a finite number/);
+  assert.equal(node.requests.length, 0);
+  await client.jobs.create("q", [Number.NaN]);
+  assert.deepEqual(node.requests[0]?.body.payload, [null]);
+});
+
+test("a wait ends although the node hangs", { timeout: 60_000 }, async (t) => {
+  const node = await fakeNode(t, ({ path }) => (path === "/v1/jobs/known" ? { body: { job_id: "known", status: "QUEUED" } } : "hang"));
+  const { jobs } = clientOf(t, node.url, { timeoutS: 3600 });
+  await Promise.all([
+    assert.rejects(jobs.wait("known", { timeoutS: 0.1 }), { name: "WaitTimeoutError", message: "known is still QUEUED after 0.1 s" }),
+    assert.rejects(jobs.wait("other", { timeoutS: 0.1 }), { name: "WaitTimeoutError", message: "other is still unknown after 0.1 s" }),
+  ]);
+});
+
+test("a failed job shows its error in words", async (t) => {
+  const error = { type: "KeyError", message: "'ada'", traceback: "Traceback" };
+  const node = await fakeNode(t, () => ({ body: { job_id: "job_1", status: "DEAD", last_error: error } }));
+  await assert.rejects(clientOf(t, node.url).jobs.wait("job_1"), { message: "job_1 is DEAD: KeyError: 'ada'" });
+});

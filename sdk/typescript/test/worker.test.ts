@@ -139,3 +139,23 @@ test("bad options are rejected at once", (t) => {
   assert.throws(() => new Worker(client, { q() {} }, { concurrency: 0 }), /concurrency must be a number from 1/);
   assert.throws(() => new Worker({} as never, { q() {} }), /expected a wheelsched Client/);
 });
+
+test("the errors inside an AggregateError are stored", async (t) => {
+  const inner = [new Error("connect ECONNREFUSED ::1:9"), new Error("connect ECONNREFUSED 127.0.0.1:9")];
+  const { outcomes } = await work(t, [{}], () => Promise.reject(Object.assign(new AggregateError(inner), { code: "ECONNREFUSED" })));
+  const error = (await outcomes())[0]?.error;
+  assert.equal(error?.message, "ECONNREFUSED: connect ECONNREFUSED ::1:9; connect ECONNREFUSED 127.0.0.1:9");
+  assert.match(error?.traceback ?? "", /Code: ECONNREFUSED\nContains: Error: connect ECONNREFUSED ::1:9\n.*Contains: .*127.0.0.1:9/s);
+});
+
+test("the repeat of a signal is absorbed, and a later one is left to end the process", async (t) => {
+  const { running, requests } = await work(t, [], () => {}, { handleSignals: true });
+  await until(() => requests.length > 0);
+  const before = process.listenerCount("SIGTERM");
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  process.emit("SIGTERM", "SIGTERM");
+  await running;
+  assert.equal(process.listenerCount("SIGTERM"), before);
+  t.mock.timers.tick(500);
+  assert.equal(process.listenerCount("SIGTERM"), before - 1);
+});

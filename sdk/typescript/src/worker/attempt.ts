@@ -19,6 +19,7 @@ export class Attempt {
   stopReason: StopReason | undefined;
   readonly #abort = new AbortController();
   readonly #timers: NodeJS.Timeout[] = [];
+  #resume: (() => void) | undefined;
   #onEnded: ((ending: Ending) => void) | undefined;
 
   constructor(claimed: ClaimedJobInfo, job: ActiveJob, onEnded: (ending: Ending) => void) {
@@ -27,13 +28,23 @@ export class Attempt {
     this.#onEnded = onEnded;
   }
 
-  /** Calls the handler, and then `onEnded`. Downloading a blob is part of the attempt, so it can fail or be stopped like the handler. */
-  async run(handler: Handler, blobs: Blobs): Promise<void> {
+  /**
+   * Calls the handler, and then `onEnded`. Downloading a blob is part of the attempt, so it can fail or be stopped like the handler.
+   *
+   * @param needsConfirmation Whether the lease may be over already. The handler then starts only after `confirm`.
+   */
+  async run(handler: Handler, blobs: Blobs, needsConfirmation: boolean): Promise<void> {
     const { job } = this;
     const { signal } = this.#abort;
     this.#timers.push(setTimeout(() => this.stop("timeout"), job.timeoutS * 1000));
     let ending: Ending;
     try {
+      if (needsConfirmation) {
+        await new Promise<void>((resolve) => {
+          this.#resume = resolve;
+        });
+        signal.throwIfAborted();
+      }
       if (job.payloadRef !== undefined) attachBlob(job, await blobs.get(job.payloadRef, { signal }));
       ending = { type: "returned", result: await handler(job, signal) };
     } catch (error) {
@@ -42,12 +53,17 @@ export class Attempt {
     this.#end(ending);
   }
 
+  confirm(): void {
+    this.#resume?.();
+  }
+
   stop(reason: StopReason): void {
     if (!this.#onEnded) return;
     if (this.stopReason === undefined || reason === "lease-lost") this.stopReason = reason;
     const abandonMs = ABANDON_MS[reason];
     if (abandonMs !== undefined) this.#timers.push(setTimeout(() => this.#end({ type: "abandoned" }), abandonMs));
     if (!this.#abort.signal.aborted) this.#abort.abort(new StoppedError(reason));
+    this.#resume?.();
   }
 
   #end(ending: Ending): void {

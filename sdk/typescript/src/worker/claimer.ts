@@ -10,6 +10,7 @@ import { CLAIM_JOBS_MAX } from "../generated/limits.js";
 import type { Claimed, ClaimedJobInfo } from "../generated/models.js";
 import { bodyOf, type Transport } from "../transport.js";
 import { nowMs } from "./heartbeats.js";
+import type { LongPollSender } from "./long-polls.js";
 import { completionsJson, type Report, type Reporter } from "./reporter.js";
 
 const CLAIMS_IN_FLIGHT_MAX = 4;
@@ -33,6 +34,8 @@ export interface ClaimSettings {
 export interface ClaimOwner {
   /** Returns how many more jobs the worker can take, not counting claims in flight. */
   freeSlots(): number;
+  /** Returns the thread that sends long polls, if there is one. */
+  longPolls(): LongPollSender | undefined;
   onClaimed(jobs: ClaimedJobInfo[], askedAtMs: number): void;
   /** `isHopeless` means that claiming again cannot help. */
   onClaimFailed(error: Error, isHopeless: boolean): void;
@@ -122,10 +125,15 @@ export class Claimer {
     let jobs: ClaimedJobInfo[];
     try {
       const options = { body, retries: 0, timeoutS: waitS + transport.timeoutS, signal: claim.abort.signal };
-      const response = await transport.call("POST", "/v1/claims", options);
-      const claimed = bodyOf<Claimed>(response);
-      jobs = [...claimed.jobs];
-      if (reports.length > 0) this.#reporter.onResults(reports, transport.itemsOf(response.url, claimed.results, reports.length));
+      const thread = claim.isLongPoll && !transport.isClosed ? this.#owner.longPolls() : undefined;
+      if (thread) {
+        jobs = [...(await thread.poll(body, options.timeoutS, options.signal)).jobs];
+      } else {
+        const response = await transport.call("POST", "/v1/claims", options);
+        const claimed = bodyOf<Claimed>(response);
+        jobs = [...claimed.jobs];
+        if (reports.length > 0) this.#reporter.onResults(reports, transport.itemsOf(response.url, claimed.results, reports.length));
+      }
     } catch (error) {
       this.#reporter.onRequestFailed(reports);
       if (claim.abort.signal.aborted) return;

@@ -1,8 +1,13 @@
-/** The program of the thread that sends heartbeats. `startHeartbeats` starts it. */
+/** The program of the thread that sends heartbeats and long polls. `startHeartbeats` starts it. */
 
 import { parentPort, workerData } from "node:worker_threads";
-import { Heartbeats } from "./heartbeats.js";
+import { type HeartbeatCommand, Heartbeats } from "./heartbeats.js";
+import { LongPolls, type PollCommand } from "./long-polls.js";
 
 const heartbeats = new Heartbeats(workerData, (news) => parentPort?.postMessage(news));
-parentPort?.on("message", (command) => heartbeats.handle(command));
+const polls = new LongPolls(workerData, heartbeats, (news) => parentPort?.postMessage(news));
+parentPort?.on("message", (command: HeartbeatCommand | PollCommand) => {
+  if (command.type === "poll" || command.type === "end-poll") polls.handle(command);
+  else heartbeats.handle(command);
+});
 parentPort?.postMessage("ready");

@@ -14,11 +14,11 @@ const SPACING_MS = 500;
 const TIMEOUT_MS_MIN = 200;
 
 export type HeartbeatCommand =
-  | { type: "add"; tokens: string[]; expiresAtMs: number; isUrgent: boolean }
+  | { type: "add"; tokens: string[]; expiresAtMs: number; isUrgent: boolean; needsConfirmation?: boolean }
   | { type: "remove"; tokens: string[] }
   | { type: "progress"; token: string; json: string };
 
-export type HeartbeatNews = { type: "cancelled" | "lease-lost"; token: string } | { type: "error"; message: string };
+export type HeartbeatNews = { type: "cancelled" | "confirmed" | "lease-lost"; token: string } | { type: "error"; message: string };
 
 export interface HeartbeatSettings {
   client: ClientOptions;
@@ -27,7 +27,10 @@ export interface HeartbeatSettings {
 
 interface Lease {
   expiresAtMs: number;
+  isExtended?: boolean;
   progress?: string | undefined;
+  /** Whether the job's handler is waiting for the next successful heartbeat. */
+  needsConfirmation?: boolean | undefined;
 }
 
 /** Returns monotonic milliseconds on a clock that all threads share. */
@@ -56,7 +59,13 @@ export class Heartbeats {
 
   handle(command: HeartbeatCommand): void {
     if (command.type === "add") {
-      for (const token of command.tokens) this.#leases.set(token, { expiresAtMs: command.expiresAtMs });
+      for (const token of command.tokens) {
+        // The lease of a job from a long poll is here already, and may have been extended.
+        const lease = this.#leases.get(token) ?? { expiresAtMs: 0 };
+        if (!lease.isExtended) lease.expiresAtMs = command.expiresAtMs;
+        lease.needsConfirmation = command.needsConfirmation;
+        this.#leases.set(token, lease);
+      }
       this.#sendBy(nowMs() + (command.isUrgent ? 0 : this.#intervalMs));
     } else if (command.type === "remove") {
       for (const token of command.tokens) this.#leases.delete(token);
@@ -134,7 +143,10 @@ export class Heartbeats {
       if (!(result instanceof WheelschedError)) {
         lease.expiresAtMs = Math.max(lease.expiresAtMs, sentAtMs + this.#leaseMs);
         if (lease.progress === sentProgress[index]) lease.progress = undefined;
+        lease.isExtended = true;
         if (result.cancelRequested) this.#tell({ type: "cancelled", token });
+        if (lease.needsConfirmation) this.#tell({ type: "confirmed", token });
+        lease.needsConfirmation = false;
       } else if (result.status === 404 || result.status === 409) {
         this.#lose(token);
       } else {

@@ -8,6 +8,7 @@ import { stringify } from "../json.js";
 import { checkRange } from "../transport.js";
 
 const MESSAGE_LENGTH_MAX = 500;
+const INNER_ERRORS_MAX = 5;
 
 /** Throw this in a handler to make the job DEAD without further attempts. */
 export class FatalError extends Error {
@@ -116,7 +117,7 @@ function describe(error: unknown): { type: string; message: string; traceback: s
     if (error instanceof Error) {
       // A subclass that does not set its name inherits "Error".
       described.type = clean(error.name === "Error" ? error.constructor.name : error.name, 100);
-      described.message = clean(error.message, MESSAGE_LENGTH_MAX);
+      described.message = clean(messageOf(error), MESSAGE_LENGTH_MAX);
       described.traceback = clean(stackOf(error), ERROR_BYTES_MAX);
     } else {
       described.message = clean(typeof error === "string" ? error : inspect(error), MESSAGE_LENGTH_MAX);
@@ -130,10 +131,34 @@ function describe(error: unknown): { type: string; message: string; traceback: s
   return described;
 }
 
-/** Returns the stack of an error and of its causes. Other properties are left out, because HTTP libraries keep credentials in them. */
+/** Returns an error's message. Node.js leaves that empty for a failed connection to a host with several addresses. */
+function messageOf(error: Error): string {
+  const inner = innerErrors(error).map((each) => (each instanceof Error ? each.message : each));
+  return error.message || [codeOf(error), inner.join("; ")].filter(Boolean).join(": ");
+}
+
+function codeOf(error: Error): string {
+  return "code" in error && typeof error.code === "string" ? error.code : "";
+}
+
+function innerErrors(error: Error): Array<Error | string> {
+  const all = error instanceof AggregateError && Array.isArray(error.errors) ? error.errors : [];
+  return all.filter((each) => each instanceof Error || typeof each === "string").slice(0, INNER_ERRORS_MAX);
+}
+
+/**
+ * Returns the stack and code of an error, of the errors inside it and of its causes. Other properties are left out, because HTTP
+ * libraries keep credentials in them.
+ */
 export function stackOf(error: unknown, depth = 3): string {
   if (!(error instanceof Error)) return typeof error === "string" ? error : inspect(error);
-  return `${error.stack ?? error}${error.cause instanceof Error && depth > 0 ? `\nCaused by: ${stackOf(error.cause, depth - 1)}` : ""}`;
+  const lines = [`${error.stack ?? error}`];
+  if (codeOf(error)) lines.push(`Code: ${codeOf(error)}`);
+  if (depth > 0) {
+    for (const inner of innerErrors(error)) lines.push(`Contains: ${stackOf(inner, depth - 1)}`);
+    if (error.cause instanceof Error) lines.push(`Caused by: ${stackOf(error.cause, depth - 1)}`);
+  }
+  return lines.join("\n");
 }
 
 /** Shortens text and replaces lone surrogates, which are not valid UTF-8. */

@@ -21,6 +21,8 @@ const GRACE_S_MAX = 86_400;
 // Claims pause while this many outcomes, or twice the concurrency if that is more, are undelivered: the server is behind.
 const REPORTS_PENDING_MAX = 100;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
+// A signal to a process group arrives twice if a launcher such as `npm run` also forwards it. A repeat this soon is the same request.
+const SAME_SIGNAL_MS = 500;
 
 export interface WorkerOptions {
   /** How many jobs to run at once. The default is 10. */
@@ -87,6 +89,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     this.#reporter = new Reporter(this.#transport);
     this.#claimer = new Claimer(this.#transport, this.#reporter, this.#settings, {
       freeSlots: () => this.#freeSlots(),
+      longPolls: () => this.#heartbeats?.longPolls,
       onClaimed: (jobs, askedAtMs) => this.#onClaimed(jobs, askedAtMs),
       onClaimFailed: (error, isHopeless) => (isHopeless ? this.#beginClose(error) : this.#warn("a claim failed", error)),
     });
@@ -120,7 +123,11 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
 
   async #run(): Promise<void> {
     const { leaseS, graceS, handleSignals } = this.#settings;
-    const onSignal = () => this.#beginClose();
+    let received: NodeJS.Signals | undefined;
+    const onSignal = (name: NodeJS.Signals) => {
+      received ??= name;
+      this.#beginClose();
+    };
     if (handleSignals) for (const name of SIGNALS) process.on(name, onSignal);
     try {
       this.#heartbeats = await startHeartbeats(
@@ -132,7 +139,10 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       await this.#waitUntil(() => this.#isClosing);
     } finally {
       // With the listeners gone, a second signal ends the process at once.
-      for (const name of SIGNALS) process.off(name, onSignal);
+      for (const name of SIGNALS) {
+        if (name === received) setTimeout(() => process.off(name, onSignal), SAME_SIGNAL_MS).unref();
+        else process.off(name, onSignal);
+      }
     }
     const isIdle = () => this.#running.size === 0;
     const [, hasDrained] = await Promise.all([this.#claimer.stop(), this.#waitUntil(isIdle, graceS)]);
@@ -167,12 +177,14 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   #onClaimed(jobs: ClaimedJobInfo[], askedAtMs: number): void {
     const { leaseS, waitS } = this.#settings;
     const receivedAtMs = nowMs();
+    const needsConfirmation = receivedAtMs - askedAtMs > (2 * leaseS * 1000) / 3;
     // The lease began at some time between the request and the response. If that took long, a heartbeat must confirm it at once.
     this.#heartbeats?.handle({
       type: "add",
       tokens: jobs.map((job) => job.leaseToken),
       expiresAtMs: Math.min(receivedAtMs, askedAtMs + waitS * 1000) + leaseS * 1000,
       isUrgent: receivedAtMs - askedAtMs > (leaseS * 1000) / 3,
+      needsConfirmation,
     });
     for (const claimed of jobs) {
       const handler = this.#handlers.get(claimed.queue);
@@ -182,12 +194,13 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
       }
       const attempt: Attempt = new Attempt(claimed, activeJobOf(claimed, this.#services), (ending) => this.#onEnded(attempt, ending));
       this.#running.set(attempt.token, attempt);
-      void attempt.run(handler, this.#client.blobs);
+      void attempt.run(handler, this.#client.blobs, needsConfirmation);
     }
   }
 
   #onHeartbeatNews(news: HeartbeatNews): void {
     if (news.type === "error") this.#warn("a heartbeat failed", new WheelschedError(news.message));
+    else if (news.type === "confirmed") this.#running.get(news.token)?.confirm();
     else this.#running.get(news.token)?.stop(news.type);
   }
 
