@@ -1,4 +1,5 @@
-# make setup | test | soak | demo | chaos | bench | peers | conformance | generate | lint | docs | release-record | dist | image | image-test | chart | clean.
+# make setup | test | test-slow | soak | demo | chaos | bench | peers | conformance | generate | lint | docs |
+# release-record | dist | image | image-test | chart | clean.
 # Everything lives in .venv and two node_modules folders; nothing outside the tree is touched.
 
 # Not .SHELLFLAGS: the make of macOS (3.81) does not know it.
@@ -17,7 +18,7 @@ BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
 TESTS := $(wildcard tests/public tests/unit tests/integration tests/contract tests/sim tests/e2e)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
-# Four lanes keep two cores busy: tests that start processes mostly wait (tests/e2e/conftest.py).
+# Four workers keep two cores busy, because tests that start processes mostly wait.
 LANES := -n 4 --dist loadgroup
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check --no-input
 # Names of package hosts are nobody's business in a build log.
@@ -31,7 +32,7 @@ VERSION := $(shell sed -n 's/^__version__.*"\(.*\)"/\1/p' wheelsched/__init__.py
 IMAGE ?= wheelsched:$(VERSION)
 ENGINE ?= $(shell command -v docker || command -v podman || command -v buildah)
 
-.PHONY: setup test soak demo chaos bench peers conformance cron-year generate lint docs release-record dist image image-test chart clean
+.PHONY: setup test test-slow soak demo chaos bench peers conformance cron-year generate lint docs release-record dist image image-test chart clean
 
 setup: $(STAMP)
 
@@ -59,14 +60,20 @@ $(TYPESCRIPT)/node_modules/.installed: $(TYPESCRIPT)/package-lock.json
 	@npm --prefix $(TYPESCRIPT) ci --loglevel error $(WITHOUT_HOSTS)
 	@touch $@
 
-# Cheap first: a broken unit is told within seconds. One run, so that the last line counts everything.
+# Everything is installed first, because tests run without a network. Neither target lets the environment turn that off.
+test test-slow: export TESTS_USE_NETWORK := 0
+
 test: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== the TypeScript SDK"
-	@$(if $(NODE_STAMP),$(NPM) test,$(NO_NODE))
-	@echo "== the whole without the compiled parts"
+	@$(if $(NODE_STAMP),$(PYTHON) -m tests.harness.isolation $(NPM) test,$(NO_NODE))
+	@echo "== the quick tests"
+	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n 3 --dist loadgroup -m 'not slow' $(TESTS)
+
+test-slow: $(VENV)/.extra-test $(NODE_STAMP)
+	@echo "== a node without the compiled parts"
 	WHEELSCHED_PURE=1 $(PYTHON) -m pytest -q -x $(PURE_TESTS)
-	@echo "== everything"
-	$(PYTHON) -m pytest --maxfail=5 --durations=5 $(LANES) $(TESTS)
+	@echo "== the slow tests"
+	$(PYTHON) -m pytest -q --maxfail=5 --durations=10 $(LANES) -m slow $(TESTS)
 
 # The same at length: an hour or so. ROUNDS of kills; all seeds and zones; thousands of examples; all units without the compiled parts.
 soak: $(VENV)/.extra-test
@@ -123,6 +130,9 @@ docs: $(VENV)/.extra-docs
 release-record: $(VENV)/.extra-test
 	$(PYTHON) -m tests.public.record $(VERSION)
 	$(PYTHON) -m tests.formats.record
+
+# These checks install packages and pull images.
+dist image-test: export TESTS_USE_NETWORK := 1
 
 # The sdist, and from it the wheel for this machine; then both are tried.
 dist: $(VENV)/.extra-test $(VENV)/.extra-release

@@ -9,6 +9,7 @@ import os
 import platform
 import time
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -56,6 +57,21 @@ def pytest_configure(config: pytest.Config) -> None:
     # Also where pytest runs without the project's own configuration.
     if getattr(config.option, "asyncio_mode", None) is None:
         config.option.asyncio_mode = "auto"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Decide which tests `make test` leaves to `make test-slow`, and keep each file of end-to-end tests on one xdist worker."""
+    seen: set[str] = set()
+    for item in items:
+        folder = item.path.parent.name if item.path.parent.parent == Path(__file__).parent else ""
+        function = item.nodeid.partition("[")[0]
+        is_slow = function in seen if item.get_closest_marker("quick") else folder in ("e2e", "sim")
+        seen.add(function)
+        if is_slow:
+            item.add_marker(pytest.mark.slow)
+        if folder == "e2e" and not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(item.path.stem))
 
 
 def pytest_collection_finish() -> None:

@@ -75,6 +75,7 @@ async def written_one_by_one(drafts: list[ValidatedJobCreate], replies: list[Rep
     return [encode(await create_jobs._result(nobody, nobody, draft, reply)) for draft, reply in zip(drafts, replies, strict=True)]
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(made=st.lists(states(0), max_size=5), data=st.data())
 def test_answers_to_creates(made: list[JobState], data: st.DataObject) -> None:

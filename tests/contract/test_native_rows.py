@@ -190,6 +190,7 @@ def _end(draw: Any, leased: list[JobState]) -> AnyCommand:
     return Complete(state.job_id, state.attempt + wrong, state.fencing, int(outcome), 7, b'"e"', draw(PAYLOADS), tenant=tenant)
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(data=st.data(), keeps_cache=st.booleans())
 def test_any_entries_come_to_the_same_as_command_by_command(data: st.DataObject, keeps_cache: bool) -> None:
@@ -298,6 +299,7 @@ def memory_of(dispatcher: Dispatcher) -> Any:
     return queues, found.timers, found.ready, found.due_backlog, found.in_flight, dispatcher.next_event_ms()
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(batches=st.lists(st.lists(creates(fingerprints=(b"",)), min_size=1, max_size=12), min_size=1, max_size=3))
 def test_created_jobs_are_put_where_each_belongs(batches: list[list[Create]]) -> None:

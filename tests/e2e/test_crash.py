@@ -60,6 +60,7 @@ def test_a_kill_during_the_first_start_leaves_a_directory_that_starts(make_node:
         node.kill()
 
 
+@pytest.mark.quick
 def test_answers_survive_the_cut_of_everything_not_synced(make_node: MakeNode, tmp_path: Path) -> None:
     """All of the tail that no sync covered is cut off, and every job that was answered is there."""
     node = make_node(notes=tmp_path / "synced")

@@ -57,7 +57,7 @@ def test_a_block_is_not_run_if_it_is_marked(tmp_path: Path) -> None:
     assert list(blocks_of(page)) == []
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 def test_the_jobs_of_the_readme_get_done_and_are_seen_in_the_console(reader: Reader) -> None:
     """A new user's path. The timeout of this file is the five minutes that it may take."""
 

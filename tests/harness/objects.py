@@ -1,4 +1,5 @@
-"""Object stores for tests. A store is a folder, unless `TEST_STORE_URL=s3://bucket` and the provider's variables name a real one.
+"""Object stores for tests. A store is a folder, unless `TEST_STORE_URL=s3://bucket` and the provider's variables name a real one, which
+also takes `TESTS_USE_NETWORK=1`.
 
 `MockBucket` imitates S3 on a loopback port, for tests of failures and of the requests that are made.
 """

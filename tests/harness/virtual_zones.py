@@ -22,6 +22,7 @@ from wheelsched.cluster.transport import Transport, peer
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import FrameKind, encode_frame
 from wheelsched.core.settings import Settings
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import build
 from wheelsched.raft import AnyMessage
@@ -130,7 +131,7 @@ class VirtualZones(VirtualRegions):
 
     async def wait_settled(self) -> None:
         """Wait until all groups have leaders and the format that the nodes allow, and no replica is left to move to another zone."""
-        await self.until(lambda: self.formats() == {1 if self.held_back else 2}, "groups_are_led")
+        await self.until(lambda: self.formats() == {1 if self.held_back else NEWEST_FORMAT}, "groups_are_led")
         if self.held_back:
             return  # format 1 does not record zones
         cluster = await self.settle(self.names[0], lambda info: all(node["zone"] for node in info["nodes"]))

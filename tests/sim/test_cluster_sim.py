@@ -29,7 +29,7 @@ from wheelsched.raft import Ready
 from wheelsched.store import Store
 
 STEPS = 60
-FIXED = [range(first, first + 4) for first in range(0, 12, 4)]
+FIXED = [range(1), range(1, 4), range(4, 8), range(8, 12)]
 FRESH_COUNT = 3
 
 
@@ -38,6 +38,7 @@ def _quiet() -> None:
     quiet_logs()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seeds", FIXED, ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}")
 def test_a_cluster_keeps_its_promises_under_faults(seeds: range) -> None:
     run_seeds(seeds, steps=STEPS)

@@ -31,6 +31,7 @@ async def test_messages_per_job_grow_little_from_three_nodes_to_nine() -> None:
         assert (many.traffic.by_kind[DEMAND.name] - renewals) / many.jobs <= demand_max, many.traffic.by_kind
 
 
+@pytest.mark.quick
 async def test_producers_at_different_nodes_start_in_different_groups() -> None:
     async with open_zones(6, 8) as cluster, Load(cluster) as load:
         await load.start()

@@ -86,6 +86,7 @@ def test_waiting_for_nobody_is_an_error_and_not_a_hang() -> None:
 # The cluster.
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", FIXED)
 def test_a_cluster_keeps_its_promises_under_faults(seed: int) -> None:
     run_seed(seed, steps=STEPS)

@@ -17,7 +17,7 @@ from tests.harness.seeds import fresh_seeds
 from tests.sim.simulate_node import SeedFailed, Simulation, quiet_logs, run_seed
 
 STEPS = 30
-FIXED = [range(first, first + 25) for first in range(0, share(300), 25)]
+FIXED = [range(1), *(range(max(first, 1), first + 25) for first in range(0, share(300), 25))]
 FRESH_COUNT = share(50)
 
 
@@ -26,6 +26,7 @@ def _quiet() -> None:
     quiet_logs()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seeds", FIXED, ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}")
 def test_a_node_agrees_with_the_obvious_model_through_random_days(seeds: range) -> None:
     for seed in seeds:

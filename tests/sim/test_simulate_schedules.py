@@ -14,7 +14,7 @@ from wheelsched.model import keys
 
 STEPS = 25
 # 97: the one of a hundred that found runs which a cap had let back, and which nobody read again where they spilled.
-FIXED = [*(range(first, first + 5) for first in range(0, share(30), 5)), range(97, 98)]
+FIXED = [range(1), *(range(max(first, 1), first + 5) for first in range(0, share(30), 5)), range(97, 98)]
 FRESH_COUNT = 3
 
 
@@ -23,6 +23,7 @@ def _quiet() -> None:
     quiet_logs()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seeds", FIXED, ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}")
 def test_no_occurrence_is_lost_or_made_twice_through_random_days(seeds: range) -> None:
     for seed in seeds:

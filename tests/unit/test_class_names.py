@@ -7,6 +7,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 PACKAGE: Final = Path(__file__).resolve().parents[2] / "wheelsched"
 
 # An HTTP schema may share the name of the row that it shows, and the SDK uses that name too.
@@ -14,6 +16,7 @@ PACKAGE: Final = Path(__file__).resolve().parents[2] / "wheelsched"
 EXEMPT: Final = ("core/schemas/", "client/", "worker/", "outbox/", "django/")
 
 
+@pytest.mark.slow
 def test_no_two_packages_have_a_class_of_one_name() -> None:
     packages: dict[str, set[str]] = defaultdict(set)
     for path in PACKAGE.rglob("*.py"):

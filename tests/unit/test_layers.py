@@ -189,6 +189,7 @@ def test_the_cycle_check_finds_an_indirect_cycle() -> None:
     assert set(find_cycle({"a": frozenset("b"), "b": frozenset("cd"), "c": frozenset("a")})) == {"a", "b", "c"}
 
 
+@pytest.mark.slow
 def test_imports_are_absolute() -> None:
     assert not [module for module in FILES for node in ast.walk(tree_of(module)) if isinstance(node, ast.ImportFrom) and node.level]
 

@@ -67,6 +67,7 @@ def test_the_pytest_plugin_imports_no_server() -> None:
     assert loaded == {"wheelsched", "wheelsched.testing", "wheelsched.testing.plugin"}
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_perform_is_the_function_even_after_its_module_was_imported() -> None:
     assert "wheelsched.node" in modules_after("import wheelsched.testing.node; from wheelsched.testing import *; assert callable(perform)")

@@ -95,6 +95,7 @@ async def test_single_creates(cluster: TestCluster) -> None:
     assert await entries_per_job(cluster, 640, [caller.produce(1, 20) for caller in await callers(cluster, 32)]) <= 0.25
 
 
+@pytest.mark.slow
 async def test_single_creates_claims_and_completions(cluster: TestCluster) -> None:
     assert await entries_per_job(cluster, 640, [caller.produce(1, 40) for caller in await callers(cluster, 16)], workers=16) <= 0.65
 
@@ -104,6 +105,7 @@ async def test_batches_of_100(cluster: TestCluster) -> None:
     assert await entries_per_job(cluster, 2_000, producers, workers=4, size=100) <= 0.05
 
 
+@pytest.mark.slow
 async def test_a_trickle_of_200_jobs_a_second(cluster: TestCluster) -> None:
     producers = [caller.produce(1, 25, random.Random(number), 8 / 200) for number, caller in enumerate(await callers(cluster, 8))]
     assert await entries_per_job(cluster, 200, producers, workers=6) <= 2.1

@@ -21,6 +21,7 @@ FIELDS = {"name", "n", "value", "unit", "baseline", "baseline_value", "ratio"}
 LOADS = sorted(path.stem for path in (ROOT / "benchmarks/scenarios").glob("[a-z]*.py") if path.stem != "instructions")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("name", names())
 @pytest.mark.linux
@@ -49,6 +50,7 @@ def test_load_scripts_explain_themselves(name: str, monkeypatch: pytest.MonkeyPa
     assert "--check" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.linux
 def test_a_load_script_measures_and_checks_its_bounds() -> None:
@@ -59,6 +61,7 @@ def test_a_load_script_measures_and_checks_its_bounds() -> None:
     assert "lateness at the worker, p99" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.linux
 def test_a_worker_copes_with_every_kind_of_faulty_handler() -> None:

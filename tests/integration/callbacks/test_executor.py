@@ -59,6 +59,7 @@ async def silence(_writer: asyncio.StreamWriter) -> None:
     await asyncio.get_running_loop().create_future()
 
 
+@pytest.mark.slow
 async def test_callbacks_are_claimed_called_and_reported(tmp_path: Path) -> None:
     async with FakeNode(tmp_path) as node, Receiver([answer(200, b"yes"), answer(503, Retry_After="5")]) as receiver, executing(node):
         await node.give(a_callback(receiver.url, number=1))
@@ -82,6 +83,7 @@ async def test_callbacks_are_claimed_called_and_reported(tmp_path: Path) -> None
     assert node.claims[0] == {"max": 250, "wait_s": 1.0, "worker": "executor.n1"}
 
 
+@pytest.mark.slow
 async def test_no_more_is_claimed_than_there_is_room_for(tmp_path: Path) -> None:
     held: list[asyncio.StreamWriter] = []
 
@@ -102,6 +104,7 @@ async def test_no_more_is_claimed_than_there_is_room_for(tmp_path: Path) -> None
     assert len(node.ends) == 7 and max(claim["max"] for claim in node.claims) == 3
 
 
+@pytest.mark.slow
 async def test_a_node_that_refuses_for_a_while_is_asked_again(tmp_path: Path) -> None:
     async with FakeNode(tmp_path) as node, Receiver() as receiver:
         node.unavailable = 3
@@ -110,6 +113,7 @@ async def test_a_node_that_refuses_for_a_while_is_asked_again(tmp_path: Path) ->
             await node.until(lambda: len(node.ends) == 1)
 
 
+@pytest.mark.slow
 async def test_leases_are_kept_and_a_call_whose_lease_is_lost_is_broken_off(tmp_path: Path) -> None:
     async with FakeNode(tmp_path) as node, Receiver([silence]) as receiver, executing(node, max_concurrency=1):
         job = a_callback(receiver.url, timeout_s=600, lease_expires_at=format_instant(int(time.time() * 1000) + 1_000))
@@ -145,6 +149,7 @@ async def test_at_the_end_calls_may_finish_and_the_rest_is_given_back(tmp_path: 
         assert len(receiver.received) <= 2, "what was claimed when it was asked to stop is not begun"
 
 
+@pytest.mark.slow
 async def test_a_batch_is_sent_byte_for_byte_and_its_report_has_the_status_and_retry_after(tmp_path: Path) -> None:
     body = b'[{"error": "cannot open caf\\udce9.txt"}]'
     async with FakeNode(tmp_path) as node, Receiver([answer(429, Retry_After="60")]) as receiver, executing(node):
@@ -159,6 +164,7 @@ async def test_a_batch_is_sent_byte_for_byte_and_its_report_has_the_status_and_r
 BAD_VALUES = (None, -1, 1e308, "", "\0", [[]], {"url": "nowhere"}, msgspec.Raw(b'"\\udce9"'))
 
 
+@pytest.mark.slow
 async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path: Path) -> None:
     """The fields come from the struct, so a new one is covered too. All of them arrive in the same responses as the good job."""
     async with FakeNode(tmp_path) as node, Receiver() as receiver, executing(node):
@@ -178,6 +184,7 @@ async def test_no_value_of_any_field_affects_another_callback_or_batch(tmp_path:
     assert internal and not any("endpoint" in end for end in internal), "the receiver's breaker does not count them"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "step",
     [
@@ -233,6 +240,7 @@ async def process(node: FakeNode, **changes: Any) -> AsyncIterator[asyncio.subpr
             await executor.wait()
 
 
+@pytest.mark.slow
 async def test_the_process_works_until_sigterm(tmp_path: Path) -> None:
     async with FakeNode(tmp_path) as node, Receiver() as receiver, process(node, version="9.9") as executor:
         await node.give(*(a_callback(receiver.url, number=number) for number in range(500)))
@@ -250,6 +258,7 @@ async def test_the_process_works_until_sigterm(tmp_path: Path) -> None:
     assert receiver.received[0].headers["User-Agent"] == "wheelsched/9.9"
 
 
+@pytest.mark.slow
 async def test_the_process_ends_with_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while a call is under way and a name is being looked up. The lookup hangs without asking a name server."""
     (tmp_path / "sitecustomize.py").write_text("import socket, time\nsocket.getaddrinfo = lambda *_, **__: time.sleep(600)\n")

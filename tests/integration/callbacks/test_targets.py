@@ -66,6 +66,7 @@ HOUR_S = 3_600 // HASTE
 QUICK = {"initial_backoff_ms": 10_000 // HASTE, "max_backoff_ms": 600_000 // HASTE}
 
 
+@pytest.mark.slow
 def test_an_endpoint_that_is_down_for_two_minutes_costs_ten_attempts_and_a_few_probes() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: FAILS if now < 2 * MINUTE_S else OK) as calling:
@@ -117,6 +118,7 @@ def test_an_outage_many_times_as_long_as_all_retries_kills_no_job() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either() -> None:
     """The executor's word counts, and it comes at the very instant at which the time is over: forty probes are no attempts."""
 
@@ -130,6 +132,7 @@ def test_an_endpoint_that_hangs_until_the_deadline_kills_no_job_either() -> None
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_after_a_day_of_failures_every_job_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     day_s = MINUTE_S if HASTE > 1 else circuit_breaker.FAILING_AFTER_MS // 1_000
     monkeypatch.setattr(circuit_breaker, "FAILING_AFTER_MS", day_s * 1_000)
@@ -224,6 +227,7 @@ def test_a_refusal_is_no_failure_of_the_endpoint() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     """Once a target has grown its window, one alone gets a third of the places, and its tenant half, however many hang."""
 
@@ -248,6 +252,7 @@ def test_endpoints_that_hang_leave_places_to_whoever_comes_next() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_a_tenant_whose_endpoints_hang_holds_up_nobody() -> None:
     """Seen elsewhere: one slow receiver holds up the others."""
 
@@ -269,6 +274,7 @@ def test_a_tenant_whose_endpoints_hang_holds_up_nobody() -> None:
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_hundreds_of_hosts_that_hang_leave_places_to_those_that_answer() -> None:
     """Each is given ten calls before it is known to fail: together that is more than there are places."""
 
@@ -333,6 +339,7 @@ def test_a_dead_endpoint_s_jobs_are_put_aside_after_one_that_is_about_to_start()
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_thousands_of_queues_that_may_have_nothing_called_hold_up_no_other_tenant() -> None:
     async def story() -> None:
         slow = Answer(1_000, CircuitBreakerCallOutcome.SUCCESS, Outcome.SUCCEEDED)
@@ -444,6 +451,7 @@ def test_what_a_paused_queue_holds_back_does_not_keep_its_target_from_others() -
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 def test_jobs_that_were_cancelled_while_they_waited_keep_nobody_waiting() -> None:
     async def story() -> None:
         async with open_calling(lambda host, job, now: FAILS if now < 20 else OK) as calling:
@@ -528,6 +536,7 @@ def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(mon
     assert known.statistics()[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_claims_that_are_given_up_at_any_moment_keep_no_place_and_lose_no_job(seed: int) -> None:
     """Among jobs that are cancelled, queues that are paused and calls that fail."""

@@ -379,6 +379,7 @@ async def test_a_job_is_given_back_after_a_reset_only_three_times(failures: int)
         assert (await api.call("POST", f"/v1/attempts/{jobs[-1]['lease_token']}:complete", {"outcome": "succeeded"})).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 async def test_a_worker_whose_host_vanished_is_offered_no_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(undelivered_claims, "KEEPALIVE_IDLE_S", 1)

@@ -49,6 +49,7 @@ def test_a_hundred_single_claims_are_70_25_5(before: list[tuple[int, tuple[int, 
     assert all(abs(took - 10 * weight) <= 0.05 * 1_000 for took, weight in zip(taken, WEIGHTS, strict=True))
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(sizes=st.lists(st.integers(1, 400), min_size=20, max_size=60))
 def test_shares_follow_the_weights_whatever_the_sizes(sizes: list[int]) -> None:

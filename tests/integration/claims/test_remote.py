@@ -358,6 +358,7 @@ async def test_a_rate_holds_back_what_is_offered_to_others(world: World) -> None
     assert [task.done() for task in waiting] == [True, False, False]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(40))
 async def test_no_wake_up_is_lost_in_any_interleaving(seed: int) -> None:
     """Workers arrive and hang up anywhere, jobs are made, end and are given back, and calls take their time. When it is quiet, no job is
@@ -625,6 +626,7 @@ async def test_a_queue_that_nobody_claims_from_any_more_is_not_talked_of(world: 
     assert all(not claims.offers._demand and not claims.demand.hints for claims in world.claims.values())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_network_that_loses_calls_loses_no_job_and_leases_none_twice(seed: int) -> None:
     """A tenth of all calls or their answers is lost. Once it heals, all waiters are served; a lease that nobody holds ends by itself."""

@@ -194,6 +194,7 @@ async def test_pages_of_large_schedules_and_of_their_runs_fit_into_an_answer_bet
         assert len({job["job_id"] for job in await all_pages(read_runs, "")}) == LARGE_COUNT
 
 
+@pytest.mark.slow
 async def test_a_forecast_of_many_queues_fits_into_answers_between_nodes() -> None:
     """Each runs every minute of a week."""
     async with open_test_cluster() as cluster:

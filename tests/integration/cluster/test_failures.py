@@ -229,6 +229,7 @@ def tell(story: Callable[[Story], Coroutine[Any, Any, None]]) -> None:
 # ---- leadership
 
 
+@pytest.mark.slow
 def test_a_group_that_goes_back_and_forth_has_each_timer_once_and_fires_it_once() -> None:
     """Ten leaders in turn, two nodes; after each the new one's timers are those that are stored, the old one has none."""
 
@@ -251,6 +252,7 @@ def test_a_group_that_goes_back_and_forth_has_each_timer_once_and_fires_it_once(
     tell(story)
 
 
+@pytest.mark.slow
 def test_a_leader_cut_off_with_its_workers_gives_nothing_and_history_has_every_attempt() -> None:
     """It is kept busy all the time. It stops before the next one begins, and what its worker reports late is refused, on record."""
 
@@ -300,6 +302,7 @@ def test_a_leader_cut_off_with_its_workers_gives_nothing_and_history_has_every_a
     tell(story)
 
 
+@pytest.mark.slow
 def test_a_leader_that_stood_still_wakes_up_as_no_leader_and_its_old_term_writes_nothing() -> None:
     """SIGSTOP for 20 s, SIGCONT. Jobs that came due meanwhile are given once, and an entry of the old term enters no log."""
 
@@ -681,6 +684,7 @@ def test_after_ten_seconds_without_the_others_jobs_are_on_time_again_within_a_se
     tell(story)
 
 
+@pytest.mark.slow
 def test_a_leader_whose_clock_was_set_wrong_says_so_and_steps_down() -> None:
     """Two seconds back is past the limit of 250 ms. Others lead until its clock is right; nothing fires twice."""
 

@@ -24,6 +24,7 @@ async def claim(regions: VirtualRegions, name: str) -> list[Any]:
     return jobs
 
 
+@pytest.mark.slow
 async def test_an_unsafe_promotion_is_refused_and_changes_nothing() -> None:
     async with open_regions(group_count=1) as regions:
         with pytest.raises(InvalidRequest, match=r"s\d still hears from n\d, which leads a group"):
@@ -90,6 +91,7 @@ async def test_a_cluster_is_held_and_released_and_goes_back_to_the_old_machine()
         assert (await regions.call("s1", "GET", f"/v1/jobs/{job['job_id']}"))["queue"] == "q"
 
 
+@pytest.mark.slow
 async def test_a_planned_promotion_that_loses_the_old_side_halfway_is_finished_by_force() -> None:
     async with open_regions() as regions:
         old = Load(regions, OLD).start()
@@ -109,6 +111,7 @@ async def test_a_planned_promotion_that_loses_the_old_side_halfway_is_finished_b
         new.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits", [True, False], ids=["as built", "planted bug: no wait"])
 async def test_with_a_lag_limit_the_old_side_stops_before_the_new_one_starts(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not waits:
@@ -218,6 +221,7 @@ async def test_the_lag_limit_also_stops_an_old_side_that_is_cut_off_during_a_pla
     assert max(*old.acknowledged.values(), old.claims[-1][0]) < promoted_ms
 
 
+@pytest.mark.slow
 async def test_a_new_node_is_not_taken_for_the_old_side_by_a_member_that_has_not_heard_of_it() -> None:
     async with open_regions(active=3, standby=3, group_count=1) as regions:
         await regions.kill(*OLD)

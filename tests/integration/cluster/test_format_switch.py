@@ -80,6 +80,7 @@ async def switch_with_a_crash(step, role):
         return was_under_way
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_a_crash_at_every_step_of_the_switch_changes_no_row(role):
     step = 0
@@ -88,6 +89,7 @@ async def test_a_crash_at_every_step_of_the_switch_changes_no_row(role):
     assert step >= 5
 
 
+@pytest.mark.slow
 async def test_a_member_that_is_down_holds_the_switch_and_late_nodes_catch_up(monkeypatch):
     disks, names = in_memory(monkeypatch), ("n1", "n2", "n3")
     disks.kept = dict.fromkeys(names)

@@ -58,6 +58,7 @@ def cut_link(cluster: SocketCluster) -> None:
         asyncio.get_running_loop().ports.drop(cluster.ports[name])
 
 
+@pytest.mark.slow
 async def test_a_standby_node_serves_only_its_status_and_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_regions(monkeypatch) as cluster:
         await cluster.kill("s1")
@@ -76,6 +77,7 @@ async def test_a_standby_node_serves_only_its_status_and_the_cluster(monkeypatch
         assert (seen["standby"], seen["groups_without_leader"], (await metrics_of(cluster.nodes["n1"]))["standby"]) == (1, 0, 0)
 
 
+@pytest.mark.slow
 async def test_no_request_waits_for_a_standby_region_that_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_regions(monkeypatch) as cluster:
         node, loop = cluster.nodes["n1"], asyncio.get_running_loop()
@@ -92,6 +94,7 @@ async def test_no_request_waits_for_a_standby_region_that_is_cut_off(monkeypatch
             await asyncio.sleep(1)
 
 
+@pytest.mark.slow
 async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_from_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overview, "BEHIND_MS", 15_000)
     settings = build.RaftReplicaSettings
@@ -128,6 +131,7 @@ async def test_the_lag_grows_while_the_link_is_down_and_the_standby_catches_up_f
         assert await behind() == [] and installed == []
 
 
+@pytest.mark.slow
 async def test_standby_clocks_cannot_outvote_the_active_ones_but_prevent_a_promotion(monkeypatch: pytest.MonkeyPatch) -> None:
     class Behind(LoopClock):
         def wall_ms(self) -> int:
@@ -165,6 +169,7 @@ async def test_a_standby_node_needs_format_2_and_keeps_its_side(monkeypatch: pyt
         await cluster.wait(lambda view: has_roles(view, ACTIVE, ()) and len(view.members) == 3)
 
 
+@pytest.mark.slow
 async def test_two_planned_promotions_under_load_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_regions(monkeypatch) as cluster:
         created: set[str] = set()
@@ -195,6 +200,7 @@ async def test_two_planned_promotions_under_load_lose_nothing(monkeypatch: pytes
         assert created <= set(claimed) and len(claimed) == len(set(claimed))
 
 
+@pytest.mark.slow
 async def test_a_planned_promotion_does_without_an_active_node_that_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_regions(monkeypatch) as cluster:
         jobs = await create(cluster.nodes["n1"], 20)
@@ -207,6 +213,7 @@ async def test_a_planned_promotion_does_without_an_active_node_that_is_down(monk
         await cluster.wait(lambda view: node.roster.is_standby and has_roles(view, STANDBY, ACTIVE))
 
 
+@pytest.mark.slow
 async def test_an_unsafe_planned_promotion_is_refused_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     async with two_regions(monkeypatch, STANDBY[:2]) as cluster:
 

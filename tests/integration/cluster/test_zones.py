@@ -32,6 +32,7 @@ async def troubles(cluster: SocketCluster) -> dict[str, tuple[str, int]]:
     return {trouble["code"]: (trouble["severity"], trouble["count"]) for trouble in found if not trouble["queue"]}
 
 
+@pytest.mark.slow
 async def test_a_cluster_founded_in_three_zones_outlasts_each_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch).kept = dict.fromkeys(NAMES)
     async with cluster_of(*NAMES, places=PLACES) as cluster:
@@ -51,6 +52,7 @@ async def test_a_cluster_founded_in_three_zones_outlasts_each_of_them(monkeypatc
             await cluster.wait(lambda view: is_spread(view) and all(member.is_up for member in view.members))
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_grows_out_of_one_zone_warns_until_it_is_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of(*NAMES[:3], spare=NAMES[3:], places=PLACES) as cluster:
@@ -70,6 +72,7 @@ async def test_a_cluster_that_grows_out_of_one_zone_warns_until_it_is_spread(mon
         assert await all_there(first, jobs)
 
 
+@pytest.mark.slow
 async def test_format_1_data_is_spread_once_the_cluster_has_switched_formats(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch).kept = dict.fromkeys(NAMES)
     async with cluster_of(*NAMES, format_max=1) as cluster:

@@ -54,6 +54,7 @@ async def pages(api: Callers, query: str) -> list[list[Any]]:
 # Listings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [10, 1_000])
 async def test_every_filter_lists_in_both_orders_what_a_look_at_each_job_finds(api: Callers, others: int) -> None:
     """How many jobs another tenant has decides from which family unfinished ones are read."""

@@ -187,6 +187,7 @@ async def trouble_at(cluster: TestCluster, node: int) -> dict[str, Any]:
     return {trouble["code"]: trouble for trouble in (await cluster.call(node, "GET", "/v1/overview"))["trouble"]}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_every_node_tells_the_sum_of_all() -> None:
     async with open_test_cluster() as cluster:
@@ -230,6 +231,7 @@ async def test_what_ails_one_node_is_told_by_another_under_its_name(monkeypatch:
         assert all("node n2 " in trouble["detail"] for trouble in found)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_cluster_that_keeps_up_has_no_trouble() -> None:
     """With a cap, a rate and retries. HEALTHY_S=600 for ten minutes."""

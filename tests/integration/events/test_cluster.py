@@ -164,6 +164,7 @@ class Storm:
         await asyncio.sleep(self.rng.random())
 
 
+@pytest.mark.slow
 async def test_under_faults_a_reader_and_a_sink_get_exactly_the_history_of_every_job() -> None:
     receiver = Receiver(lambda _: "")
     async with three(receiver) as cluster, asyncio.TaskGroup() as tasks:
@@ -216,6 +217,7 @@ async def test_the_cursor_stands_still_for_a_group_without_a_leader_alone(monkey
     assert 0 < len(second["events"]) == 100 - len(first["events"]) < 100
 
 
+@pytest.mark.slow
 async def test_no_worker_is_told_once_and_its_end_once_whoever_leads() -> None:
     receiver = Receiver(lambda _: "")
     async with three(receiver) as cluster:
@@ -240,6 +242,7 @@ async def test_no_worker_is_told_once_and_its_end_once_whoever_leads() -> None:
     assert (begin["until"], end["since"], bool(end["until"])) == (None, begin["since"], True)
 
 
+@pytest.mark.slow
 async def test_a_receiver_that_is_down_for_ten_minutes_gets_the_same_batches_and_then_all() -> None:
     receiver = Receiver(lambda _: "connection: refused")
     async with alone(receiver) as node:

@@ -107,6 +107,7 @@ async def test_a_replacing_run_waits_until_the_replaced_one_has_stopped(api: Sch
     assert await states(api, paths) == "CANCELLED SKIPPED RUNNING"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(size("FLOW_LIMIT_STORIES", 4)))
 async def test_random_operations_never_exceed_the_limit_or_strand_a_flow(seed: int) -> None:
     rng, limit, running = random.Random(seed), 1, set[str]()

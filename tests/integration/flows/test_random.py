@@ -154,6 +154,7 @@ def story(rng: random.Random) -> None:
     EngineGroup.check(group)
 
 
+@pytest.mark.slow
 def test_random_graphs_outcomes_and_clears_give_the_statuses_of_the_model() -> None:
     for seed in range(STORIES):
         print("seed", seed)

@@ -18,6 +18,7 @@ DOCUMENT = openapi.as_dict()
 HTTP_METHODS = {"get", "put", "post", "patch", "delete"}
 
 
+@pytest.mark.slow
 def test_the_document_is_valid_openapi_3_1() -> None:
     validator = pytest.importorskip("openapi_spec_validator")
     validator.validate(json.loads(openapi.document()))

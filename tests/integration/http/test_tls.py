@@ -121,6 +121,7 @@ async def test_a_client_that_resets_with_the_answer_unread_gets_nothing(authorit
         assert again["attempt"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(0, ROUNDS, 50))
 @on_both_loops
 async def test_a_job_that_met_a_client_hanging_up_goes_to_the_next_one(authority: Authority, tls: dict[str, str], seed: int) -> None:
@@ -243,6 +244,7 @@ class Hello(asyncio.Protocol):
         transport.write(b"hello")
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_new_certificates_count_without_a_restart(authority: Authority, tmp_path: Path) -> None:
     """The node's own, and the authority of clients. Connections that are open go on; half of a pair changes nothing."""

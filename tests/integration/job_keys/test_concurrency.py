@@ -186,6 +186,7 @@ class Story:
         await self.node.advance(s=self.rng.choice((1, 5, 50)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_requests_keep_the_limit_and_the_order_and_lose_no_job(seed, monkeypatch):
     monkeypatch.setattr(job_key_concurrency, "LARGE_KEY_JOBS", (256, 4)[seed % 2])

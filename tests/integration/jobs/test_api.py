@@ -322,6 +322,7 @@ async def test_faults_of_single_items_stay_theirs() -> None:
         assert header.status == 400 and "idempotency_key" in header.json["detail"]
 
 
+@pytest.mark.slow
 async def test_a_batch_may_have_32_mebibytes_and_no_more() -> None:
     async with serving() as api:
         item = b'{"queue":"a","payload":"%b"}' % (b"x" * 60_000)

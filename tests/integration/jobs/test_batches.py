@@ -282,6 +282,7 @@ def check(scanned: Way, decoded: Way, path: str, body: bytes, traceparent: str =
     return True
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(body=bodies("jobs", JOB), traceparent=st.sampled_from(["", "", TRACEPARENT]))
 @example(body=b'{"jobs":[{"queue":"a","payload":' + deep(125).encode() + b'}],"spread_s":1}', traceparent="")
@@ -289,6 +290,7 @@ def test_jobs_read_in_one_pass_are_those_read_item_by_item(body: bytes, tracepar
     check(create_requests._scan_batch, create_requests._decode_batch, "/v1/jobs:batch", body, traceparent)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(body=bodies("completions", END))
 def test_completions_read_in_one_pass_are_those_read_item_by_item(body: bytes) -> None:
@@ -326,6 +328,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(payload=JSON, ascii_only=st.booleans(), indent=st.sampled_from([None, 2]))
 def test_any_payload_is_kept_byte_for_byte(payload: Any, ascii_only: bool, indent: int | None) -> None:

@@ -64,6 +64,7 @@ async def create_raw(node: DirectNode, body: bytes) -> None:
 # --- one call for each ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_command_goes_on_when_nobody_reads_it_any_more(tmp_path: Path) -> None:
     """`| head -1`, after the one line."""
     (tmp_path / "crontab").write_text("".join(f"{minute} 3 * * * /bin/x{minute}\n" for minute in range(9)))
@@ -249,6 +250,7 @@ def test_a_narrow_terminal_cuts_what_may_be_cut_and_no_id() -> None:
     assert rows[0][0] in "".join(table_lines(columns, rows, width=20))
 
 
+@pytest.mark.slow
 async def test_half_a_character_ends_no_command() -> None:
     async with open_test_node(serve=True) as node:
         await create_raw(node, rb'{"queue":"mail","payload":"\ud83d"}')

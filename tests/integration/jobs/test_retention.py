@@ -137,6 +137,7 @@ async def test_queues_in_which_nothing_is_over_are_not_looked_at_again(node: Dir
     assert not check_rows(node.store, node.settings.cluster.group_count)
 
 
+@pytest.mark.slow
 async def test_jobs_kept_for_their_key_are_not_read_in_every_sweep(node: DirectNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """They stay for a day, whatever the queue's retention."""
     await node.put_queue(retention_ms=1_000)
@@ -193,6 +194,7 @@ async def test_what_is_over_goes_also_after_a_change_of_leader(node: DirectNode)
     assert not check_rows(node.store, node.settings.cluster.group_count)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(6))
 async def test_nothing_that_is_over_stays_whatever_happens_between_the_sweeps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs with and without keys, that end in time, late, or before their time; retentions that change; groups that come and go. Slices

@@ -113,6 +113,7 @@ async def with_workers(cluster, meanwhile):
         await asyncio.gather(*workers, return_exceptions=True)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("cap", [None, 1_000])
@@ -135,6 +136,7 @@ async def test_starts_are_evenly_spaced_and_reach_the_rate_although_fsyncs_vary(
         assert len(times) >= 22
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("seed", "interval_s", "burst"), [(0, 0.25, 1), (1, 4, 1), (2, 1, 3)])
 async def test_failovers_never_bring_starts_closer(seed, interval_s, burst):

@@ -8,6 +8,8 @@ import time
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+import pytest
+
 from tests.harness.node import open_test_node
 from wheelsched.api.app import Api
 from wheelsched.api.context.request import Request
@@ -39,6 +41,7 @@ async def test_a_new_rate_allows_a_seconds_worth_at_once() -> None:
         assert len(await node.claim(jobs_max=10)) == 2
 
 
+@pytest.mark.slow
 async def test_who_asks_for_a_thousand_queues_lets_others_have_their_turn() -> None:
     """A scrape, and a page of queues: none holds the loop for long."""
     async with open_test_node() as node:

@@ -163,6 +163,7 @@ async def test_rows_memory_and_feed_agree_and_a_tenant_that_is_wiped_under_calls
         assert left <= {(keys.META, b"a")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(STORIES))
 async def test_in_the_end_every_job_is_in_the_archive_and_every_blob_is_gone(seed: int, tmp_path: Path) -> None:
     stores = {name: {"url": (tmp_path / name).as_uri()} for name in ("archive", "blobs")}

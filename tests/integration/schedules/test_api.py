@@ -599,6 +599,7 @@ async def test_what_is_refused_makes_no_queue_known() -> None:
         assert await api.refused("GET", "/v1/queues/never") == (404, "not-found", [])
 
 
+@pytest.mark.slow
 async def test_a_batch_of_a_thousand_is_stored_whole() -> None:
     async with scheduling() as api:
         schedules = [{"name": f"s-{number}", "cron": "H H * * *", "job_template": TEMPLATE} for number in range(1_000)]

@@ -138,6 +138,7 @@ async def _restart_amid_runs(
     return found
 
 
+@pytest.mark.slow
 async def test_a_cap_holds_while_the_leases_of_runs_are_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The run that waits is due before the one that is running, so its row is read first."""
     async with open_test_node() as node:
@@ -159,6 +160,7 @@ async def test_a_cap_holds_while_the_leases_of_runs_are_read_again(monkeypatch: 
         assert len(await node.claim("runs", jobs_max=9)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("act", "free"), [("complete", 1), ("cancel", 0), ("heartbeat", 0)])
 async def test_a_cap_counts_a_run_that_is_heard_of_before_its_row_is_read(monkeypatch: pytest.MonkeyPatch, act: str, free: int) -> None:
     async with open_test_node() as node:
@@ -175,6 +177,7 @@ async def test_a_cap_counts_a_run_that_is_heard_of_before_its_row_is_read(monkey
         assert len(await node.claim("runs", jobs_max=9)) == free
 
 
+@pytest.mark.slow
 async def test_runs_that_waited_for_the_leases_to_be_read_start_by_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that polls is answered without anything else happening in the queue."""
     async with open_test_node() as node:

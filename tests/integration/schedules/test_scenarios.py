@@ -98,6 +98,7 @@ def a_scenario(**changes: Any) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 @settings(max_examples=share(100), deadline=None)
 @example(a_scenario(down=[[text(START + 50), text(START + 120)], [text(START + 120), text(START + 150)]]))
 @given(scenario=scenarios())

@@ -186,6 +186,7 @@ async def test_options_that_are_wrong_are_the_error_of_their_kind_with_its_place
         assert [fault["pointer"] for fault in both.value.errors][:2] == ["/cron", "/every_s"]
 
 
+@pytest.mark.slow
 async def test_many_are_stored_in_requests_of_a_thousand_and_listed_again() -> None:
     async with served() as (_, client):
         names = [f"s-{number:04}" for number in range(1_500)]

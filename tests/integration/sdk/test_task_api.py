@@ -115,6 +115,7 @@ async def test_a_job_with_an_oversized_result_succeeds_and_its_waiter_is_told(ca
     assert f"job {jobs[1].job_id} in queue report succeeded without its result" in caplog.text
 
 
+@pytest.mark.slow
 async def test_pool_processes_convert_payloads_and_results_and_use_the_workers_address():
     app = typed_tasks.app
     async with served() as (node, client, _):

@@ -124,6 +124,7 @@ async def test_a_schedule_that_cannot_be_stored_yet_holds_up_no_job(monkeypatch:
                 await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 async def test_a_schedule_that_is_never_stored_holds_up_no_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     async with served() as (node, _, app):
         asked = asyncio.Event()

@@ -31,6 +31,7 @@ def example() -> str:
     return textwrap.dedent(block)
 
 
+@pytest.mark.slow
 def test_the_example_of_the_page_runs_where_pytest_is_not_installed() -> None:
     without = "import sys; sys.modules['pytest'] = sys.modules['pytest_asyncio'] = None\n"
     done = subprocess.run([*RUN, without + example()], env={"PYTHONPATH": "."}, capture_output=True, text=True)

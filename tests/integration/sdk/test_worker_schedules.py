@@ -85,6 +85,7 @@ async def test_a_worker_that_skips_schedules_stores_none() -> None:
         assert await names(node.client) == []
 
 
+@pytest.mark.slow
 async def test_the_deploy_step_stores_prunes_and_exits(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text("from wheelsched.worker import App\napp = App()\napp.task('new', every_s=60)(lambda job: None)\n")
     async with open_test_node(serve=True) as node:

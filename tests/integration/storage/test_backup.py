@@ -283,6 +283,7 @@ async def test_one_backup_at_a_time_and_none_of_a_node_that_stops(tmp_path: Path
 # ---- reading groups
 
 
+@pytest.mark.slow
 async def test_a_group_is_read_again_under_its_next_leader_and_after_a_lost_view(tmp_path: Path) -> None:
     async with open_test_node() as node:
         await node.create_many([{"queue": "q", "payload": "x" * 60_000} for _ in range(400)])

@@ -93,6 +93,7 @@ async def claim_in_a_burst(node):
     assert sum(len(answer["jobs"]) for answer in await asyncio.gather(*claims)) == 12_800
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("format_max", [1, 0])
 async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max, monkeypatch, tmp_path):
@@ -126,6 +127,7 @@ async def test_a_group_with_the_largest_rows_is_copied_and_backed_up(format_max,
             await cluster.kill(name)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_page_of_runs_that_grows_as_json_is_served_by_every_node():
     labels = {f"label{number}": '"' * limits.LABEL_VALUE_LENGTH_MAX for number in range(limits.LABELS_MAX)}

@@ -130,6 +130,7 @@ def throttle(bucket: MockBucket, method: str, count: int) -> None:
     bucket.intercept = lambda request: responses.pop() if request.method == method and responses else None
 
 
+@pytest.mark.slow
 async def test_backups_and_the_archive_outlast_throttling_that_fails_an_upload(bucket: MockBucket) -> None:
     async with open_test_node(settings={"blobs": {"url": "s3://bucket/blobs"}, "archive": {"url": "s3://bucket/archive"}}) as node:
         throttle(bucket, "PUT", 3)

@@ -98,6 +98,7 @@ async def test_a_refused_token_is_read_again_and_the_call_repeated_once(server: 
                 await client.jobs.create("mail")
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_a_worker_outlives_the_rotation_of_its_token(server: FakeServer, put: Callable[[str], Path]) -> None:
     """Claims, heartbeats, reports and new jobs: no attempt is lost, and every job is done once."""
@@ -204,6 +205,7 @@ async def test_a_certificate_that_is_shown_may_be_replaced(tmp_path: Path) -> No
             blocking.close()
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 async def test_over_tls_the_sdk_resets_what_it_breaks_off(tmp_path: Path, call: Call) -> None:
     """Claims that are cancelled within 5 ms of a job becoming ready: none waits for a lease to end, and no other call sees an end."""

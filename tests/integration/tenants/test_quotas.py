@@ -58,6 +58,7 @@ async def succeed(node: Node, job: Any, **told: Any) -> None:
     await post(node, f"attempts/{job['lease_token']}:complete", {"outcome": "succeeded", **told})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 10])
 async def test_all_nodes_together_keep_a_rate(size: int) -> None:
     """All are called at once, as fast as they answer."""
@@ -217,6 +218,7 @@ async def test_a_limit_holds_where_every_count_is_slow(monkeypatch: pytest.Monke
             await create(node)
 
 
+@pytest.mark.slow
 async def test_results_count_as_stored_until_they_are_purged() -> None:
     async with cluster_of(*NAMES) as cluster:
         await limit(cluster, max_stored_bytes=3_000)

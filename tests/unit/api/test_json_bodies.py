@@ -100,6 +100,7 @@ def test_not_a_number_is_named_with_its_place(word: bytes, at: int) -> None:
         payload_of(b'{"queue":"a", "payload":%b}' % word)
 
 
+@pytest.mark.slow
 @given(
     st.recursive(
         st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.integers() | st.text(),

@@ -163,6 +163,7 @@ def test_half_a_character_in_a_payload_is_taken_and_shown(fake: ScriptedNode, ca
     assert fake.asked[0][2]["payload"] == "\ud83d"
 
 
+@pytest.mark.slow
 def test_exit_codes_follow_the_kind_of_refusal(fake: ScriptedNode, call: Call) -> None:
     assert call("jobs", "get", "job_x", "--url", fake.url)[0] == 3
     fake.answers["DELETE", "/v1/jobs/job_1"] = (409, problem("job-finished", 409, "job_1 is SUCCEEDED"))

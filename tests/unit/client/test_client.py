@@ -479,6 +479,7 @@ async def test_create_many_splits_at_a_thousand_and_keeps_the_order(server: Fake
     assert [len(body["jobs"]) for body in server.bodies("/v1/jobs:batch")] == [1_000, 1_000, 1]
 
 
+@pytest.mark.slow
 async def test_create_many_splits_at_32_mib(server: FakeServer) -> None:
     payload = b'"' + b"x" * (64 * 1024 - 2) + b'"'
     async with client_of(server) as client:

@@ -45,6 +45,7 @@ def check_same(payload: Any) -> None:
     assert outcomes(payload) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(VALUES)
 def test_any_value_is_encoded_as_by_the_standard_library(value: Any) -> None:

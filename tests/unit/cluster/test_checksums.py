@@ -89,6 +89,7 @@ def test_it_does_not_depend_on_the_store(tmp_path: Path) -> None:
         store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_it_does_not_depend_on_compiled_code_nor_on_hash_order() -> None:
     script = "from tests.unit.cluster.test_checksums import *; print(state_after(MemoryStore()))"

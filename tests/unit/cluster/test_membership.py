@@ -291,6 +291,7 @@ async def test_two_operators_at_once_both_get_what_they_asked_for() -> None:
 # ---- whatever happens
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(share(10)))
 async def test_whatever_is_asked_for_and_whoever_dies_it_ends_in_order(seed: int) -> None:
     """Operators, crashes, elections and new drivers by chance, one node down at a time; then peace, and all has to be in its place."""

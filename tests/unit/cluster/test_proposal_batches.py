@@ -184,6 +184,7 @@ async def test_a_node_that_ends_tells_who_waits_for_a_batch() -> None:
             replicas.propose_many(creates(range(20)))
 
 
+@pytest.mark.slow
 async def test_a_full_inbox_refuses_a_batch_whole_and_takes_ends_and_the_nodes_own() -> None:
     async with ReplicaCluster(1) as cluster:
         replicas = cluster.replicas

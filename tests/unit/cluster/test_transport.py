@@ -56,6 +56,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.errors import NotFound, OutcomeUnknown, PayloadTooLarge, Unavailable, WheelschedError
 from wheelsched.core.invariants import InvariantBroken, invariant
 from wheelsched.core.settings import NodeAddress, PeerTlsSettings, Settings, raft_id_of
+from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.raft import AnyMessage, Append, Entry, EntryKind, Heartbeat, make_entry
 from wheelsched.runtime.clock import RealClock, VirtualClock
 from wheelsched.runtime.file_watcher import FileWatcher
@@ -465,7 +466,10 @@ def hello_of(number: int = 1, *, expects: int = 2, **identity: Any) -> Handshake
         ({"cluster_id": b"d" * 16}, "two clusters named test were created separately"),
         ({"group_count": 64}, "cluster.group_count is 64 at n1 and 32 at n2; it must match, and is fixed when the cluster is created"),
         ({"partition_count": 512}, "partition count is 512 at n1 and 1024 at n2"),
-        ({"versions": (3, 4)}, r"n1 speaks protocol 3 to 4 \(release 0.1\), n2 1 to 2 \(release 0.1\); upgrade the older node"),
+        (
+            {"versions": (98, 99)},
+            rf"n1 speaks protocol 98 to 99 \(release 0.1\), n2 1 to {NEWEST_FORMAT} \(release 0.1\); upgrade the older node",
+        ),
         ({"name": "n2"}, "n2 and n2 have the same identity"),
         ({"raft_id": 2}, "n1 and n2 have the same identity"),
     ],

@@ -213,6 +213,7 @@ def test_crlf_and_a_last_line_without_an_end_are_read() -> None:
 DAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 
+@pytest.mark.slow
 @given(
     first=st.integers(0, 7),
     last=st.integers(0, 7),

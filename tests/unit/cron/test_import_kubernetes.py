@@ -259,6 +259,7 @@ def robfig(text: str, low: int, high: int, names: tuple[str, ...] = ()) -> tuple
     return values, star
 
 
+@pytest.mark.slow
 @given(
     day=st.lists(day_items(1, 31), min_size=1, max_size=3).map(",".join),
     weekday=st.lists(day_items(0, 6, DAYS), min_size=1, max_size=3).map(",".join),

@@ -149,6 +149,7 @@ def check_backwards(
     assert count_between(expression, zone, probe_ms, end_ms) == len(expected) - index
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(120))
 def test_no_run_is_skipped_or_invented_around_a_clock_change(data: st.DataObject) -> None:
@@ -165,6 +166,7 @@ def test_no_run_is_skipped_or_invented_around_a_clock_change(data: st.DataObject
     event("runs" if runs else "no runs")
 
 
+@pytest.mark.slow
 def test_no_run_is_skipped_or_invented_in_any_zone() -> None:
     """A sweep over a third of the zones there are (`WHEELSCHED_TEST_ZONES`), drawn anew each run, one clock change each; aliases of one
     file count once."""
@@ -194,6 +196,7 @@ def check_random(zone: TimeZoneOffsets, wall: Wall, rng: random.Random) -> int:
     return runs
 
 
+@pytest.mark.slow
 def test_no_run_is_skipped_or_invented_at_any_kind_of_clock_change() -> None:
     """One of each size that any clock has moved by, forwards and back: 15 minutes to a lost day, half an hour, two, three, seven."""
     rng = random.Random(SEED)

@@ -36,6 +36,7 @@ def test_the_names_are_those_the_package_lists() -> None:
     assert (PACKAGE / "zones").read_text().split() and ZONES.names == set((PACKAGE / "zones").read_text().split())
 
 
+@pytest.mark.slow
 def test_the_clock_is_that_of_zoneinfo_in_every_zone_from_1970_to_2100() -> None:
     """Both sides of every change, and twelve other moments between each two, or of the whole time if there are none."""
     rng = random.Random(1)
@@ -71,6 +72,7 @@ def test_transitions_are_taken_from_a_half_open_range() -> None:
     assert [change.at_ms for change in berlin.transitions(at_ms + far_ms, at_ms + far_ms + 1)] == [at_ms + far_ms]
 
 
+@pytest.mark.slow
 def test_no_zone_shows_a_reading_that_it_jumped_over_before() -> None:
     """`instants.py` takes the first instant at which the clock is at or past a reading; that is the rule as long as this holds."""
     for zone in map(ZONES.zone, ZONE_NAMES):

@@ -103,6 +103,7 @@ def test_due_now_after_the_clock_went_back_is_not_held(group: EngineGroup) -> No
     assert state.created_at_ms == NOW_MS, "rows are dated by the greatest stamp"
 
 
+@pytest.mark.slow
 def test_a_flexible_job_falls_into_nine_tenths_of_its_window(group: EngineGroup) -> None:
     offsets = []
     for number in range(300):
@@ -117,6 +118,7 @@ def test_a_window_of_one_millisecond_has_room_for_the_job(group: EngineGroup) ->
     assert group.create(delay_ms=10, window_ms=1).fire_at_ms == NOW_MS + 10
 
 
+@pytest.mark.slow
 def test_spread_and_window_are_independent(group: EngineGroup) -> None:
     """Method: with both of the same length, the sums take more than the even values that one hash used twice would give."""
     span_ms, seen = 1_000, set()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import example, given, settings
 from msgspec.structs import replace
 
@@ -46,6 +47,7 @@ def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
         assert one_by_one(effects) == one_by_one(story.all_effects)
 
 
+@pytest.mark.slow
 def test_random_stories_reach_every_move() -> None:
     """The model test is worth little if its stories never get anywhere. Method: the moves of a fixed set of them."""
     seen = set()

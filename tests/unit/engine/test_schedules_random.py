@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -359,6 +360,7 @@ def test_two_replicas_hold_the_same_bytes(steps: list[Step]) -> None:
         assert group.rows() == story.group.rows() and group.state == story.group.state
 
 
+@pytest.mark.slow
 def test_random_stories_get_everywhere() -> None:
     """The tests above are worth little if their stories never reach what they are about. Method: a fixed set of them, counted."""
     rng, seen, reasons, phases = random.Random(11), Counter[str](), Counter[str](), Counter[str]()

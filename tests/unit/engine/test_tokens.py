@@ -95,6 +95,7 @@ def test_an_expired_token_is_one_that_is_gone(group: EngineGroup) -> None:
     assert token(group, "t") is None, "its row goes with the next one that is made"
 
 
+@pytest.mark.slow
 def test_a_tenant_has_so_many_tokens_and_expired_ones_do_not_count(group: EngineGroup) -> None:
     for number in range(TOKENS_MAX):
         assert create(group, str(number), expires_at_ms=NOW_MS + 1 if number == 7 else 0) == ""

@@ -79,6 +79,7 @@ def test_the_walks_do_something() -> None:
     assert terms > 30 and commits > 150 and reads > 20
 
 
+@pytest.mark.slow
 def test_a_seed_replays_byte_for_byte_in_another_process() -> None:
     """No decision hangs on the order of a set or on addresses."""
     prints = []

@@ -512,6 +512,7 @@ def test_idle_nodes_hold_what_nobody_wants_and_give_it_to_who_does() -> None:
 # Rates.
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 40), rate=st.sampled_from((0.5, 1.0, 3.0, 20.0, 1000.0)), moves=st.integers(100, 500))
 @settings(deadline=None, max_examples=40)
 def test_a_rate_holds_over_all_nodes_whatever_is_lost(seed: int, rate: float, moves: int) -> None:

@@ -80,6 +80,7 @@ moves = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(bound=st.integers(4, 40), moves=moves)
 @settings(max_examples=200, deadline=None)
 def test_queue_gives_what_a_sorted_list_gives(ready: Any, bound: int, moves: list[tuple[str, Any]]) -> None:

@@ -178,6 +178,7 @@ class Pair:
             assert 0 <= deadline <= max(self.model.heap[0][0], 0)
 
 
+@pytest.mark.slow
 @given(moves=moves, start_ms=st.one_of(st.just(START_MS), st.integers(0, 1 << 41), st.sampled_from([0, 1023, (1 << 40) - 1])))
 @settings(max_examples=250, deadline=None)
 def test_wheel_fires_what_a_heap_fires(wheels: Any, moves: list[tuple[str, Any]], start_ms: int) -> None:
@@ -193,6 +194,7 @@ def test_wheel_fires_what_a_heap_fires(wheels: Any, moves: list[tuple[str, Any]]
     pair.wheel.check()
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32), spread_ms=st.sampled_from([1, 50, 5_000, 3_000_000]), due_max=st.sampled_from([7, 300, 9_999]))
 @settings(max_examples=60, deadline=None)
 def test_full_slots_fire_what_a_heap_fires_under_many_cancels(wheels: Any, seed: int, spread_ms: int, due_max: int) -> None:
@@ -325,6 +327,7 @@ def test_cancel_churn_does_not_leak(native: Any) -> None:
     assert len(drain_to(wheel, at_ms)) == 1_000
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 32))
 @settings(max_examples=4, deadline=None)
 def test_a_large_slot_is_compacted_in_steps(native: Any, seed: int) -> None:
@@ -350,6 +353,7 @@ def test_a_large_slot_is_compacted_in_steps(native: Any, seed: int) -> None:
     assert {record[:3] for record in drain_to(wheel, at_ms + 2_000)} == {key for key in live if key[0] > at_ms + 1_000}
 
 
+@pytest.mark.slow
 def test_memory_is_given_back_after_firing(native: Any) -> None:
     wheel = native.TimingWheel(0)
     empty_bytes = wheel.reserved_bytes

@@ -72,6 +72,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_step_of_the_conversion_ends_with_the_same_rows(tmp_path, monkeypatch):
     unpack(0, "single", tmp_path / "recorded")
     steps = {"left": -1, "taken": 0}

@@ -56,6 +56,7 @@ def events_by_job(rows):
     return found
 
 
+@pytest.mark.slow
 def test_the_new_groups_pass_the_checks_that_any_cluster_must_pass(replayed):
     for rows in replayed[0][:8]:  # later, the log gives job keys to jobs with arbitrary ids, which no node does
         store = split(rows, 1, 32)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -141,6 +142,7 @@ def seek_s(store: RocksStore, start: bytes) -> float:
     return best
 
 
+@pytest.mark.slow
 def test_the_first_live_row_is_found_as_fast_after_200_000_deletions_as_in_a_fresh_range(tmp_path: Path) -> None:
     """Ratios of one run only: with the bound within 10 times of a fresh range, from the prefix without trimming hundreds."""
     eaten, trims = 200_000, 0

@@ -143,6 +143,7 @@ def test_a_gap_in_the_unsynced_tail_ends_the_wal(tmp_path):
     assert keys_in(crashed, JOBS) == list(range(ROWS_PER_FILE))
 
 
+@pytest.mark.slow
 def test_an_intact_directory_opens_after_any_mix_of_writes_flushes_and_restarts(tmp_path):
     rng, count, path = random.Random(1), 0, tmp_path / "first"
     for restart in range(25):

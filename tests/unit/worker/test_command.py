@@ -136,6 +136,7 @@ def worker(tmp_path: Path) -> Iterator[Worker]:
                 worker.process.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "options", "events"),
     [
@@ -161,6 +162,7 @@ def test_a_handlers_lines_have_the_chosen_format_and_name_their_job(
         assert [line["event"] for line in lines].count("imported") == 2  # in the worker and in its pool process
 
 
+@pytest.mark.slow
 def test_the_applications_own_handlers_and_format_win(worker: Worker) -> None:
     config = {
         "version": 1,
@@ -178,6 +180,7 @@ def test_the_applications_own_handlers_and_format_win(worker: Worker) -> None:
     assert "worker_started" not in worker.log
 
 
+@pytest.mark.slow
 def test_a_payload_cannot_forge_a_line_or_control_the_terminal(worker: Worker) -> None:
     worker.start()
     worker.run_jobs("thread", "fail", payload="a\nFORGED\x1b[2J\u202e\x9b")
@@ -187,6 +190,7 @@ def test_a_payload_cannot_forge_a_line_or_control_the_terminal(worker: Worker) -
     assert all(line.isprintable() and not line.startswith("FORGED") for line in worker.log.split("\n"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [MODULE, CLI])
 def test_queues_slots_and_grace_override_the_application(worker: Worker, command: tuple[str, ...]) -> None:
     unserved, waiting = worker.server.add("thread"), worker.server.add("wait")
@@ -198,6 +202,7 @@ def test_queues_slots_and_grace_override_the_application(worker: Worker, command
     assert re.search(f"job_released.*{waiting.job_id}", worker.log)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "options", "message"),
     [
@@ -214,6 +219,7 @@ def test_a_bad_option_is_a_usage_error(worker: Worker, command: tuple[str, ...],
     assert message in worker.log and "Traceback" not in worker.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["int('x')", "app.on_start(lambda: int('x'))"])
 def test_the_applications_own_value_error_keeps_its_traceback(worker: Worker, code: str) -> None:
     (worker.folder / "tasks.py").write_text(TASKS.format(setup="") + code)
@@ -221,6 +227,7 @@ def test_the_applications_own_value_error_keeps_its_traceback(worker: Worker, co
     assert f"    {code}\n" in worker.log
 
 
+@pytest.mark.slow
 def test_a_blocked_loop_fails_the_liveness_probe_and_is_logged_with_its_stack(worker: Worker) -> None:
     worker.start("--monitor", "0", "--blocked-after", "1s")
     worker.run_jobs("task")
@@ -253,6 +260,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL])
 def test_reload_runs_the_changed_code_and_survives_a_syntax_error(worker: Worker, ending: signal.Signals) -> None:

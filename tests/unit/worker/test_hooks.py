@@ -158,6 +158,7 @@ def session(job):
 """
 
 
+@pytest.mark.slow
 def test_a_pool_process_imports_the_app_first_and_runs_its_hooks(server: FakeServer, tmp_path: Path) -> None:
     (tmp_path / "models.py").write_text("IS_SET_UP\ndef work(job):\n    return job.state.pid\n")
     with worker_command(server, tmp_path, POOL_APP) as worker:
@@ -173,6 +174,7 @@ def test_a_pool_process_imports_the_app_first_and_runs_its_hooks(server: FakeSer
     ]
 
 
+@pytest.mark.slow
 def test_a_hook_that_a_pool_process_cannot_import_is_named(server: FakeServer) -> None:
     app = app_of(server)
     app.task("mail", processes=True)(worker_tasks.square)

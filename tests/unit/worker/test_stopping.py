@@ -118,6 +118,7 @@ def test_stopping_a_handler_stops_its_programs(
     until(lambda: is_gone(pid.read_text()))
 
 
+@pytest.mark.slow
 def test_a_crashed_pool_process_takes_its_programs_along(server: FakeServer, tmp_path: Path) -> None:
     app = app_of(server)
     app.task("mail", processes=True)(unruly_tasks.crash_beside_program)
@@ -245,6 +246,7 @@ def test_a_handler_that_does_not_stop_gives_up_its_slot(server: FakeServer, monk
     assert line["job_id"] == hanging.job_id and "in stuck_here" in line["stack"]
 
 
+@pytest.mark.slow
 def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "ABANDON_S", 0.05)
     app, end = app_of(server, max_abandoned=1), threading.Event()
@@ -258,6 +260,7 @@ def test_too_many_abandoned_handlers_end_the_worker(server: FakeServer, monkeypa
     assert [job.reports[0]["error"]["type"] for job in jobs] == ["TimedOut"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "leaks_mb"), [({"max_jobs_per_process": 2}, [0, 0, 0]), ({"max_memory_mb_per_process": 150}, [0, 150, 0])]
 )
@@ -270,6 +273,7 @@ def test_a_pool_process_is_replaced_at_its_limit(server: FakeServer, limit: dict
         until(lambda: is_gone(first))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_jobs": 1}, {"max_memory_mb": 1}])
 def test_a_worker_at_its_limit_finishes_its_jobs_without_a_grace_period(server: FakeServer, limit: dict[str, int]) -> None:
     app, gate = app_of(server, grace_s=0, **limit), threading.Event()
@@ -326,6 +330,7 @@ def tick(job):
 """
 
 
+@pytest.mark.slow
 def test_children_of_handlers_behave_as_under_plain_python(server: FakeServer, tmp_path: Path) -> None:
     source = """
 app = App(slots=1)
@@ -339,6 +344,7 @@ for processes in (False, True):
             assert server.wait_report(server.add(f"fork-{processes}"))["result"] == 7
 
 
+@pytest.mark.slow
 def test_a_shutdown_ends_running_threads_and_then_releases_their_jobs(server: FakeServer, tmp_path: Path) -> None:
     source = """
 app = App(grace_s=0.1)
@@ -361,6 +367,7 @@ async def work(job):
     assert [(job.status, job.attempt, job.reports) for job in jobs] == [("QUEUED", 0, [])] * 2
 
 
+@pytest.mark.slow
 def test_a_worker_inside_another_program_releases_a_threads_job_when_that_exits(server: FakeServer, tmp_path: Path) -> None:
     source = f"""
 app = App({server.url!r}, grace_s=0)
@@ -374,6 +381,7 @@ sys.exit(3)
     server.wait(lambda: server.released == [job.job_id], "the release")
 
 
+@pytest.mark.slow
 def test_a_coroutine_that_blocks_the_loop_is_interrupted(server: FakeServer, tmp_path: Path) -> None:
     source = """
 app = App(grace_s=0)
@@ -391,6 +399,7 @@ async def block(job):
     assert server.released == [job.job_id]
 
 
+@pytest.mark.slow
 def test_the_command_restarts_in_place_and_leaves_no_program_behind(server: FakeServer, tmp_path: Path) -> None:
     source = """
 import subprocess
@@ -408,6 +417,7 @@ app.task("mail")(lambda job: [os.getpid(), LIFE, subprocess.Popen(["sleep", "600
     until(lambda: is_gone(programs[2]))
 
 
+@pytest.mark.slow
 def test_pool_processes_and_their_programs_do_not_outlive_a_killed_worker(server: FakeServer, tmp_path: Path) -> None:
     server.add("mail", "pid")
     with worker_command(server, tmp_path, HEADER + 'app = App(processes=True)\napp.task("mail")(unruly_tasks.run_in_new_session)'):

@@ -355,6 +355,7 @@ async def main(job: Job) -> None:
 """
 
 
+@pytest.mark.slow
 def test_mypy_rejects_a_wrong_payload_type_and_accepts_untyped_tasks(tmp_path):
     pytest.importorskip("mypy")
     (tmp_path / "program.py").write_text(PROGRAM)

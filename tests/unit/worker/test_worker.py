@@ -379,6 +379,7 @@ async def test_reports_that_hang_each_time_do_not_hold_up_the_others() -> None:
 # --- leases ---------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_handler_that_blocks_the_loop_keeps_its_lease(server: FakeServer) -> None:
     """The loop stands still for three leases, the heartbeats come from a thread."""
     app = app_of(server, lease_s=SHORT_LEASE_S)
@@ -395,6 +396,7 @@ def test_a_handler_that_blocks_the_loop_keeps_its_lease(server: FakeServer) -> N
     assert (job.expired, job.attempt) == (0, 1)
 
 
+@pytest.mark.slow
 def test_a_run_much_longer_than_its_lease_is_one_attempt(server: FakeServer) -> None:
     """Twice as long, with many jobs in one heartbeat."""
     app = app_of(server, lease_s=SHORT_LEASE_S, slots=5)
@@ -413,6 +415,7 @@ def test_a_run_much_longer_than_its_lease_is_one_attempt(server: FakeServer) -> 
     assert server.count("/v1/attempts:heartbeat") <= 10
 
 
+@pytest.mark.slow
 def test_a_node_away_for_a_moment_costs_no_lease_that_is_good_for_longer(server: FakeServer) -> None:
     """One handler that reports progress makes heartbeats of all leases come often; however many fail, they say nothing of a lease."""
     app = app_of(server, lease_s=45)
@@ -437,6 +440,7 @@ def test_a_node_away_for_a_moment_costs_no_lease_that_is_good_for_longer(server:
     assert app.statistics().lost == 0
 
 
+@pytest.mark.slow
 def test_a_missed_heartbeat_is_repeated_long_before_the_next_is_due(server: FakeServer) -> None:
     """Of a lease of 9 s each third would leave two more tries; a node that was away for most of the lease has to find it alive. It may ask
     for more patience than a lease has."""
@@ -455,6 +459,7 @@ def test_a_missed_heartbeat_is_repeated_long_before_the_next_is_due(server: Fake
         assert server.wait_report(job_in_server)["outcome"] == "succeeded"
 
 
+@pytest.mark.slow
 def test_without_an_answer_until_its_end_the_lease_is_lost_and_the_attempt_not_reported(server: FakeServer) -> None:
     app = app_of(server, lease_s=SHORT_LEASE_S)
     server.always("/v1/attempts:heartbeat", Fault(503, code="unavailable"))
@@ -517,6 +522,7 @@ def test_heartbeats_carry_the_password_of_the_address(server: FakeServer) -> Non
     assert {headers.get("Authorization") for headers in server.headers} == {"Basic bWU6cyBjcmV0"}
 
 
+@pytest.mark.slow
 def test_work_finished_in_time_is_reported_though_the_node_was_away_for_longer_than_the_lease(server: FakeServer) -> None:
     """A node that comes back grants each running attempt a full lease anew: the worker's count is over, and the report still counts."""
     app = app_of(server, lease_s=SHORT_LEASE_S)
@@ -631,6 +637,7 @@ def test_progress_is_shown_while_the_attempt_runs(server: FakeServer) -> None:
     assert job.progress[0] == {"done": 2**64}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [400, 413])
 def test_news_that_are_refused_cost_no_lease(server: FakeServer, status: int) -> None:
     """The heartbeats of all leases are one request, and a proxy may allow a smaller one than the server: it goes on without the news."""
@@ -789,6 +796,7 @@ def test_a_shutdown_hangs_up_the_long_poll(server: FakeServer) -> None:
     assert app.statistics().claimed == 0
 
 
+@pytest.mark.slow
 def test_a_shutdown_drains_with_heartbeats_to_the_end(server: FakeServer) -> None:
     """The handler needs three more leases after the stop; nobody else gets its job, and it is reported."""
     app = app_of(server, lease_s=SHORT_LEASE_S, slots=2)
@@ -956,6 +964,7 @@ def worker_process(server: FakeServer, tmp_path: Path) -> Iterator[subprocess.Po
         process.communicate()
 
 
+@pytest.mark.slow
 def test_sigterm_drains_the_process_and_exits_cleanly(server: FakeServer, tmp_path: Path) -> None:
     go = tmp_path / "go"
     job = server.add("slow", str(go))
@@ -984,6 +993,7 @@ def test_a_signal_that_arrives_twice_is_one_request_unless_time_has_passed(monke
         app._on_signal(signal.SIGINT, None)
 
 
+@pytest.mark.slow
 def test_a_second_signal_ends_the_process_at_once(server: FakeServer, tmp_path: Path) -> None:
     job = server.add("slow", str(tmp_path / "never"))
     with worker_process(server, tmp_path) as process:
@@ -998,6 +1008,7 @@ def test_a_second_signal_ends_the_process_at_once(server: FakeServer, tmp_path: 
 # --- processes ------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_processes_compute_fail_die_and_are_replaced(server: FakeServer) -> None:
     app = app_of(server, slots=2)
     for queue, handler in (("square", worker_tasks.square), ("die", worker_tasks.die), ("refuse", worker_tasks.refuse)):
@@ -1013,6 +1024,7 @@ def test_processes_compute_fail_die_and_are_replaced(server: FakeServer) -> None
     assert again["square"] == 9
 
 
+@pytest.mark.slow
 def test_a_process_starts_though_handlers_hold_every_thread_of_asyncio(server: FakeServer) -> None:
     app = app_of(server)
     ended = threading.Event()
@@ -1048,6 +1060,7 @@ app.run()
 """
 
 
+@pytest.mark.slow
 def test_a_worker_is_not_started_again_by_its_own_processes(server: FakeServer, tmp_path: Path) -> None:
     """Each process would become a worker of its own, and the attempt wait for it for ever."""
     (tmp_path / "tasks.py").write_text(UNGUARDED)
@@ -1061,6 +1074,7 @@ def test_a_worker_is_not_started_again_by_its_own_processes(server: FakeServer, 
     assert b"if __name__ == '__main__'" in told
 
 
+@pytest.mark.slow
 def test_a_process_over_its_timeout_is_killed(server: FakeServer, tmp_path: Path) -> None:
     app = app_of(server)
     app.task("hang", processes=True, timeout_s=3)(worker_tasks.hang)
@@ -1122,6 +1136,7 @@ def send(job):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_code", "in_environment", "as_option"),
     [(False, True, False), (True, False, False), (False, False, True), (True, True, True)],
@@ -1149,6 +1164,7 @@ def test_the_command_finds_an_application_here_and_the_node_it_is_told(
         process.communicate(timeout=WAIT_S)
 
 
+@pytest.mark.slow
 def test_an_application_that_is_not_there_is_told_in_a_sentence(tmp_path: Path) -> None:
     (tmp_path / "wants.py").write_text("import no_such_library")
     for module, told in (
