@@ -171,6 +171,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: WHEELSCHED_NODE__ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            # Pods that share a host then avoid holding a group's majority together.
+            - name: WHEELSCHED_NODE__MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             # For commands run by `kubectl exec`.
             - {name: WHEELSCHED_TOKEN_FILE, value: /etc/wheelsched/secrets/admin-token}
           ports:

@@ -132,6 +132,7 @@ def test_pods_are_spread_over_zones_and_learn_theirs() -> None:
     assert [rule["topologyKey"] for rule in pod()["topologySpreadConstraints"]] == ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]
     (source,) = [each["valueFrom"] for each in pod()["containers"][0]["env"] if each["name"] == "WHEELSCHED_NODE__ZONE"]
     assert source == {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
+    assert {"name": "WHEELSCHED_NODE__MACHINE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}} in pod()["containers"][0]["env"]
     assert "zone" not in json.dumps(pod(enabled=False)).lower()
 
     *shell, program = pod(byPod=["eu-1a", 2])["containers"][0]["command"]
@@ -174,6 +175,10 @@ def test_a_worker_without_a_monitor_gets_only_options_that_an_earlier_image_know
     (container,) = pod["containers"]
     assert container["command"] == ["wheelsched", "worker", "shop:app", "--log-format", "json"]
     assert "livenessProbe" not in container and pod["terminationGracePeriodSeconds"] == 60
+
+
+def test_a_worker_is_not_process_1_of_its_pod() -> None:
+    assert the("Deployment", rendered(EVERYTHING))["spec"]["template"]["spec"]["shareProcessNamespace"] is True
 
 
 def test_a_grace_period_that_is_not_a_number_is_rejected() -> None:

@@ -23,6 +23,7 @@ from wheelsched._native import NATIVE
 from wheelsched.cli.errors import FAILURE, OK
 from wheelsched.cli.options import json_option
 from wheelsched.cli.output import Output
+from wheelsched.core import distributions
 from wheelsched.core.settings import Settings
 from wheelsched.runtime.config import data_dir, load_settings
 from wheelsched.runtime.system_calls import allow_open_files
@@ -87,6 +88,8 @@ def examine(settings: Settings) -> list[Finding]:
     )
     if settings.cluster.nodes and settings.cluster.tls.cert_file:
         checks += (_check_peer_certificate,)
+    if distributions.are_both_installed():
+        checks += (lambda _settings: Finding("packages", "warning", distributions.PROBLEM, distributions.REMEDY),)
     return [check(settings) for check in checks]
 
 

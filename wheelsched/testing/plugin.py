@@ -17,6 +17,14 @@ if TYPE_CHECKING:
     from wheelsched.testing.sync import SyncTestNode
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Report a double installation, which usually comes from adding the full package for these fixtures. A warning could fail the run."""
+    from wheelsched.core import distributions
+
+    if distributions.are_both_installed():
+        terminalreporter.write_line(f"{distributions.PROBLEM}; {distributions.REMEDY}", yellow=True)
+
+
 @pytest.fixture
 def wheelsched_sync() -> Iterator[SyncTestNode]:
     """A `SyncTestNode` for a synchronous test. Every client and app in the process talks to it during the test."""

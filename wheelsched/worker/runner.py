@@ -13,6 +13,7 @@ from typing import Any, Final
 import structlog
 
 from wheelsched.client import AsyncClient, Heartbeat
+from wheelsched.core import distributions
 from wheelsched.core.errors import WheelschedError
 from wheelsched.worker import attempts, system
 from wheelsched.worker.claims import ClaimLoops
@@ -137,6 +138,8 @@ class Runner:
 
     async def run(self) -> None:
         """Run the start hooks, work until stopped, and run the stop hooks."""
+        if distributions.are_both_installed():
+            log.warning("installed_twice", why=distributions.PROBLEM, remedy=distributions.REMEDY)
         await self._hooks.start()
         try:
             self.leftovers.begin()

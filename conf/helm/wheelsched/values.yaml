@@ -28,7 +28,7 @@ resources:
 # What to do if the nodes cannot be spread evenly over hosts: DoNotSchedule or ScheduleAnyway.
 whenHostsAreShort: ScheduleAnyway
 zones:
-  # Spread the pods over topology.kubernetes.io/zone, and tell each node its zone. Set false for an image with wheelsched 0.1.
+  # Spread the pods over topology.kubernetes.io/zone, and tell each node its zone and host. Set false for an image with wheelsched 0.1.
   enabled: true
   # What to do if the pods cannot be spread evenly over zones: DoNotSchedule or ScheduleAnyway.
   whenShort: ScheduleAnyway

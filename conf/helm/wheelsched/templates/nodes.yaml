@@ -65,6 +65,9 @@ spec:
             {{- if .Values.zones.enabled }}
             - name: WHEELSCHED_NODE__ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            # Pods that share a host then avoid holding a group's majority together.
+            - name: WHEELSCHED_NODE__MACHINE
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             {{- end }}
             # For commands run by `kubectl exec`.
             - {name: WHEELSCHED_TOKEN_FILE, value: /etc/wheelsched/secrets/admin-token}

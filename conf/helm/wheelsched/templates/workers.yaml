@@ -29,6 +29,8 @@ spec:
         app.kubernetes.io/component: worker-{{ $name }}
     spec:
       {{- include "wheelsched.pod" (dict "Values" $.Values "terminationGraceSeconds" (add $grace 30)) | nindent 6 }}
+      # The worker is then not process 1, which would miss a SIGTERM that arrives while Python or Django is starting.
+      shareProcessNamespace: true
       containers:
         - name: worker
           image: {{ required (printf "workers.%s.image is missing" $name) .image }}
