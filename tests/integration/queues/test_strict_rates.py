@@ -202,9 +202,9 @@ async def test_a_deleted_tenant_leaves_no_record_of_its_starts():
                 await asyncio.sleep(1)
 
 
-async def test_a_burst_without_a_rate_is_rejected_but_the_rate_can_be_removed() -> None:
+async def test_a_burst_without_a_rate_is_reported_until_a_rate_is_set() -> None:
     async with open_test_node() as node:
-        with pytest.raises(InvalidRequest, match="no effect without rate_per_s"):
-            await node.client.queues.put("q", rate_burst=5)
-        await node.client.queues.put("q", rate_per_s=1, rate_burst=5)
+        assert "no effect without rate_per_s" in (await node.client.queues.set("q", rate_burst=5)).warnings[0]
+        queue = await node.client.queues.set("q", rate_per_s=1)
+        assert (queue.settings.rate_burst, queue.warnings) == (5, ())
         assert (await node.client.queues.set("q", rate_per_s=None)).settings.rate_per_s is None

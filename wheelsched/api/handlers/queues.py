@@ -17,7 +17,6 @@ from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_name, given
-from wheelsched.core.schemas.problem import invalid
 from wheelsched.core.schemas.queues import PauseRequest, Queue, QueuePage, QueuePut
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import QueueSettings
@@ -105,11 +104,7 @@ async def delete(node: Node, request: Request) -> Response:
 async def put(node: Node, request: Request) -> Response:
     queue = queue_in_path(request)
     model = strict_json.decode(QueuePut, request.body)
-    settings = checked_settings(node, model)
-    # A burst that the queue already has is accepted, so that a client can remove the rate and leave the other settings as they are.
-    if settings.rate_per_s < 0 < settings.rate_burst != node.queues.settings(request.tenant, queue).rate_burst:
-        raise invalid("/rate_burst", "rate_burst has no effect without rate_per_s; set both, or neither")
-    view = await node.queues.put(request.tenant, queue, settings, author=request.author)
+    view = await node.queues.put(request.tenant, queue, checked_settings(node, model), author=request.author)
     if any(setting.waits and setting.is_used(model) for setting in QUEUE_SETTINGS.settings):
         await node.tenants.wait_known()
     return ok(_render(node, view))
