@@ -15,7 +15,7 @@ def result_of(job: Job, schema: Schema) -> Any:
     if (reason := lost_result_reason(job.last_error)) is not None:
         raise ResultUnavailable(f"{job.job_id} succeeded, but its result was not stored: {reason}")
     try:
-        return schema.decode(bytes(job.result_raw))
+        return schema.decode(bytes(job.result_raw), reject_ambiguous=True)
     except ValueError as error:
         raise ResultUnavailable(f"{job.job_id} succeeded, but its result is not a valid {schema.name}: {error}") from None
 

@@ -14,8 +14,9 @@ from types import SimpleNamespace
 from typing import Any, Final
 from uuid import UUID
 
+from wheelsched.worker.annotations import is_record
 from wheelsched.worker.job import Job
-from wheelsched.worker.schema import Schema, is_record
+from wheelsched.worker.schema import Schema
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _DATA_TYPES: Final = (str, int, float, bool, bytes, list, dict, UUID)

@@ -1,0 +1,230 @@
+"""What is sent is what arrives: a typed payload reaches its handler equal, or is rejected at import or when the job is created."""
+
+import dataclasses
+import enum
+import itertools
+import random
+from collections import Counter
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Any, Literal, NamedTuple, Union
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+from typing_extensions import TypedDict
+
+from tests.harness.process import size
+from tests.unit.worker.test_typed import echo_task
+from wheelsched.testing import open_test_node, perform
+from wheelsched.worker import App, InvalidPayload, ResultUnavailable
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+@dataclasses.dataclass
+class Charge:
+    order: int
+
+
+@dataclasses.dataclass
+class Refund:
+    order: int
+    reason: str = ""
+
+
+@dataclasses.dataclass
+class Void:
+    order: int
+
+
+@dataclasses.dataclass
+class LateCharge(Charge):
+    fee: int
+
+
+class Cleanup(pydantic.BaseModel, extra="forbid"):
+    dry_run: bool = pydantic.Field(False, serialization_alias="dryRun")
+    days: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("age", "maxAge"))
+
+
+class Plan(pydantic.BaseModel):
+    steps: dict[str, list[Cleanup | None]]
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+class Note(pydantic.BaseModel):
+    when: str | date
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+CLEANUP = Cleanup(dry_run=True, age=3)
+
+
+async def round_trip(kind, value):
+    """Return what the handler receives, and what `wait` returns when the handler returns that."""
+    app = App()
+    task = echo_task(kind, app)
+    async with open_test_node() as node:
+        with app.using(node.client):
+            job = await task.create(value)
+            (ended,) = await node.work_off(app)
+            return ended.job.payload, await task.wait(job)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Charge | Refund, Refund(7, "broken")),
+        (Refund | Charge, Charge(7)),
+        (Charge | LateCharge, LateCharge(7, 1)),
+        (Cleanup, CLEANUP),
+        (list[Plan], [Plan(steps={"a": [None, CLEANUP]})]),
+        (datetime, datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1).astimezone(UTC)),
+    ],
+)
+async def test_a_payload_and_a_result_arrive_equal(kind, value):
+    assert await round_trip(kind, value) == (value, value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "problem"),
+    [
+        (Charge | Void, Void(7), "a Void would arrive as a Charge; add a field"),
+        (list[Charge], [LateCharge(7, 1)], r"got LateCharge, which would arrive as a Charge - at `\$\[0\]`"),
+        (Login, Login(password="hunter2"), r"a SecretStr would change on its way through JSON - at `\$.password`"),
+        (Note, Note(when=date(2027, 1, 2)), "a date would arrive as a str"),
+    ],
+)
+def test_a_payload_that_would_change_is_rejected(kind, value, problem):
+    with pytest.raises(InvalidPayload, match=problem) as caught:
+        echo_task(kind).new(value)
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (dict[str, Charge], {"a": {"order": 7}}),
+        (dict[str, UUID], {"a": str(UUID(int=1))}),
+        (dict[UUID, int], {str(UUID(int=1)): 1}),
+        (dict[str, Any], {"a": (Charge(7), date(2027, 1, 2)), "b": {1: 2}}),
+        (list[float], (1, 2)),
+        (Charge, b'{"order": 7}'),
+        (Decimal, Decimal("NaN")),
+        (datetime, datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)),
+    ],
+)
+def test_a_value_may_still_be_converted_to_its_declared_type(kind, value):
+    assert echo_task(kind).new(value).payload is value
+
+
+async def test_another_producers_payload_becomes_the_member_that_ignores_the_fewest_fields():
+    ended = await perform(echo_task(Charge | Refund), {"order": 7, "reason": "broken", "new": True})
+    assert ended.job.payload == Refund(7, "broken")
+
+
+async def test_a_result_that_could_be_either_member_of_a_union_is_not_guessed():
+    with pytest.raises(ResultUnavailable, match="cannot tell a Charge from a Void"):
+        await round_trip(Charge | Void, Charge(7))
+
+
+SCALARS = {
+    int: [0, -1, 2**53 + 1],
+    float: [0.1, 1e100, 2.0],
+    bool: [True, False],
+    str: ["", "red", "2027-01-02", "1.10", "é\0"],
+    type(None): [None],
+    Decimal: [Decimal("1.10")],
+    UUID: [UUID(int=1)],
+    date: [date(2027, 1, 2)],
+    datetime: [datetime(2027, 1, 2, 3, 4, 5, 6, tzinfo=UTC)],
+    timedelta: [timedelta(days=400, microseconds=1)],
+    Colour: [Colour.RED],
+    Literal["a", "b"]: ["a", "b"],
+}
+
+
+class Types:
+    """Generates a type together with a function that makes values of it. Records share few field names, so that unions are hard."""
+
+    def __init__(self, seed):
+        self.rng, self.numbers = random.Random(seed), itertools.count()
+
+    def any(self, depth):
+        return self.rng.choice([self.scalar, self.container, self.union, self.record, self.record] if depth > 0 else [self.scalar])(
+            depth - 1
+        )
+
+    def scalar(self, _depth):
+        kind = self.rng.choice([int, int, str, *SCALARS])
+        return kind, lambda: self.rng.choice(SCALARS[kind])
+
+    def container(self, depth):
+        (kind, make), (key_kind, key) = self.any(depth), self.rng.choice([(str, "1"), (int, 1), (UUID, UUID(int=1))])
+        return self.rng.choice(
+            [
+                (list[kind], lambda: [make() for _ in range(self.rng.randrange(3))]),
+                (tuple[kind, ...], lambda: (make(), make())),
+                (tuple[int, kind], lambda: (1, make())),
+                (dict[key_kind, kind], lambda: {key: make()}),
+                (set[key_kind], lambda: {key}),
+            ]
+        )
+
+    def union(self, depth):
+        members = [self.rng.choice([self.any, self.record])(depth) for _ in range(self.rng.randint(2, 3))]
+        return Union[tuple(kind for kind, _ in members)], lambda: self.rng.choice(members)[1]()  # noqa: UP007
+
+    def record(self, depth):
+        rng, name = self.rng, f"Record{next(self.numbers)}"
+        fields = {field: self.any(depth) for field in ("id", "dry_run", "note")[: rng.randint(1, 3)]}
+        kinds = [(field, kind) for field, (kind, _) in fields.items()]
+        library = rng.choice(["dataclass", "msgspec", "pydantic", "pydantic", "typed dict", "named tuple"])
+        if library == "dataclass":
+            record = dataclasses.make_dataclass(name, [(f, kind, dataclasses.field(default_factory=fields[f][1])) for f, kind in kinds])
+        elif library == "msgspec":
+            record = msgspec.defstruct(name, kinds, rename=rng.choice([None, "camel"]), tag=rng.choice([None, True]))
+        elif library == "pydantic":
+            aliases = [{}, {"alias": "A"}, {"serialization_alias": "S"}, {"validation_alias": "V"}]
+            options = {field: {option: field + text for option, text in rng.choice(aliases).items()} for field in fields}
+            record = pydantic.create_model(name, **{f: (kind, pydantic.Field(fields[f][1](), **options[f])) for f, kind in kinds})
+            return record, lambda: record.model_construct().model_copy(update={field: make() for field, (_, make) in fields.items()})
+        else:
+            record = TypedDict(name, dict(kinds)) if library == "typed dict" else NamedTuple(name, kinds)
+        return record, lambda: record(**{field: make() for field, (_, make) in fields.items()})
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+async def test_a_value_of_any_type_arrives_equal_or_is_rejected_before_it_is_sent():
+    outcomes = Counter()
+    async with open_test_node() as node:
+        for seed in range(size("ROUND_TRIP_SEEDS", 300)):
+            types, app = Types(seed), App()
+            try:
+                kind, make = types.any(3)  # pydantic rejects a msgspec struct inside a model
+                task = echo_task(kind, app)
+            except (TypeError, pydantic.PydanticSchemaGenerationError):
+                outcomes["rejected at import"] += 1
+                continue
+            for value in [make() for _ in range(3)]:
+                try:
+                    with app.using(node.client):
+                        await task.create(value)
+                except InvalidPayload:
+                    outcomes["rejected at create"] += 1
+                    continue
+                (ended,) = await node.work_off(app)
+                assert (ended.status, ended.job.payload) == ("SUCCEEDED", value), f"seed {seed}: {kind}"
+                outcomes["arrived equal"] += 1
+    print(dict(outcomes))
+    assert outcomes["arrived equal"] > 5 * outcomes["rejected at create"] > 0
