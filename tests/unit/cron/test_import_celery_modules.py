@@ -180,3 +180,11 @@ def test_numbers_in_a_dump_pass_exactly_and_a_bad_row_keeps_its_name() -> None:
     plan = read(json.dumps(rows))
     assert plan.schedules[0].job_template["payload"]["args"] == [Decimal("0.10000000000000000001")]
     assert [problem.names for problem in plan.problems] == [("b",)]
+
+
+def test_a_computed_queue_is_settled_by_the_queue_option() -> None:
+    text = 'beat_schedule = {"a": {"task": "t", "schedule": 10, "options": {"queue": os.getenv("QUEUE"), "expires": 5}}}'
+    template = only(read(text, queue="periodic")).job_template
+    assert (template["queue"], template["start_deadline_s"]) == ("periodic", 5)
+    assert "--queue" in refusal(read(text))
+    assert "--queue" not in refusal(read(text.replace("5", "lifetime()"), queue="periodic"))

@@ -292,3 +292,10 @@ def test_every_command_gets_a_name_that_is_one(command: str) -> None:
 def test_any_text_is_read_or_refused(text: str) -> None:
     first, second = (read_crontab(text, the_settings()) for _ in range(2))
     assert first == second
+
+
+@pytest.mark.parametrize("line", ["TZ=:/etc/localtime", "CRON_TZ=/etc/localtime", "TZ=localtime"])
+def test_the_machines_own_time_zone_is_settled_by_the_zone_option(line: str) -> None:
+    text = f"{line}\n0 9 * * * backup\n"
+    assert only(read_crontab(text, the_settings(zone="Asia/Tokyo"))).time_zone == "Asia/Tokyo"
+    assert "--zone" in refusal(read_crontab(text, the_settings()))

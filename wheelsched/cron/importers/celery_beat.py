@@ -9,6 +9,7 @@ unless one of the fields begins with `*`. `days_of` expresses the same dates in 
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 from collections.abc import Iterable, Mapping
@@ -109,9 +110,13 @@ def _read_python(collector: ImportPlanBuilder, text: str) -> None:
         place = f"line {line} ({name})"
         with collector.entry(place):
             collector.identify(collector.full_name(name))
-            if unknown := first_unknown(value):
+            without_queue = _without_queue(value)
+            if collector.settings.queue is not None:
+                value = without_queue
+            if unknown := first_unknown(without_queue) or first_unknown(value):
                 where = "" if unknown.line == line else f"line {unknown.line}: "
-                raise ImportEntryRejected(f"entry {name!r}: {where}{unknown.why}", _LITERAL, place=f"line {line}")
+                remedy = _LITERAL if first_unknown(without_queue) else "give the queue with --queue, or use a literal value there"
+                raise ImportEntryRejected(f"entry {name!r}: {where}{unknown.why}", remedy, place=f"line {line}")
             if not isinstance(value, dict):
                 raise ImportEntryRejected("the entry is not a dict", _LITERAL)
             members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
@@ -120,6 +125,16 @@ def _read_python(collector: ImportPlanBuilder, text: str) -> None:
         collector.problem(f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or export them as JSON")
     for note in module.notes:
         collector.note(f"line {note.line}", note.why)
+
+
+def _without_queue(entry: Any) -> Any:
+    """Return a copy of an entry without `options.queue`, which `--queue` replaces. Other entries may share the original's dicts."""
+    if not isinstance(entry, dict) or not isinstance(options := entry.get("options"), dict) or "queue" not in options:
+        return entry
+    entry, options = copy.copy(entry), copy.copy(options)
+    del options["queue"]
+    entry["options"] = options
+    return entry
 
 
 def _read_json(collector: ImportPlanBuilder, text: str) -> None:
