@@ -1,14 +1,17 @@
 """A backend for Django's Tasks API: `django.tasks` in Django 6, or the `django-tasks` package before that.
 
 A job's payload is `{"task": "shop.tasks.send", "args": [...], "kwargs": {...}, "priority": 0}`, and the job's id is the result's id.
+A deferred task's payload also has `run_after` and `enqueued_at`.
 """
 
 from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
@@ -23,8 +26,8 @@ from wheelsched import client
 from wheelsched.core.errors import InvalidRequest, NotFound
 from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
 from wheelsched.django.conf import get_client
-from wheelsched.worker import App, Fatal, Job, Retry, Snooze, Stopped
-from wheelsched.worker.outcomes import describe
+from wheelsched.worker import App, Fatal, Job, ResultUnavailable, Retry, Snooze, Stopped
+from wheelsched.worker.outcomes import describe, lost_result_reason
 
 # A project may keep using the package after it has moved to Django 6.
 _API: Final = "django_tasks" if django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS else "django.tasks"
@@ -49,6 +52,18 @@ _STATUSES: Final = {
 
 class TaskFailed(Exception):
     """Stands in a result's `errors` for a failure that was no exception of the task, such as a lost lease or a cancellation."""
+
+
+class _TaskResult(_base.TaskResult):
+    """A result whose `return_value` raises if the value was not stored. `refresh` copies `_return_value`, so the error is kept there."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        if isinstance(value := super().return_value, ResultUnavailable):
+            raise value
+        return value
 
 
 class Backend(_BaseBackend):
@@ -79,10 +94,12 @@ class Backend(_BaseBackend):
         except TypeError as error:
             raise TypeError(f"task {task.module_path}: {error}") from None
         payload = {"task": task.module_path, "args": _normalize_json(args), "kwargs": _normalize_json(kwargs), "priority": task.priority}
+        if task.run_after is not None:
+            payload |= {"run_after": task.run_after.astimezone(), "enqueued_at": timezone.now().astimezone()}  # naive if USE_TZ is off
         job = get_client().jobs.create(
             task.queue_name,
             payload,
-            run_at=task.run_after and task.run_after.astimezone(),  # naive if USE_TZ is off
+            run_at=payload.get("run_after"),
             priority="critical" if task.priority > 0 else "bulk" if task.priority < 0 else "default",
             labels={TASK_LABEL: task.module_path[-LABEL_VALUE_LENGTH_MAX:]},
             retry=self.options.get("retry"),
@@ -116,7 +133,9 @@ class Backend(_BaseBackend):
             errors=errors or ([_error_of(job.status)] if status == "FAILED" else []),
             worker_ids=[attempt.worker or "" for attempt in attempts],
         )
-        object.__setattr__(result, "_return_value", job.result)
+        reason = lost_result_reason(job.last_error) if job.status == "SUCCEEDED" else None
+        value = job.result if reason is None else ResultUnavailable(f"{job.job_id} succeeded, but its result was not stored: {reason}")
+        object.__setattr__(result, "_return_value", value)
         return result
 
 
@@ -126,7 +145,8 @@ def register_handlers(app: App, aliases: Iterable[str]) -> None:
         backend = _backend(alias)
         for queue in backend.wheelsched_queues:
             try:
-                app.task(queue, **{name: value for name, value in backend.options.items() if name != "retry"})(_TaskRunner(alias))
+                options = {name: value for name, value in backend.options.items() if name != "retry"}
+                app.task(queue, **options)(_TaskRunner(alias, lambda: app._worker_name))
             except ValueError as error:
                 raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from error
 
@@ -134,8 +154,11 @@ def register_handlers(app: App, aliases: Iterable[str]) -> None:
 class _TaskRunner:
     """The handler for one backend's queues. It is a class so that it can be sent to a pool process."""
 
-    def __init__(self, alias: str) -> None:
-        self._alias = alias
+    def __init__(self, alias: str, get_worker_name: Callable[[], str]) -> None:
+        self._alias, self._get_worker_name = alias, get_worker_name
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _TaskRunner, (self._alias, partial(str, self._get_worker_name()))
 
     def __call__(self, job: Job) -> Any:
         backend = _backend(self._alias)
@@ -144,16 +167,17 @@ class _TaskRunner:
         except TypeError as error:
             raise Fatal(str(error)) from None
         now = timezone.now()
-        # Earlier attempts are not known here, but `context.attempt` counts `worker_ids`.
-        result = _new_result(task, job.job_id, job.payload, status="RUNNING", started_at=now, last_attempted_at=now)
-        result.worker_ids.extend([""] * job.attempt)
+        times = {"enqueued_at": _time_in(job.payload, "enqueued_at") or _local(job.run_at), "started_at": now, "last_attempted_at": now}
+        # The workers of earlier attempts are not known here, but `context.attempt` counts `worker_ids`.
+        worker_ids = [*[""] * (job.attempt - 1), self._get_worker_name()]
+        result = _new_result(task, job.job_id, job.payload, status="RUNNING", worker_ids=worker_ids, **times)
         _signals.task_started.send(type(backend), task_result=result)
         context = [_base.TaskContext(task_result=result)] if task.takes_context else []
         try:
             value = _normalize_json(task.call(*context, *result.args, **result.kwargs))
         except (Snooze, Stopped):
             raise
-        except Exception as error:
+        except BaseException as error:  # also SystemExit, which argparse and some management commands raise
             may_retry = isinstance(error, Retry) or ("retry" in backend.options and not isinstance(error, Fatal))
             if may_retry and job.attempt < (job.max_attempts or 1):
                 raise
@@ -186,12 +210,20 @@ def _find_task(payload: Any, alias: str, queue: str) -> Any:
     task = import_string(path)
     if not isinstance(task, _base.Task):
         raise TypeError(f"{path!r} is not a Django task")
-    return replace(task, backend=alias, queue_name=queue, priority=payload.get("priority", task.priority))
+    priority, run_after = payload.get("priority", task.priority), _time_in(payload, "run_after")
+    return replace(task, backend=alias, queue_name=queue, priority=priority, run_after=run_after)
+
+
+def _time_in(payload: Mapping[str, Any], name: str) -> Any:
+    try:
+        return _local(datetime.fromisoformat(payload[name]).astimezone(UTC)) if name in payload else None
+    except (TypeError, ValueError):
+        raise TypeError(f"{name} in the payload is not an ISO 8601 time") from None
 
 
 def _new_result(task: Any, job_id: str, payload: Mapping[str, Any], *, status: str, **known: Any) -> Any:
     times = dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at", "finished_at"))
-    return _base.TaskResult(
+    return _TaskResult(
         task=task,
         id=job_id,
         status=_base.TaskResultStatus(status),

@@ -1,15 +1,19 @@
-"""The hook that keeps Django's database connections healthy around each attempt, as Django does around each request."""
+"""Keeps Django's database connections healthy around each attempt, as Django does around each request, and around start and stop hooks."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Iterator
-from typing import Any
+from contextlib import contextmanager
+from typing import Any, Final
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 from wheelsched.worker import Job
+
+_ALLOW_BLOCKING: Final = "DJANGO_ALLOW_ASYNC_UNSAFE"
 
 
 def manage_connections(job: Job) -> Iterator[None] | AsyncIterator[None]:
@@ -19,6 +23,23 @@ def manage_connections(job: Job) -> Iterator[None] | AsyncIterator[None]:
     except RuntimeError:
         return _around_function()
     return _around_coroutine()
+
+
+@contextmanager
+def allowing_queries() -> Iterator[None]:
+    """Let a plain start or stop hook use the ORM. It runs on the event loop, but blocks no job, because none is running at that time."""
+    before = os.environ.get(_ALLOW_BLOCKING)
+    os.environ[_ALLOW_BLOCKING] = "1"
+    try:
+        yield
+    finally:
+        try:
+            _close_thread_connections()
+        finally:
+            if before is None:
+                del os.environ[_ALLOW_BLOCKING]
+            else:
+                os.environ[_ALLOW_BLOCKING] = before
 
 
 def _around_function() -> Iterator[None]:

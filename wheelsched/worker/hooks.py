@@ -8,7 +8,15 @@ import contextvars
 import inspect
 import pickle
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
@@ -45,6 +53,8 @@ class Hooks:
     on_start: list[Hook] = field(default_factory=list)
     on_stop: list[Hook] = field(default_factory=list)
     around: list[Hook] = field(default_factory=list)
+    # Surrounds the synchronous part of each start and stop hook in the worker. A framework may replace it.
+    lifecycle_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def add(self, kind: HookKind, hook: Hook) -> None:
         """Register a hook. Raise TypeError if it cannot be called the way that hooks of its kind are."""
@@ -66,13 +76,17 @@ class Hooks:
     async def start(self) -> None:
         """Run the start hooks in the worker. An exception propagates, and the remaining hooks do not run."""
         for hook in self.on_start:
-            await resolve(hook())
+            await resolve(self._call_lifecycle_hook(hook))
 
     async def stop(self) -> None:
         """Run the stop hooks in the worker, in reverse order. An exception is logged, and the remaining hooks still run."""
         for hook in reversed(self.on_stop):
             with _logging_failure(hook):
-                await resolve(hook())
+                await resolve(self._call_lifecycle_hook(hook))
+
+    def _call_lifecycle_hook(self, hook: Hook) -> Any:
+        with self.lifecycle_context():
+            return hook()
 
     def start_blocking(self, get_loop: GetLoop) -> None:
         """Run the start hooks in a pool process."""

@@ -1,7 +1,7 @@
 """Keeps the stored schedules in step with those that an app declares beside its handlers.
 
 Two labels mark a schedule that comes from code. `wheelsched.definition` is a digest of its definition, which tells one version of the code
-from another. A manual change with `schedules set` keeps the labels, so a running worker does not undo it. `wheelsched.app` names the app.
+from another. A manual change with `schedules set` keeps the labels, so a worker does not undo it. `wheelsched.app` names the app.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from wheelsched.client import AsyncClient, Backoff, NewSchedule, Schedule
 from wheelsched.client.encoding import encode_object
-from wheelsched.core.errors import NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
+from wheelsched.client.schedules import ScheduleOptions
+from wheelsched.core.errors import Forbidden, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable, WheelschedError
 from wheelsched.core.limits import LABELS_MAX
 from wheelsched.worker.router import members_of
 from wheelsched.worker.task import Task
@@ -33,6 +34,8 @@ CHECK_INTERVAL_S: Final = 300.0
 _PAGE_SIZE: Final = 500
 # A starting worker looks no further for orphans, because a tenant may have millions of schedules. The deploy step reads them all.
 _PAGES_AT_START_MAX: Final = 4
+_READS_AT_ONCE: Final = 20
+_DEFINITION_FIELDS: Final = ("queue", "payload_raw", "tasks_raw", *(name for name in ScheduleOptions.__annotations__ if name != "tasks"))
 _BACKOFF: Final = Backoff(initial_s=0.2, cap_s=1.0)
 
 
@@ -66,9 +69,15 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
     Raises the server's error if it rejects a schedule permanently at the start. That is a mistake in the program, and the worker should
     exit rather than wait for runs that never come.
     """
+    tasks = members_of(tasks)
+    for task in tasks:
+        if (schedule := task.schedule) and schedule.max_concurrency is not None and schedule.cron is None and schedule.every_s is None:
+            remedy = (
+                f"it limits only the runs of a schedule; to limit all jobs, run: wheelsched queues set {task.queue} --max-concurrency N"
+            )
+            log.warning("max_concurrency_without_schedule", task=task._title, remedy=remedy)
     if not policy.store:
         return
-    tasks = members_of(tasks)
     declared = _declared(tasks, policy.app_name)
     await _store_patiently(client, declared)
     try:
@@ -86,7 +95,10 @@ async def keep_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy
 
 
 async def sync_schedules(client: AsyncClient, tasks: Iterable[Task[Any]], policy: SchedulePolicy, *, prune: bool) -> Synced:
-    """Store the tasks' schedules once, as a deploy step. With `prune`, delete those that the app owns but no longer declares."""
+    """Store the tasks' schedules once, as a deploy step, which also undoes manual changes.
+
+    With `prune`, delete the schedules that the app owns but no longer declares.
+    """
     tasks = members_of(tasks)
     declared = _declared(tasks, policy.app_name)
     for schedule, error in await _store(client, declared):
@@ -136,18 +148,57 @@ def _marked(schedule: NewSchedule, app_name: str | None) -> NewSchedule:
     return replace(schedule, labels=labels) if len(labels) <= LABELS_MAX else schedule
 
 
-async def _store(client: AsyncClient, schedules: Sequence[NewSchedule]) -> list[tuple[NewSchedule, WheelschedError]]:
-    """Store the schedules, and return those that failed."""
-    results = await client.schedules.put_many(schedules, return_errors=True)
-    failed = [(schedule, result) for schedule, result in zip(schedules, results, strict=True) if isinstance(result, WheelschedError)]
+async def _store(
+    client: AsyncClient, schedules: Sequence[NewSchedule], *, keep_edits: bool = False
+) -> list[tuple[NewSchedule, WheelschedError]]:
+    """Store the schedules, and return those that failed. With `keep_edits`, skip each one whose definition is stored already."""
+    found: list[Schedule | WheelschedError | None] = []
+    for start in range(0, len(schedules), _READS_AT_ONCE):
+        found += await asyncio.gather(*(_read(client, schedule.name) for schedule in schedules[start : start + _READS_AT_ONCE]))
+    failed, needed = [], []
+    for schedule, before in zip(schedules, found, strict=True):
+        if isinstance(before, WheelschedError):
+            failed.append((schedule, before))
+        elif not (keep_edits and before is not None and _has_definition(before, schedule)):
+            needed.append((schedule, before))
+    results = await client.schedules.put_many([schedule for schedule, _ in needed], return_errors=True)
+    for (schedule, before), result in zip(needed, results, strict=True):
+        if isinstance(result, WheelschedError):
+            failed.append((schedule, result))
+        elif before is not None and (fields := _changed_fields(before, result)):
+            log.warning("schedule_overwritten", schedule=schedule.name, fields=fields)
     for schedule, error in failed:
         log.warning("schedule_not_stored", schedule=schedule.name, error=str(error), code=error.code)
     return failed
 
 
+async def _read(client: AsyncClient, name: str) -> Schedule | WheelschedError | None:
+    """Return the stored schedule, or the error. Return None if there is no such schedule, or if the token lacks the scope `read`."""
+    try:
+        return await client.schedules.get(name)
+    except (NotFound, Forbidden):
+        return None
+    except WheelschedError as error:
+        return error
+
+
+def _has_definition(stored: Schedule, declared: NewSchedule) -> bool:
+    labels = declared.labels or {}
+    return DEFINITION_LABEL in labels and all(stored.labels.get(name) == labels.get(name) for name in (DEFINITION_LABEL, APP_LABEL))
+
+
+def _changed_fields(before: Schedule, after: Schedule) -> list[str]:
+    """Return the names of the options that differ. Our own labels do not count."""
+    first, second = (
+        replace(each, labels={name: text for name, text in each.labels.items() if name not in (APP_LABEL, DEFINITION_LABEL)})
+        for each in (before, after)
+    )
+    return [name.removesuffix("_raw") for name in _DEFINITION_FIELDS if getattr(first, name) != getattr(second, name)]
+
+
 async def _store_patiently(client: AsyncClient, schedules: Sequence[NewSchedule]) -> None:
     failures, rng = 0, Random()
-    while schedules and (failed := await _store(client, schedules)):
+    while schedules and (failed := await _store(client, schedules, keep_edits=True)):
         for _, error in failed:
             if not isinstance(error, Unavailable | OutcomeUnknown | QuotaExceeded):
                 raise error

@@ -1,8 +1,10 @@
 """Tests of `wheelsched.django` for Django's own runner. `test_examples.py` copies this file into the example project and runs it there."""
 
+import asyncio
 import io
 import os
 import sys
+from dataclasses import replace
 from datetime import timedelta
 from importlib import import_module
 from unittest.mock import patch
@@ -15,14 +17,15 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 from django.utils import timezone
 from shop.models import Order
 from shop.tasks import ask_for_review, count_orders, ship
+from structlog.testing import capture_logs
 
 from wheelsched.django import Backend, app, create_on_commit, worker
-from wheelsched.django.conf import get_client, read_settings
+from wheelsched.django.conf import get_app, get_client, read_settings
 from wheelsched.django.models import OutboxRow
 from wheelsched.django.outbox import get_outbox
 from wheelsched.outbox import Relay
 from wheelsched.testing import SyncTestNode
-from wheelsched.worker import App, Retry
+from wheelsched.worker import App, ResultUnavailable, Retry
 
 API = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
 tasks, exceptions, signals = (import_module(API + name) for name in ("", ".exceptions", ".signals"))
@@ -43,6 +46,22 @@ def succeed_at_second_attempt(context):
     if context.attempt == 1:
         raise Retry(after_s=5)
     return [context.attempt, context.task_result.id]
+
+
+@tasks.task
+def repeat(count):
+    return "x" * count
+
+
+@tasks.task
+def leave():
+    sys.exit(3)
+
+
+@tasks.task(takes_context=True)
+def describe_context(context):
+    result = context.task_result
+    return [result.enqueued_at.timestamp(), result.task.run_after and result.task.run_after.timestamp(), result.worker_ids]
 
 
 class WithNode:
@@ -104,6 +123,27 @@ class TasksApi(WithNode, TestCase):
         self.node.advance(s=3600)
         self.assertEqual((self.finish(result).status, divide.get_result(result.id).task.priority), ("SUCCESSFUL", -3))
 
+    def test_a_return_value_that_was_not_stored_raises(self):
+        result = self.finish(repeat.enqueue(70_000))
+        self.assertEqual(result.status, "SUCCESSFUL")
+        with self.assertRaisesRegex(ResultUnavailable, "was not stored"):
+            _ = result.return_value
+
+    def test_a_task_that_exits_fails_at_once(self):
+        with self.assertLogs(API, "ERROR"):  # Django logs when it receives task_finished
+            result = self.finish(leave.enqueue())
+        self.assertEqual((result.status, [error.exception_class for error in result.errors]), ("FAILED", [SystemExit]))
+
+    def test_the_context_and_the_result_have_the_tasks_times_and_worker(self):
+        before = timezone.now()
+        plain, deferred = describe_context.enqueue(), describe_context.using(run_after=(later := before + timedelta(hours=1))).enqueue()
+        after = timezone.now()
+        self.node.advance(s=3601)
+        self.assertEqual(self.finish(plain).return_value, [plain.enqueued_at.timestamp(), None, [app._worker_name]])
+        enqueued_at, run_after, _ = self.finish(deferred).return_value
+        self.assertTrue(before.timestamp() <= enqueued_at <= after.timestamp())
+        self.assertEqual((run_after, describe_context.get_result(deferred.id).task.run_after), (later.timestamp(), later))
+
     def test_a_cancelled_job_has_failed(self):
         result = divide.enqueue(1)
         get_client().jobs.cancel(result.id)
@@ -153,6 +193,12 @@ class Outboxes(WithNode, TransactionTestCase):
         with self.assertRaisesRegex(ImproperlyConfigured, "OUTBOX_DATABASES"):
             ship.create_on_commit({"order": 1}, using="other")
 
+    def test_plain_start_and_stop_hooks_can_use_the_orm(self):
+        hooks = replace(worker.load_project()._hooks, on_start=[Order.objects.create], on_stop=[Order.objects.create])
+        asyncio.run(hooks.start())
+        asyncio.run(hooks.stop())
+        self.assertEqual((Order.objects.count(), os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")), (2, None))
+
     def test_an_async_handler_leaves_no_connection_open(self):
         ask_for_review.create_blocking({"order": Order.objects.create().pk})
         self.assertEqual([end.status for end in self.node.work_off()], ["SUCCEEDED"])
@@ -167,6 +213,15 @@ class Configuration(SimpleTestCase):
         for wrong, message in [({"OPTIONS": {"retries": 1}}, "'retries'"), ({"QUEUES": []}, "must list its QUEUES")]:
             with self.assertRaisesRegex(ImproperlyConfigured, message):
                 Backend("default", wrong)
+
+    def test_a_cron_task_without_a_zone_gets_a_warning_unless_the_setting_gives_one(self):
+        for given, zone, warned in [({}, None, ["daily"]), ({"TIME_ZONE": "Asia/Tokyo"}, "Asia/Tokyo", [])]:
+            with override_settings(TIME_ZONE="Asia/Tokyo", WHEELSCHED=given), capture_logs() as logs:
+                own = get_app.__wrapped__()
+                daily = own.task("daily", cron="30 9 * * *")(lambda job: None)
+                with patch.object(worker, "_choose_app", return_value=own):
+                    worker.load_project.__wrapped__()
+            self.assertEqual((daily.schedule.time_zone, [line["schedule"] for line in logs]), (zone, warned))
 
     def test_a_second_app_with_handlers_has_to_be_chosen(self):
         own = App()

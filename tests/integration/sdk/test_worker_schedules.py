@@ -7,6 +7,7 @@ import json
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from structlog.testing import capture_logs
@@ -96,3 +97,30 @@ async def test_the_deploy_step_stores_prunes_and_exits(tmp_path: Path) -> None:
         assert process.returncode == 0
         assert json.loads(output)["schedules"] == {"stored": ["new"], "orphaned": ["old"], "deleted": ["old"]}
         assert await names(node.client) == ["new"]
+
+
+async def start_worker(client: AsyncClient, monkeypatch: pytest.MonkeyPatch, tasks: list[Any]) -> list[dict[str, Any]]:
+    """Do what a starting worker does about its schedules, and return its warnings."""
+    monkeypatch.setattr("wheelsched.worker.schedules.CHECK_INTERVAL_S", 0)
+    monkeypatch.setattr("wheelsched.worker.schedules.restore", AsyncMock(side_effect=InterruptedError))
+    with capture_logs() as logs, pytest.raises(InterruptedError):
+        await keep_schedules(client, tasks, SHOP)
+    return [line for line in logs if line["log_level"] == "warning"]
+
+
+async def test_a_restart_keeps_a_manual_change_and_new_code_reports_what_it_overwrites(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_test_node() as node:
+        client, daily = node.client, {"cron": "0 9 * * *"}
+        assert await start_worker(client, monkeypatch, tasks_of(payroll=daily)) == []
+        edited = await client.schedules.set("payroll", skip_dates=["2027-12-24"])
+        assert await start_worker(client, monkeypatch, tasks_of(payroll=daily)) == []
+        assert (await client.schedules.get("payroll")).skip_dates == edited.skip_dates != ()
+        (warning,) = await start_worker(client, monkeypatch, tasks_of(payroll={"cron": "0 8 * * *"}))
+        assert (warning["event"], warning["schedule"], warning["fields"]) == ("schedule_overwritten", "payroll", ["cron", "skip_dates"])
+
+
+async def test_max_concurrency_without_a_timetable_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_test_node() as node:
+        tasks = tasks_of(rebuild={"max_concurrency": 1}, hourly={"max_concurrency": 1, "every_s": 3600})
+        (warning,) = await start_worker(node.client, monkeypatch, tasks)
+        assert warning["task"] == "rebuild" and "queues set rebuild --max-concurrency" in warning["remedy"]
