@@ -29,8 +29,8 @@ MODULES = {
 SDK = tuple(f"wheelsched.{name}" for name in MODULES)
 # Exported only for earlier releases, or reachable but not for users.
 OMITTED = {"START_MS", "BY_CODE", "from_problem", "body", "Repeat", "Transport", "Calls", "Kind", "Producer", "Signs", "_Told"}
-OMITTED |= {"HandlerTypes"}
-NOT_CONSTRUCTED = {"wheelsched.worker.task.Task", "wheelsched.worker.job.Job"}
+OMITTED |= {"HandlerTypes", "RetryRules"}
+NOT_CONSTRUCTED = {"wheelsched.worker.task.Task", "wheelsched.worker.job.Job", "wheelsched.worker.function.Function"}
 HEAD = """\
 <!-- Generated from docstrings by docs/draw_python.py. Do not edit. -->
 # Python reference

@@ -216,6 +216,15 @@ class NewJob(_TimedWork, frozen=True):
         """Return the fields of the request, without the idempotency key. Raises ValueError or TypeError for an invalid field."""
         return self._options() | payload_of(self.payload)
 
+    @property
+    def payload_raw(self) -> bytes:
+        """The payload as the JSON that will be sent."""
+        return encode_json(self.payload)
+
+    def replace(self, **changes: Any) -> NewJob:
+        """Return a copy in which the fields named in `changes` have new values."""
+        return msgspec.structs.replace(self, **changes)
+
     def _options(self) -> dict[str, Any]:
         members = {"queue": self.queue}
         if self.run_at is not None or self.delay_s is not None:

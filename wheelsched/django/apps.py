@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.db import transaction
 
 from wheelsched.django.conf import read_settings
 from wheelsched.django.outbox import create_on_commit
@@ -17,4 +18,4 @@ class WheelschedConfig(AppConfig):
 
     def ready(self) -> None:
         read_settings()  # reports a misspelled key when the project starts
-        task.add_to_transaction = create_on_commit
+        task.add_to_transaction, task.call_on_commit = create_on_commit, transaction.on_commit

@@ -141,6 +141,8 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
     reason = StopReason.CANCEL if cancel_requested else StopReason.TIMEOUT if job.timed_out else None
     end = end_of(claimed.lease_token, running.future, reason, timeout_s=timeout_s)
     assert isinstance(end, Completion), "only a lost lease and a shutdown end otherwise"
+    raised = None if running.future.cancelled() else running.future.exception()
+    end = task._retry.apply(end, claimed, job, raised)
     return Ended(
         job=job,
         outcome=end.outcome,
@@ -148,6 +150,6 @@ async def run_attempt(task: Task[Any], claimed: ClaimedJob, *, cancel_requested:
         error=end.error,
         retry_after_s=seconds(end.retry_after_s),
         uses_attempt=not isinstance(end, Postponement),
-        exception=None if running.future.cancelled() else running.future.exception(),
+        exception=raised,
         progress=decode_json(shown[-1]) if shown else None,
     )

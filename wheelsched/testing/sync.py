@@ -28,7 +28,7 @@ from wheelsched.testing.direct import DirectTransport
 from wheelsched.testing.node import TestNode, work_off
 from wheelsched.testing.perform import Ended
 from wheelsched.testing.threads import LoopThread, run_serving_handlers
-from wheelsched.worker import App, Task
+from wheelsched.worker import App, Function, Task
 from wheelsched.worker.task import NAME_LABEL
 
 T = TypeVar("T")
@@ -120,14 +120,17 @@ class SyncTestNode:
             if not self._relay():
                 return ended
 
-    def jobs(self, task: Task[Any] | str | None = None) -> list[Job]:
+    def jobs(self, task: Task[Any] | Function[..., Any] | str | None = None) -> list[Job]:
         """Return the jobs of a `task` or of the queue with that name, or all jobs. They have any status, and are in order of `fire_at`."""
         self._relay()
+        task = task.task if isinstance(task, Function) else task
         queue, labels = (task.queue, _name_label(task)) if isinstance(task, Task) else (task, None)
         listed = self.client.jobs.iterate(queue=queue, labels=labels)
         return [self.client.jobs.get(job.job_id) if job.payload_ref else job for job in listed]
 
-    def assert_created(self, task: Task[Any] | str, *, payload: Any = ANY, count: int | None = None, **fields: Any) -> Job | None:
+    def assert_created(
+        self, task: Task[Any] | Function[..., Any] | str, *, payload: Any = ANY, count: int | None = None, **fields: Any
+    ) -> Job | None:
         """Fail unless a matching job exists, and return the last one. The failure lists the jobs that do exist.
 
         Args:
@@ -137,6 +140,7 @@ class SyncTestNode:
             fields: Attributes of the job and their values, as in `status="SCHEDULED"`.
         """
         __tracebackhide__ = True
+        task = task.task if isinstance(task, Function) else task
         if unknown := [name for name in fields if not hasattr(Job, name)]:
             raise TypeError(f"a job has no attribute {unknown[0]!r}")
         wanted = fields if payload is ANY else {"payload": _as_json(task, payload), **fields}

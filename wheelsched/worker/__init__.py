@@ -35,6 +35,7 @@ stop, see `scope.py`, `waits.py`, `leftovers.py`, `interrupts.py` and `handover.
 """
 
 from wheelsched.worker.app import App, load_app
+from wheelsched.worker.function import Function, current_job
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, InvalidPayload, ResultUnavailable, Retry, Snooze, SoftTimeout, Stopped
 from wheelsched.worker.runner import RestartNeeded, WorkerStatistics
@@ -43,6 +44,7 @@ from wheelsched.worker.task import Task
 __all__ = [
     "App",
     "Fatal",
+    "Function",
     "InvalidPayload",
     "Job",
     "RestartNeeded",
@@ -53,5 +55,6 @@ __all__ = [
     "Stopped",
     "Task",
     "WorkerStatistics",
+    "current_job",
     "load_app",
 ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import multiprocessing
 import os
 import re
@@ -14,40 +15,48 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from types import FrameType
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, ParamSpec, TypeVar, Unpack, overload
 
 import structlog
 
-from wheelsched.client import AsyncClient
+from wheelsched.client import AsyncClient, NewJob, RetryPolicy
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.schedules import ScheduleOptions
 from wheelsched.client.transport import urls_of
 from wheelsched.core.limits import LEASE_S_MAX, LEASE_S_MIN, NAME_LENGTH_MAX, WAIT_S_MAX
 from wheelsched.worker import dead_jobs, handover, system
+from wheelsched.worker.arguments import FunctionTypes
 from wheelsched.worker.default_executor import DefaultExecutor
+from wheelsched.worker.eager import Eager
+from wheelsched.worker.function import Function, default_name, handler_for
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job
 from wheelsched.worker.loading import LoadableApp, load
-from wheelsched.worker.registration import Registration, check_task
+from wheelsched.worker.registration import FunctionOptions, Registration, RetryOn, check_task, read_handler_types
 from wheelsched.worker.router import check_vacant, joined, members_of
 from wheelsched.worker.runner import STOP_S, RestartNeeded, Runner, WorkerStatistics
 from wheelsched.worker.schedules import SchedulePolicy
 from wheelsched.worker.settings import Limits, WorkerSettings
 from wheelsched.worker.task import Kind, Producer, Task, kind_of
+from wheelsched.worker.task_options import checked_task_options
 
 log = structlog.get_logger("wheelsched.worker")
 
+_FUNCTION_OPTIONS: Final = FunctionOptions.__annotations__.keys() - ScheduleOptions.__annotations__.keys()
 _THREADS_SPARE: Final = 8
 _CLEAN_UP_S_MIN: Final = 0.1
 # A signal to a process group arrives twice if a launcher such as `uv run` also forwards it. A repeat this soon is the same request.
 SAME_SIGNAL_S: Final = 0.5
 _REPEAT_WAIT_S: Final = 0.05
 
+A = ParamSpec("A")
 P = TypeVar("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
+EnqueueHook = TypeVar("EnqueueHook", bound=Callable[[NewJob], NewJob | None])
 
 
 class App(LoadableApp):
@@ -69,6 +78,9 @@ class App(LoadableApp):
         max_jobs: Restart the worker after this many jobs.
         max_memory_mb: Restart the worker when its own process uses more than this many MiB.
         max_abandoned: Restart the worker when more than this many handlers that could not be stopped are still running.
+        retry: The retry policy of tasks that have none of their own.
+        time_zone: The time zone of tasks that have a `cron` and no zone of their own. The default is UTC.
+        eager: Run each new job in place, as `running_eagerly` does. This is for test settings.
     """
 
     def __init__(
@@ -87,6 +99,9 @@ class App(LoadableApp):
         max_jobs: int | None = None,
         max_memory_mb: float | None = None,
         max_abandoned: int = 20,
+        retry: RetryPolicy | Mapping[str, Any] | None = None,
+        time_zone: str | None = None,
+        eager: bool = False,
         **access: Unpack[AccessOptions],
     ) -> None:
         lease_s, wait_s, grace_s = seconds(lease_s), seconds(wait_s), seconds(grace_s)
@@ -128,6 +143,9 @@ class App(LoadableApp):
         self._processes = processes
         self._hooks = Hooks()
         self._on_dead: list[dead_jobs.DeadHook] = []
+        self._retry, self._time_zone = checked_task_options("*", {"retry": retry})["retry"], time_zone
+        if eager:
+            self._producer.eager = Eager(self._tasks, self._hooks)
         self._loaded_as: str | None = None
         self._created_in: str = sys._getframe(1).f_globals.get("__name__", "")
 
@@ -141,6 +159,8 @@ class App(LoadableApp):
         ignore_result: bool = False,
         max_concurrency_per_key: int | None = None,
         soft_timeout_s: Seconds | None = None,
+        retry_on: RetryOn | None = None,
+        other_queues: Sequence[str] = (),
         **options: Unpack[ScheduleOptions],
     ) -> Callable[[Callable[[Job[P]], R]], Task[R, P]]:
         """Register the decorated function as a handler for a queue. The function takes a `Job`, and becomes a `Task` that can enqueue
@@ -150,7 +170,7 @@ class App(LoadableApp):
         option, a handler that cannot be called with a job, a payload type that cannot be decoded, or a second handler with the same name.
 
         Job options such as `priority` apply only to jobs created through the task or its schedule, not to those from
-        `client.jobs.create`. The exception is `timeout_s`, which also limits any job that has none of its own. On a timeout, a coroutine
+        `client.jobs.create`. But `timeout_s` and `retry` also limit any job that has none of its own. On a timeout, a coroutine
         is cancelled and a process is killed. A thread cannot be interrupted, so it must call `job.raise_if_stopped()` regularly.
 
         Schedule options such as `cron` or `every_s` make the task periodic. A schedule named `QUEUE`, or `QUEUE.NAME`, is stored when the
@@ -166,25 +186,66 @@ class App(LoadableApp):
             max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers. A starting worker stores it
                 as a setting of the queue.
             soft_timeout_s: Raise `SoftTimeout` in the handler after this long, so that it can clean up before `timeout_s` stops it.
+            retry_on: The exceptions that are retried. Any other makes the job DEAD at once, except `Retry` and `Snooze`.
+            other_queues: Further queues on which the task is served. `create(queue=...)` chooses one.
         """
         registration = Registration(
             queue,
-            options,
+            self._with_defaults(options),
             name=name,
             reserved_slots=reserved_slots,
             ignore_result=ignore_result,
             max_concurrency_per_key=max_concurrency_per_key,
             soft_timeout_s=soft_timeout_s,
+            retry_on=retry_on,
+            other_queues=other_queues,
         )
         check_vacant(self._tasks.get(queue), name)
 
         def register(handler: Callable[[Job[P]], R]) -> Task[R, P]:
-            local_names = sys._getframe(1).f_locals
-            task = registration.task_for(handler, lambda function: self._kind_of(function, processes), self._producer, local_names)
-            self._tasks[queue] = joined(self._tasks.get(queue), task)
-            return task
+            return self._register(registration, handler, processes, partial(read_handler_types, local_names=sys._getframe(1).f_locals))
 
         return register
+
+    @overload
+    def function(self, queue: Callable[A, R], /) -> Function[A, R]: ...
+    @overload
+    def function(
+        self, queue: str = "default", *, name: str | None = None, **options: Unpack[FunctionOptions]
+    ) -> Callable[[Callable[A, R]], Function[A, R]]: ...
+    def function(self, queue: Any = "default", *, name: str | None = None, **options: Unpack[FunctionOptions]) -> Any:
+        """Register the decorated function, which has ordinary parameters, and return a `Function` whose `delay` enqueues calls of it.
+
+        Its annotations restore the arguments' types in the worker. The options are those of `task`. Without any, write `@app.function`.
+
+        Args:
+            queue: The queue for its jobs, which any number of functions can share.
+            name: The name by which jobs refer to it. The default is `module.function`.
+        """
+
+        def register(function: Callable[A, R], local_names: Mapping[str, Any] | None = None) -> Function[A, R]:
+            handler, rest = handler_for(function), dict(options)
+            own: dict[str, Any] = {key: rest.pop(key) for key in options.keys() & _FUNCTION_OPTIONS}
+            processes = own.pop("processes", None)
+            registration = Registration(queue, self._with_defaults(rest), name=name or default_name(function), **own)
+            read_types = partial(FunctionTypes, local_names=sys._getframe(1).f_locals if local_names is None else local_names)
+            return Function(function, self._register(registration, handler, processes, read_types))
+
+        if not callable(queue):
+            return register
+        decorated, queue = queue, "default"
+        return register(decorated, sys._getframe(1).f_locals)
+
+    def _with_defaults(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a task's options, with the app's `retry` and `time_zone` where it has none."""
+        has_cron = isinstance(cron := options.get("cron"), str) and "TZ=" not in cron
+        defaults = {"retry": None if options.get("tasks") else self._retry, "time_zone": self._time_zone if has_cron else None}
+        return {**options, **{name: value for name, value in defaults.items() if value is not None and options.get(name) is None}}
+
+    def _register(self, registration: Registration, handler: Any, processes: bool | None, read_types: Callable[..., Any]) -> Task[Any]:
+        tasks = registration.tasks_for(handler, lambda function: self._kind_of(function, processes), self._producer, read_types)
+        self._tasks.update({task.queue: joined(self._tasks.get(task.queue), task) for task in tasks})
+        return tasks[0]
 
     def _kind_of(self, handler: Callable[[Job], Any], processes: bool | None) -> Kind:
         if processes is None:
@@ -225,6 +286,34 @@ class App(LoadableApp):
         dead_jobs.check_hook(hook)
         self._on_dead.append(hook)
         return hook
+
+    def on_enqueue(self, hook: EnqueueHook) -> EnqueueHook:
+        """Register `hook`, a plain function that takes each `NewJob` of the app's tasks and returns `job.replace(...)`, or None to keep it.
+
+        Hooks run in the order of registration, in the code that enqueues, after the payload has been checked. If one raises, no job is
+        created. They do not see the runs of a schedule, or jobs that are created through a client.
+        """
+        if not callable(hook) or inspect.iscoroutinefunction(hook) or inspect.isgeneratorfunction(hook):
+            raise TypeError(f"the on_enqueue hook {hook!r} must be a plain function, because synchronous code enqueues too")
+        self._producer.on_enqueue.append(hook)
+        return hook
+
+    @contextmanager
+    def running_eagerly(self) -> Iterator[None]:
+        """Return a context manager in which each job that a task enqueues runs in place, so that a test needs no node.
+
+        The payload is encoded and decoded, and the `on_enqueue` and `around` hooks run. Delays, keys, timeouts and retries are ignored, and
+        the handler's exception reaches the caller.
+        """
+        before, self._producer.eager = self._producer.eager, Eager(self._tasks, self._hooks)
+        try:
+            yield
+        finally:
+            self._producer.eager = before
+
+    @property
+    def _worker_name(self) -> str:
+        return (self._settings if self._runner is None else self._runner._settings).worker
 
     def _import_name(self) -> str | None:
         """Return the `MODULE:APP` under which a pool process can import this app, or None if there is none."""

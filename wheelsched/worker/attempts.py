@@ -345,6 +345,7 @@ class Attempts:
 
     def _report(self, attempt: _Attempt, future: asyncio.Future[Any], end: Completion) -> None:
         if end.outcome != "succeeded":
+            end = attempt.task._retry.apply(end, attempt.claimed, attempt.job, None if future.cancelled() else future.exception())
             self.failures.on_ended(attempt.claimed, future, end)
         if attempt.span is not None:
             tracing.processed(end.outcome, end.error)

@@ -12,6 +12,9 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Generic, overload
 
+from msgspec import Raw
+from msgspec.structs import replace
+
 from wheelsched.client import ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.limits import PROGRESS_BYTES_MAX
@@ -109,6 +112,13 @@ class Job(Generic[P_co]):
             self._payload = (self._claimed.payload,)
         payload: P_co = self._payload[0]
         return payload
+
+    def replace_payload(self, payload: Any) -> None:
+        """In an `@app.around` hook, give the handler another `payload`, such as a decrypted one. Bytes are taken as encoded JSON.
+
+        The stored job does not change.
+        """
+        self._claimed, self._payload = replace(self._claimed, payload_raw=Raw(encode_json(payload))), ()
 
     @property
     def state(self) -> SimpleNamespace:

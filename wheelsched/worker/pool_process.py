@@ -18,6 +18,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from wheelsched import tracing
 from wheelsched.client.access import AccessOptions
 from wheelsched.worker import logs, soft_timeout, system
@@ -27,6 +29,7 @@ from wheelsched.worker.job import Job
 from wheelsched.worker.loading import LoadableApp, load
 from wheelsched.worker.outcomes import Fatal, Postponement, Retry, Snooze, Stopped, UnstorableResult, failed, lost_result_reason, succeeded
 from wheelsched.worker.scope import Scope, contain
+from wheelsched.worker.task import Task
 
 HEADER: Final = struct.Struct("!Q")
 _PARENT_INTERVAL_S: Final = 0.5
@@ -159,6 +162,7 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
         tracing.start_export("wheelsched-worker")
     logs.bind(job)
     raised: BaseException | None = None
+    handler: Any = None
     try:
         with system.forks_exit(), tracing.continuing(call.traceparent):
             handler = pickle.loads(call.handler)
@@ -170,6 +174,8 @@ def _run(call: Call, hooks: Hooks) -> tuple[Any, BaseException | None]:
     except BaseException as error:
         raised = contain(error)
         end = failed(job.lease_token, raised)
+        if isinstance(handler, Task) and not handler._retry.retries(raised, job):  # the worker does not get the exception's class
+            end = replace(end, outcome="fatal_failure")
     finally:
         if job._signs.owned:
             Scope(job).end_blocking()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar
 
-from wheelsched.client import AsyncClient, Client
+from wheelsched.client import AsyncClient, Client, NewJob
 from wheelsched.client.access import AccessOptions
 from wheelsched.client.blocking import finished
 
@@ -22,12 +22,18 @@ class Producer:
     """Sends requests from synchronous and asynchronous code alike.
 
     By default it uses blocking sockets, in a thread if the caller is async, so it belongs to no event loop and need not be closed.
+
+    Attributes:
+        on_enqueue: The hooks that may change each new job, in order.
+        eager: In eager mode, a function that returns a stand-in for the client. Its argument says whether the caller is synchronous.
     """
 
     def __init__(self, base_urls: Sequence[str], access: AccessOptions) -> None:
         self.turn_to(base_urls, access)
         self._given: tuple[AsyncClient, asyncio.AbstractEventLoop] | None = None
         self._thread_id = 0
+        self.on_enqueue: list[Callable[[NewJob], NewJob | None]] = []
+        self.eager: Callable[[bool], AsyncClient] | None = None
 
     def turn_to(self, base_urls: Sequence[str], access: AccessOptions) -> None:
         """Send later requests to these nodes."""
@@ -46,12 +52,16 @@ class Producer:
 
     async def call(self, call: Call[T]) -> T:
         """Run a call that ends soon."""
+        if self.eager is not None:
+            return await call(self.eager(False))
         if self._given is not None and self._given[1] is asyncio.get_running_loop():
             return await call(self._given[0])
         return await asyncio.to_thread(self.call_blocking, "call", call)
 
     async def call_long(self, call: Call[T]) -> T:
         """Run a call that may wait for a long time. It holds no thread, which would starve other calls and could not be cancelled."""
+        if self.eager is not None:
+            return await call(self.eager(False))
         if self._given is None:
             async with AsyncClient(self._base_urls, **self._access) as client:
                 return await call(client)
@@ -60,11 +70,15 @@ class Producer:
             return await call(client)
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call(client), loop))
 
-    def call_blocking(self, method: str, call: Call[T]) -> T:
-        """Run a call in synchronous code. `method` names the asynchronous alternative for the error message."""
+    def call_blocking(self, method: str, call: Call[T], *, blocking_method: str | None = None) -> T:
+        """Run a call in synchronous code. `method` and `blocking_method` name its two forms for the error message."""
+        if self.eager is not None:
+            return finished(call(self.eager(True)))
         if self._given is None:
             return finished(call(self._client._noun))
         client, loop = self._given
         if threading.get_ident() == self._thread_id:
-            raise RuntimeError(f"{method}_blocking would deadlock the event loop; await `{method}`, or call it in a thread")
+            raise RuntimeError(
+                f"{blocking_method or method + '_blocking'} would deadlock the event loop; await `{method}`, or call it in a thread"
+            )
         return asyncio.run_coroutine_threadsafe(call(client), loop).result()

@@ -26,7 +26,7 @@ def check_unchanged(sent: Any, received: Any, members: list[Any], path: str = "$
         if is_record(kind) and is_record(other):
             raise ValueError(f"got {kind.__qualname__}, which would arrive as a {other.__qualname__}{_at(path)}")
     if is_record(kind):
-        for name, annotation in fields_of(type(received)).items() if kind is other else ():
+        for name, annotation in fields_of(received.__class__).items() if kind is other else ():
             check_unchanged(getattr(sent, name, None), getattr(received, name, None), members_of([annotation]), f"{path}.{name}")
     elif isinstance(sent, Mapping) and isinstance(received, Mapping):
         _check_mapping(sent, received, members, path)
@@ -65,7 +65,7 @@ def _is_different(sent: Any, received: Any) -> bool:
     """Return whether two objects of one class are known to differ. That is unknown for NaN, and for a class that does not compare."""
     if isinstance(sent, datetime) and sent.tzinfo and received.tzinfo:
         return bool(sent - received)  # in an hour that DST repeats or skips, == is always false across zones
-    return type(sent).__eq__ is not object.__eq__ and _is_equal(sent, sent)
+    return sent.__class__.__eq__ is not object.__eq__ and _is_equal(sent, sent)
 
 
 def _at(path: str) -> str:

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 
+import msgspec
+
 from wheelsched.client import ClaimedJob
+from wheelsched.client.encoding import decode
+from wheelsched.worker.arguments import FunctionTypes
 from wheelsched.worker.job import Job
 from wheelsched.worker.task import NAME_LABEL, Kind, Task
 
@@ -14,19 +19,31 @@ class UnknownTask(LookupError):
     """No handler has the name in a job's label. The job is retried, because a newer version of the app may have one."""
 
 
+class _Named(msgspec.Struct):
+    task: str
+
+
 class Router(Task[Any]):
-    """Chooses a handler by the job's `task` label. A job without that label goes to the handler without a name."""
+    """Chooses a handler by the job's `task` label.
+
+    A job without that label may name its handler in its payload's `task`, as the runs of an imported Celery schedule do. Otherwise it goes
+    to the handler without a name, which also comes before any `@app.task` that only a payload names.
+    """
 
     def __init__(self, tasks: Sequence[Task[Any]]) -> None:
         self._tasks = {task.name: task for task in tasks}
+        self._has_functions = any(isinstance(task._types, FunctionTypes) for task in tasks)
+        settings = _merged_settings(tasks)
         for task in tasks:
             task._shares_queue = True
+            if (attempts := settings.get("retry", {}).get("max_attempts")) is not None:
+                task._retry.default_attempts |= {attempts}
         super().__init__(
             tasks[0].queue,
             self._reject,
             Kind.COROUTINE,
             reserved_slots=sum(task.reserved_slots for task in tasks),
-            queue_settings=_merged_settings(tasks),
+            queue_settings=settings,
             producer=tasks[0]._producer,
         )
 
@@ -37,7 +54,18 @@ class Router(Task[Any]):
         return tuple(self._tasks.values())
 
     def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
-        return self._tasks.get(claimed.labels.get(NAME_LABEL), self)
+        if (name := claimed.labels.get(NAME_LABEL)) is None and (named := self._named_in_payload(claimed)) is not None:
+            return named
+        return self._tasks.get(name, self)
+
+    def _named_in_payload(self, claimed: ClaimedJob) -> Task[Any] | None:
+        if None in self._tasks and not self._has_functions:
+            return None
+        with suppress(msgspec.DecodeError, ValueError, RecursionError):
+            task = self._tasks.get(decode(bytes(claimed.payload_raw), _Named).task)
+            if task is not None and (None not in self._tasks or isinstance(task._types, FunctionTypes)):
+                return task
+        return None
 
     async def _reject(self, job: Job) -> NoReturn:
         name = job.labels.get(NAME_LABEL)

@@ -20,7 +20,7 @@ from wheelsched.worker.schema import Schema
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _DATA_TYPES: Final = (str, int, float, bool, bytes, list, dict, UUID)
-_REMEDY: Final = "a handler takes one argument, the Job, and reads its data from job.payload"
+_REMEDY: Final = "use @app.function for ordinary parameters, or take one argument, the Job, and read job.payload"
 
 
 def check_callable(task: str, handler: Any) -> None:
@@ -77,11 +77,12 @@ class HandlerTypes:
         self._globals = _globals_of(handler)
         self._parameter: inspect.Parameter | None = None
         self._returns: Any = inspect.Signature.empty
+        self._signature: inspect.Signature | None = None
         with suppress(ValueError):
-            signature = inspect.signature(handler)
+            self._signature = signature = inspect.signature(handler)
             self._returns = signature.return_annotation
             self._parameter = _job_parameter(signature, is_wrapped=hasattr(handler, "__wrapped__"))
-        words = re.findall(r"\w+", f"{self._parameter} {self._returns}")
+        words = re.findall(r"\w+", str(self._signature))
         self._locals = {word: local_names[word] for word in words if word in local_names} if local_names else {}
         try:
             _ = self.payload

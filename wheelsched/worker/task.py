@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
 
+from msgspec.structs import replace
+
 from wheelsched.client import AsyncClient, ClaimedJob, JobOptions, NewJob, NewSchedule
+from wheelsched.client.blocking import finished
 from wheelsched.client.durations import Seconds, seconds
+from wheelsched.client.jobs import work_of
 from wheelsched.client.transport import urls_of
 from wheelsched.core.errors import JobFinished, NotFound
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, InvalidPayload
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import result_of
+from wheelsched.worker.retry_rules import OWN_POLICY_LABEL, SERVER_POLICY, RetryRules
 from wheelsched.worker.signature import HandlerTypes
 from wheelsched.worker.task_options import check_names
 
@@ -43,8 +48,10 @@ _NO_PAYLOAD: Final[Any] = None
 # The timeout that the server gives to a job that was created without one.
 SERVER_TIMEOUT_S: Final = 3600
 _MESSAGE_LENGTH_MAX: Final = 1_000
-# `wheelsched.django` sets this when Django starts. It takes a `NewJob` and the database's alias as `using`.
+# `wheelsched.django` sets these when Django starts. They take a `NewJob` or a function, and the database's alias as `using`.
 add_to_transaction: Callable[..., None] | None = None
+call_on_commit: Callable[..., None] | None = None
+_FROM_CELERY: Final = {"delay": "create_blocking(payload)", "apply_async": "create_blocking(payload, delay_s=...)"}
 
 
 class Kind(Enum):
@@ -75,6 +82,7 @@ class Task(Generic[R, P]):
 
     Attributes:
         queue: The queue that it handles.
+        other_queues: Further queues on which it is served.
         name: Its name among the handlers of that queue, or None.
         handler: The original function.
         timeout_s: The time limit for each attempt of a job that has none of its own.
@@ -102,8 +110,11 @@ class Task(Generic[R, P]):
         schedule: NewSchedule | None = None,
         producer: Producer | None = None,
         types: HandlerTypes | None = None,
+        retry_rules: RetryRules | None = None,
+        other_queues: Sequence[str] = (),
     ) -> None:
         self.queue = queue
+        self.other_queues = tuple(other_queues)
         self.name = name
         self.handler = handler
         self.kind = kind
@@ -118,6 +129,7 @@ class Task(Generic[R, P]):
         self._shares_queue = name is not None
         self._producer = producer or Producer(urls_of(None), {})
         self._types = types or HandlerTypes(self._title, handler)
+        self._retry = retry_rules or RetryRules()
         functools.update_wrapper(self, handler, updated=())
 
     if not TYPE_CHECKING:
@@ -125,15 +137,26 @@ class Task(Generic[R, P]):
         def __class_getitem__(cls, arguments):
             return super().__class_getitem__(arguments if isinstance(arguments, tuple) else (arguments, Any))
 
+        def __getattr__(self, name):
+            hint = f"; use {_FROM_CELERY[name]}, or register the function with @app.function" if name in _FROM_CELERY else ""
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
     def __call__(self, job: Job[Any]) -> R:
         if isinstance(job, Job):  # a unit test may pass a stand-in
             self._bind(job)
-        result = self.handler(job)
+        try:
+            result = self.handler(job)
+        except AttributeError as error:
+            if error.obj is job and type(job) is not Job:
+                error.add_note(f"task {self._title!r} takes a Job; to call it with ordinary arguments, register it with @app.function")
+            raise
         return _discard(result) if self.ignore_result else result
 
     def _bind(self, job: Job[Any]) -> None:
         """Give the job this task's client, and convert its payload. Raise `Fatal` if the payload has the wrong type."""
         job._producer = self._producer
+        if self._retry.policy and (max_attempts := self._retry.max_attempts_of(job._claimed)) != job.max_attempts:
+            job._claimed = replace(job._claimed, max_attempts=max_attempts)
         if (schema := self._types.payload) is not None:
             try:
                 job._payload = (schema.decode(job.payload_raw),)
@@ -148,9 +171,9 @@ class Task(Generic[R, P]):
         reference = f"{getattr(self.handler, '__module__', '')}:{getattr(self.handler, '__qualname__', '')}"
         source: Any = self.handler
         with suppress(ImportError, AttributeError, ValueError):
-            if isinstance(found := resolve_name(reference), Task) and found.handler is self.handler:
+            if isinstance(found := _resolve_task(reference), Task) and found.handler is self.handler:
                 source = reference
-        return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result)
+        return _unpickle, (source, self.queue, self.name, self.kind, self.ignore_result, self._retry)
 
     def _members(self) -> tuple[Task[Any], ...]:
         """Return the tasks that handle this queue's jobs. Only a `Router` has several."""
@@ -160,50 +183,76 @@ class Task(Generic[R, P]):
         """Return the task that handles this job of the queue."""
         return self
 
-    def new(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> NewJob:
+    def new(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> NewJob:
         """Return an unsent `NewJob` for this task with the given `payload`, for `client.jobs.create_many` or an outbox.
 
-        Options override those given to `@app.task`. Raises `InvalidPayload` if the handler declares a type that the payload does not
-        match, and TypeError for an unknown option.
+        Options override those given to `@app.task`, and `queue` chooses one of its `other_queues`. The app's `on_enqueue` hooks run last.
+        Raises `InvalidPayload` if the payload would not reach the handler unchanged as its declared type, and TypeError for an unknown
+        option.
         """
+        if queue is not None and queue != self.queue and queue not in self.other_queues:
+            raise ValueError(f"task {self._title!r} is not served on queue {queue!r}; add that to its other_queues")
         check_names(self._title, options, JobOptions.__annotations__)
         merged: dict[str, Any] = {**self.options, **options}
         if seconds(options.get("timeout_s")) == SERVER_TIMEOUT_S and (self.timeout_s or SERVER_TIMEOUT_S) < SERVER_TIMEOUT_S:
             # The worker would take this value for the server's default, and apply the task's shorter timeout.
             merged["timeout_s"] = SERVER_TIMEOUT_S + 0.001
-        if self.name is not None:
-            merged["labels"] = {**(merged.get("labels") or {}), NAME_LABEL: self.name}
         is_elsewhere = payload is None and (merged.get("payload_ref") or merged.get("tasks"))
         if (schema := self._types.payload) is not None and not is_elsewhere:
             try:
                 payload = schema.prepare(payload)
             except (TypeError, ValueError) as error:
                 raise InvalidPayload(self._mismatch(error)) from None
-        return NewJob(self.queue, payload, **merged)
+        new = self._labelled(NewJob(queue or self.queue, payload, **merged))
+        for hook in self._producer.on_enqueue:
+            if not isinstance(changed := hook(new), NewJob | None):
+                raise TypeError(f"the on_enqueue hook {hook!r} returned a {type(changed).__name__}; return job.replace(...), or None")
+            new = new if changed is None else self._labelled(changed)
+        return new
+
+    def _labelled(self, new: NewJob) -> NewJob:
+        """Return the job with the labels that the worker needs."""
+        needed = {} if self.name is None else {NAME_LABEL: self.name}
+        if new.retry is not None and new.retry is not self.options.get("retry"):
+            policy = {**SERVER_POLICY, **work_of({"retry": new.retry})["retry"]}
+            if self._retry.could_replace(policy["max_attempts"]):
+                needed[OWN_POLICY_LABEL] = "own"
+        return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
 
     def _mismatch(self, error: Exception) -> str:
         assert self._types.payload is not None
         return f"task {self._title!r}: the payload is not a valid {self._types.payload.name}: {error}"[:_MESSAGE_LENGTH_MAX]
 
-    async def create(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> client.Job:
-        """Enqueue a job for this task with the given `payload`, like `client.jobs.create`. The arguments are checked as by `new`.
+    async def create(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> client.Job:
+        """Enqueue a job for this task with the given `payload`, like `client.jobs.create`.
 
-        If this call is cancelled, the job may still have been created.
+        `queue` and the options are as for `new`. If this call is cancelled, the job may still have been created.
         """
-        return await self._producer.call(_creating(self.new(payload, **options)))
+        return await self._producer.call(self._creating(self.new(payload, queue=queue, **options)))
 
-    def create_blocking(self, payload: P = _NO_PAYLOAD, **options: Unpack[JobOptions]) -> client.Job:
-        """Enqueue a job for this task with the given `payload`, and block until it is stored. In async code, use `create`."""
-        return self._producer.call_blocking("create", _creating(self.new(payload, **options)))
+    def create_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> client.Job:
+        """Enqueue a job with the given `payload` and `queue`, like `create`, and block until it is stored."""
+        return self._producer.call_blocking("create", self._creating(self.new(payload, queue=queue, **options)))
 
-    def create_on_commit(self, payload: P = _NO_PAYLOAD, *, using: str | None = None, **options: Unpack[JobOptions]) -> None:
-        """In a Django project, enqueue a job with the given `payload` if and only if the current transaction commits.
+    def create_on_commit(
+        self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, using: str | None = None, **options: Unpack[JobOptions]
+    ) -> None:
+        """In a Django project, enqueue a job with the given `payload` and `queue` if and only if the current transaction commits.
 
         The job is written to the outbox of the database with the alias `using`, which defaults to `default`.
         """
-        if add_to_transaction is None:
+        if add_to_transaction is None or call_on_commit is None:
             raise RuntimeError("create_on_commit needs wheelsched.django in INSTALLED_APPS; without Django, use wheelsched.outbox")
-        add_to_transaction(self.new(payload, **options), using=using)
+        new = self.new(payload, queue=queue, **options)
+        if (eager := self._producer.eager) is None:
+            add_to_transaction(new, using=using)
+        else:
+            call_on_commit(lambda: finished(self._creating(new)(eager(True))), using=using)
+
+    @staticmethod
+    def _creating(new: NewJob) -> Call[client.Job]:
+        options = {name: getattr(new, name) for name in JobOptions.__annotations__}
+        return lambda client: client.jobs.create(new.queue, new.payload, **options)
 
     async def find(self, *, job_key: str) -> list[client.Job]:
         """Return this task's unfinished jobs that have the given `job_key`, in order of `fire_at`. This needs the `read` scope."""
@@ -214,8 +263,11 @@ class Task(Generic[R, P]):
         return self._producer.call_blocking("find", lambda client: self._find(client, job_key))
 
     async def _find(self, client: AsyncClient, job_key: str) -> list[client.Job]:
-        jobs = client.jobs.iterate(queue=self.queue, job_key=self._checked_key(job_key))
-        return [job async for job in jobs if not self._shares_queue or job.labels.get(NAME_LABEL) == self.name]
+        key, queues = self._checked_key(job_key), (self.queue, *self.other_queues)
+        jobs = [job for queue in queues async for job in client.jobs.iterate(queue=queue, job_key=key)]
+        if self._shares_queue or self.other_queues:
+            jobs = [job for job in jobs if job.labels.get(NAME_LABEL) == self.name]
+        return sorted(jobs, key=lambda job: job.fire_at)
 
     async def cancel(self, *, job_key: str) -> int:
         """Cancel this task's unfinished jobs that have the given `job_key`, and return how many there were, which may be 0.
@@ -229,7 +281,7 @@ class Task(Generic[R, P]):
         return self._producer.call_blocking("cancel", lambda client: self._cancel(client, job_key))
 
     async def _cancel(self, client: AsyncClient, job_key: str) -> int:
-        if not self._shares_queue:
+        if not self._shares_queue and not self.other_queues:
             return await client.jobs.cancel_by_key(self.queue, self._checked_key(job_key))
         # Other handlers' jobs may have the same key, and a bulk cancellation that filters by label needs the `operate` scope.
         count = 0
@@ -273,8 +325,8 @@ class Task(Generic[R, P]):
         schema = None if self.ignore_result else self._types.result
 
         async def wait(client: AsyncClient) -> Any:
-            finished = await client.jobs.wait(job, timeout_s=timeout_s)
-            return None if schema is None else result_of(finished, schema)
+            done = await client.jobs.wait(job, timeout_s=timeout_s)
+            return None if schema is None else result_of(done, schema)
 
         return wait
 
@@ -282,11 +334,6 @@ class Task(Generic[R, P]):
 def title_of(queue: str, name: str | None) -> str:
     """Return how messages and schedules refer to a task."""
     return queue if name is None else f"{queue}.{name}"
-
-
-def _creating(new: NewJob) -> Call[client.Job]:
-    options = {name: getattr(new, name) for name in JobOptions.__annotations__}
-    return lambda client: client.jobs.create(new.queue, new.payload, **options)
 
 
 def _discard(result: Any) -> Any:
@@ -299,11 +346,18 @@ def _discard(result: Any) -> Any:
     return result if inspect.isgenerator(result) or inspect.isasyncgen(result) else None
 
 
-def _unpickle(source: Any, queue: str, name: str | None, kind: Kind, ignore_result: bool) -> Task[Any]:
+def _resolve_task(reference: str) -> Any:
+    """Return the object with this name, or its task if it is a `Function`."""
+    found = resolve_name(reference)
+    return found if isinstance(found, Task) else getattr(found, "task", found)
+
+
+def _unpickle(source: Any, queue: str, name: str | None, kind: Kind, ignore_result: bool, retry_rules: RetryRules) -> Task[Any]:
+    fields: dict[str, Any] = {"name": name, "ignore_result": ignore_result, "retry_rules": retry_rules}
     if not isinstance(source, str):
-        return Task(queue, source, kind, name=name, ignore_result=ignore_result)
-    found: Task[Any] = resolve_name(source)
+        return Task(queue, source, kind, **fields)
+    found: Task[Any] = _resolve_task(source)
     if (found.queue, found.name) == (queue, name):
         return found
-    # One function handles several queues, and its name refers to the task that was registered last.
-    return Task(queue, found.handler, kind, name=name, ignore_result=ignore_result, producer=found._producer, types=found._types)
+    # One function handles several queues, and its name refers to only one of its tasks.
+    return Task(queue, found.handler, kind, producer=found._producer, types=found._types, **fields)

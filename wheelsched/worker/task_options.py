@@ -8,8 +8,9 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 from wheelsched.client import RetryPolicy
 from wheelsched.client.durations import Seconds, in_seconds, seconds
+from wheelsched.client.jobs import work_of
 from wheelsched.client.schedules import ScheduleOptions
-from wheelsched.core.limits import TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from wheelsched.core.limits import ATTEMPTS_MAX, BACKOFF_S_MAX, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 
 _CHOICES: Final = {
     name: get_args(member)
@@ -20,12 +21,13 @@ _CHOICES: Final = {
 _FROM_CELERY: Final = {
     "args": "the payload",
     "kwargs": "the payload",
-    "autoretry_for": "retry, because every exception is retried",
-    "bind": "the Job that every handler receives",
+    "autoretry_for": "retry_on",
+    "bind": "the Job that a handler receives, or current_job() in an @app.function",
     "countdown": "delay_s",
     "eta": "run_at",
     "expires": "start_deadline_s",
     "max_retries": "retry=RetryPolicy(max_attempts=...)",
+    **{name: f"retry=RetryPolicy({name}=...)" for name in RetryPolicy.__struct_fields__},
     "rate_limit": "the queue's setting rate_per_s",
     "soft_time_limit": "soft_timeout_s",
     "time_limit": "timeout_s",
@@ -43,7 +45,7 @@ def check_names(task: str, options: Collection[str], known: Collection[str], pre
 
 def checked_task_options(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the job and schedule options of `@app.task`, with durations in seconds. Raise TypeError or ValueError for an invalid one."""
-    own = ("name", "processes", "reserved_slots", "ignore_result", "max_concurrency_per_key", "soft_timeout_s")
+    own = ("retry_on", "other_queues", "name", "processes", "reserved_slots", "ignore_result", "max_concurrency_per_key", "soft_timeout_s")
     check_names(task, options, (*ScheduleOptions.__annotations__, *own))
     checked = in_seconds(options)
     for name, value in checked.items():
@@ -77,3 +79,24 @@ def _check_value(task: str, name: str, value: Any) -> None:
         if not isinstance(value, Mapping):
             raise TypeError(f"task {task!r}: retry must be a RetryPolicy or a mapping, not {type(value).__name__}")
         check_names(task, value, RetryPolicy.__struct_fields__, prefix="retry.")
+    if name == "retry":
+        _check_policy(task, work_of({"retry": value})["retry"])
+
+
+def _check_policy(task: str, policy: Mapping[str, Any]) -> None:
+    for name, value in policy.items():
+        if name == "max_attempts":
+            if type(value) is not int or not 1 <= value <= ATTEMPTS_MAX:
+                raise ValueError(f"task {task!r}: retry.max_attempts must be an integer from 1 to {ATTEMPTS_MAX}, not {value!r}")
+        elif isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= BACKOFF_S_MAX:
+            raise ValueError(f"task {task!r}: retry.{name} must be from 0 to {BACKOFF_S_MAX} seconds, not {value!r}")
+
+
+def checked_retry_on(task: str, retry_on: Any) -> tuple[type[BaseException], ...] | None:
+    """Return the exception classes of `retry_on` as a tuple. Raise TypeError if it is anything else."""
+    if retry_on is None:
+        return None
+    classes = tuple(retry_on) if isinstance(retry_on, tuple | list | set | frozenset) else (retry_on,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
+        raise TypeError(f"task {task!r}: retry_on must be an exception class or a tuple of them, not {retry_on!r}")
+    return classes

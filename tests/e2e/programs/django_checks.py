@@ -189,6 +189,23 @@ class Outboxes(WithNode, TransactionTestCase):
         self.assertIn("run-at-too-far", run())
         self.assertEqual((run("--retry"), run()), ("default: rows to retry: 1\n", "default: no rejected rows\n"))
 
+    def test_a_function_is_enqueued_or_run_eagerly_only_after_the_commit(self):
+        for eager in (False, True):
+            own = App(eager=eager)
+
+            @own.function
+            async def place(email: str):
+                await Order.objects.acreate(email=email)
+
+            for email, is_rolled_back in (("no", True), ("yes", False)):
+                with transaction.atomic():
+                    place.delay_on_commit(email)
+                    self.assertFalse(Order.objects.exists())
+                    transaction.set_rollback(is_rolled_back)
+            self.assertEqual(len(self.node.work_off(own)), not eager)
+            self.assertEqual([order.email for order in Order.objects.all()], ["yes"])
+            Order.objects.all().delete()
+
     def test_a_database_without_a_relay_is_rejected(self):
         with self.assertRaisesRegex(ImproperlyConfigured, "OUTBOX_DATABASES"):
             ship.create_on_commit({"order": 1}, using="other")

@@ -342,7 +342,20 @@ as_released: Task[str] = plain
 any_task: Task[Any] = remind
 as_function: Callable[[Job], str] = plain
 
+@app.function
+def add(x: int, y: int = 1) -> int:
+    return x + y
+
+@app.function("mail", retry_on=OSError)
+async def send(to: str) -> str:
+    return to
+
 async def main(job: Job) -> None:
+    assert_type(add(1), int)
+    assert_type(add.wait_blocking(add.options(delay_s=5).delay(1, y=2)), int)
+    assert_type(await send.wait(await send.delay_async("ada")), str)
+    add.delay("1")  # rejected
+    send.new(7)  # rejected
     await plain.create({"any": "payload"})
     await plain.create()
     created = await remind.create(Reminder(7), delay_s=timedelta(days=3))
