@@ -758,7 +758,9 @@ class Simulation(Watcher):
                 self._learn_shown(told, sent_us, "update")
                 due_ms = parse_instant(told["fire_at"])
                 self.counts["changed"] += 1
-            except (Gone, OutcomeUnknown):
+            except (Gone, OutcomeUnknown) as error:
+                # A conflict after a lost response is reported as unknown. Nobody else changes this job, so there can be none.
+                ensure("is at version" not in str(error), "change_is_not_refused", job=job.name, version=version, error=error)
                 return  # it may still be on its way, and come before the next one
             except (Unavailable, Down):
                 await self.sleep(300)
