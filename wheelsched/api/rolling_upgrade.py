@@ -18,6 +18,7 @@ from wheelsched.api.context.request import Request
 from wheelsched.api.handlers import queues
 from wheelsched.api.routes import Route
 from wheelsched.core.errors import InvalidRequest, NotFound
+from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.problem import inside
 from wheelsched.core.schemas.queues import QueuePut
@@ -56,7 +57,7 @@ async def body_to_resend(node: Node, route: Route, request: Request) -> bytes | 
     elif isinstance(model, ScheduleCreate | SchedulePut | SchedulePatch):
         await _check_schedule(node, request, model)
     unknown = {field.name for field in route.gated_fields if field.since > node.upgrade.format and not field.is_used(model)}
-    fields = msgspec.json.decode(request.body or b"{}", type=dict[str, msgspec.Raw])
+    fields = decode_with_halves(msgspec.json.Decoder(dict[str, msgspec.Raw]).decode, request.body or b"{}")
     kept = {name: value for name, value in fields.items() if name not in unknown}
     return msgspec.json.encode(kept) if len(kept) < len(fields) else None
 
@@ -67,7 +68,7 @@ async def _check_schedule(node: Node, request: Request, model: ScheduleCreate | 
     if isinstance(model, SchedulePatch):
         with suppress(NotFound):
             response = await request.shared.subrequest(request, "GET", f"/v1/schedules/{request.name}")
-            stored = msgspec.json.decode(response.body, type=_StoredScheduleFields)
+            stored = decode_with_halves(msgspec.json.Decoder(_StoredScheduleFields).decode, response.body)
     tasks: object = stored.job_template.get("tasks")
     if not isinstance(model.job_template, UnsetType):
         with inside("/job_template"):
