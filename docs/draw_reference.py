@@ -64,6 +64,7 @@ def _call(method: str, path: str, call: Schema, models: dict[str, Schema]) -> It
     answers = [f"{status} {_type(schema)}" if (schema := _content(answer)) else status for status, answer in call["responses"].items()]
     yield f"### `{method} {path}`"
     yield call["summary"].rstrip(".") + (f". Scope: `{scopes[0]}`." if scopes else ". Needs no token.")
+    yield call["description"]
     yield _table([*parameters, *_fields(model)])
     yield f"Answers: {', '.join(answers)}."
     yield f"```sh\n{_example(method, path, call, model)}\n```"

@@ -31,6 +31,13 @@ def test_every_route_is_in_it_and_nothing_else() -> None:
     assert len(ids) == len(set(ids))
 
 
+def test_every_operation_has_a_description_that_adds_to_its_summary() -> None:
+    operations = [operation for item in DOCUMENT["paths"].values() for operation in item.values()]
+    missing = [each["operationId"] for each in operations if each["description"] in ("", each["summary"])]
+    assert not missing, "describe these in wheelsched/api/openapi_descriptions.py"
+    assert openapi.DESCRIPTIONS.keys() == {each["operationId"] for each in operations}
+
+
 def validator_of(schema: dict[str, Any]) -> jsonschema.Draft202012Validator:
     text = json.dumps({"schema": schema, "$defs": DOCUMENT["components"]["schemas"]}).replace("#/components/schemas/", "#/$defs/")
     whole = json.loads(text)
