@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,13 +20,15 @@ _SETTINGS = {"logging.level": "warning", "scheduler.canary_interval_s": Schedule
 
 
 @contextmanager
-def served_cluster(size: int, tree: Path = ROOT, *, balanced: bool = True) -> Iterator[ClusterProcesses]:
+def served_cluster(
+    size: int, tree: Path = ROOT, *, balanced: bool = True, settings: Mapping[str, object] | None = None
+) -> Iterator[ClusterProcesses]:
     """Run `size` nodes from the source tree `tree`, and yield them once they are ready.
 
     If `balanced`, also wait until each leads its share of the groups. That can take over a minute, as balancing leaves out new nodes.
     """
     with temporary_directory() as folder:
-        cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings=_SETTINGS)
+        cluster = ClusterProcesses(folder, size, group_count=GROUP_COUNT_DEFAULT, settings={**_SETTINGS, **(settings or {})})
         for node in cluster.nodes.values():
             node.release = tree
         try:
@@ -66,7 +68,9 @@ def built_tree(commit: str) -> Path:
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache) as scratch:
             _run("git", "archive", "--output", f"{scratch}/source.tar", name, cwd=ROOT)
-            _run(sys.executable, "-m", "pip", "install", "--no-deps", "--target", f"{scratch}/tree", f"{scratch}/source.tar", cwd=ROOT)
+            # There is no network here, so the build uses this environment's Cython and setuptools.
+            offline = ("--no-index", "--no-deps", "--no-build-isolation")
+            _run(sys.executable, "-m", "pip", "install", *offline, "--target", f"{scratch}/tree", f"{scratch}/source.tar", cwd=ROOT)
             Path(scratch, "tree").rename(tree)
     if not any(tree.glob("wheelsched/_native/*.so")):
         raise BenchmarkFailed(f"{tree} has no compiled modules, so a comparison would be unfair; delete it and install a C compiler")

@@ -1,0 +1,205 @@
+"""A load generator with many tenants. Each tenant has its own callback host, or a worker that long-polls one of the nodes.
+
+Jobs have the caller's own idempotency keys, and 500-byte payloads that are half random, like the ids and signatures in real ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import random
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, TypeVar
+
+from benchmarks.harness.client import Claimed, Connection, decode_claims, instant, instant_ms, now_ms
+from benchmarks.harness.common import BenchmarkFailed
+from tests.harness.cluster_process import ClusterProcesses
+from wheelsched.runtime.system_calls import allow_open_files
+
+T = TypeVar("T")
+
+PRECISE, FLEXIBLE = "precise", "flexible"
+# Callbacks may go to loopback, where the receivers are.
+SETTINGS: Final = {"executor.allow_networks": '["127.0.0.0/8"]'}
+RECEIVER_DELAY_S: Final = 0.3
+_WORDS: Final = ["invoice", "reminder", "payment", "seat", "hold", "release", "merchant", "settlement", "report", "order", "amount"]
+_CALLBACK: Final = re.compile(rb'Wheelsched-Fire-At: (\S+).*"number": ?(\d+), ?"kind": ?"(\w+)"', re.DOTALL)
+
+
+class TenantLoad:
+    """See `open_load`. `late_ms` has the lateness of each start by the job's kind, and `rejected` counts the requests that failed."""
+
+    def __init__(self, cluster: ClusterProcesses) -> None:
+        self.late_ms: dict[str, list[float]] = {PRECISE: [], FLEXIBLE: []}
+        self.rejected: Counter[str] = Counter()
+        self.completed_count = 0
+        self._ports = list(cluster.http_ports.values())
+        self._rng = random.Random(1)
+        self._numbers = itertools.count()
+        self._started: set[tuple[int, str]] = set()
+        self._idle: list[tuple[float, Connection]] = []
+        self._receivers: dict[int, asyncio.Server] = {}
+        self._workers: list[asyncio.Task[None]] = []
+
+    @property
+    def started_count(self) -> int:
+        return len(self._started)
+
+    def note_start(self, number: int, kind: str, fire_at: str) -> None:
+        """Record the lateness of a job's first start."""
+        if (number, fire_at) not in self._started:
+            self._started.add((number, fire_at))
+            self.late_ms[kind].append(now_ms() - instant_ms(fire_at))
+
+    def take_lateness(self) -> dict[str, list[float]]:
+        taken, self.late_ms = self.late_ms, {PRECISE: [], FLEXIBLE: []}
+        return taken
+
+    async def wait_started(self, count: int, timeout_s: float = 180) -> None:
+        give_up_ms = now_ms() + timeout_s * 1000
+        while self.started_count < count:
+            if now_ms() > give_up_ms:
+                raise BenchmarkFailed(f"only {self.started_count:,} of {count:,} jobs started; rejected: {dict(self.rejected)}")
+            await asyncio.sleep(0.05)
+
+    # Producers
+
+    def template(self, tenant: int, kind: str, *, is_callback: bool, queue: str = "q") -> dict[str, Any]:
+        """Return a job without a time or a key, as a schedule holds it."""
+        text = " ".join(self._rng.choices(_WORDS, k=26))
+        payload = {"number": next(self._numbers), "kind": kind, "signature": self._rng.randbytes(118).hex(), "text": text}
+        job: dict[str, Any] = {"queue": queue, "payload": payload}
+        if kind == FLEXIBLE:
+            job["timing"] = {"class": "flexible", "window_s": 1}
+        if is_callback:
+            job["target"] = {"type": "http", "url": f"http://127.0.0.1:{self._receivers[tenant].sockets[0].getsockname()[1]}/due"}
+        return job
+
+    def job(self, tenant: int, kind: str, due_ms: float, *, is_callback: bool = False, queue: str = "q") -> dict[str, Any]:
+        job = self.template(tenant, kind, is_callback=is_callback, queue=queue)
+        return job | {"run_at": instant(due_ms), "idempotency_key": f"order-{job['payload']['number']}"}
+
+    async def try_create(self, tenant: int, job: dict[str, Any]) -> bool:
+        """Enqueue one job with a single request, and return whether it was accepted."""
+        key = job.pop("idempotency_key")
+        status, _ = await self._send(_request("POST", "/v1/jobs", tenant, job, f"Idempotency-Key: {key}\r\n"))
+        self.rejected[f"create {status}"] += status != 201
+        return status == 201
+
+    async def must(self, method: str, path: str, tenant: int | None, body: Any) -> None:
+        """Send a request until it succeeds for every item."""
+        for _ in range(100):
+            status, response = await self._send(_request(method, path, tenant, body))
+            if 200 <= status < 300 and all(item["status"] < 300 for item in json.loads(response).get("results", ())):
+                return
+            await asyncio.sleep(0.3)
+        raise BenchmarkFailed(f"{method} {path} returned {status}: {response[:300]!r}")
+
+    async def _send(self, request: bytes) -> tuple[int, bytes]:
+        """Send a request to any node. The status is 0 if the connection was lost."""
+        while self._idle and self._idle[-1][0] < now_ms() - 20_000:  # the node may have closed it
+            self._idle.pop()[1].close()
+        connection = self._idle.pop()[1] if self._idle else await self._connect()
+        try:
+            response = await connection.call(request)
+        except BenchmarkFailed:
+            return 0, b""
+        self._idle.append((now_ms(), connection))
+        return response
+
+    async def _connect(self) -> Connection:
+        return (await asyncio.get_running_loop().create_connection(Connection, "127.0.0.1", self._rng.choice(self._ports)))[1]
+
+    # Receivers and workers
+
+    async def add_receiver(self, tenant: int) -> None:
+        self._receivers[tenant] = await asyncio.get_running_loop().create_server(lambda: _Receiver(self), "127.0.0.1", 0, backlog=4_096)
+
+    def add_worker(self, tenant: int, queue: str = "q", *, after_s: float = 0) -> None:
+        self._workers.append(asyncio.create_task(self._work(tenant, queue, after_s)))
+
+    async def _work(self, tenant: int, queue: str, after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        jobs: list[Claimed] = []
+        wait_s = self._rng.randint(1, 30)  # so that the workers do not renew their polls together
+        while True:
+            connection = await self._connect()
+            try:
+                with suppress(BenchmarkFailed):  # the connection was lost
+                    while True:
+                        completions = [{"token": job.lease_token, "outcome": "succeeded"} for job in jobs]
+                        body = {"max": 100, "wait_s": wait_s, "completions": completions}
+                        status, response = await connection.call(_request("POST", f"/v1/queues/{queue}:claim", tenant, body))
+                        if status != 200:
+                            self.rejected[f"claim {status}"] += 1
+                            await asyncio.sleep(1)
+                            continue
+                        self.completed_count += len(jobs)
+                        jobs, wait_s = decode_claims(response), 30
+                        for job in jobs:
+                            self.note_start(job.payload.number, job.payload.kind, job.fire_at)
+            finally:
+                connection.close()
+
+    async def close(self) -> None:
+        for worker in self._workers:
+            worker.cancel()
+        await asyncio.gather(*self._workers, return_exceptions=True)
+        for _, connection in self._idle:
+            connection.close()
+        for receiver in self._receivers.values():
+            receiver.close()
+
+
+class _Receiver(asyncio.Protocol):
+    """One connection to a callback host, which responds to each request after `RECEIVER_DELAY_S`."""
+
+    def __init__(self, load: TenantLoad) -> None:
+        self._load, self._data = load, b""
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._data += data
+        if self._data.endswith(b"}") and (found := _CALLBACK.search(self._data)):
+            self._data = b""
+            self._load.note_start(int(found[2]), found[3].decode(), found[1].decode())
+            asyncio.get_running_loop().call_later(RECEIVER_DELAY_S, self._respond)
+
+    def _respond(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+
+@asynccontextmanager
+async def open_load(cluster: ClusterProcesses, tenant_count: int) -> AsyncIterator[TenantLoad]:
+    """Create the tenants, which are numbered from 0, and yield a load without workers or receivers."""
+    allow_open_files()
+    load = TenantLoad(cluster)
+    try:
+        await for_each(range(tenant_count), lambda tenant: load.must("PUT", f"/v1/tenants/t{tenant}", None, {}))
+        yield load
+    finally:
+        await load.close()
+
+
+async def for_each(items: Iterable[T], action: Callable[[T], Awaitable[object]], concurrency: int = 32) -> None:
+    remaining = iter(items)
+
+    async def take_turns() -> None:
+        for item in remaining:
+            await action(item)
+
+    await asyncio.gather(*(take_turns() for _ in range(concurrency)))
+
+
+def _request(method: str, path: str, tenant: int | None, body: Any, headers: str = "") -> bytes:
+    data = json.dumps(body, separators=(",", ":")).encode()
+    headers += "" if tenant is None else f"Wheelsched-Tenant: t{tenant}\r\n"
+    head = f"{method} {path} HTTP/1.1\r\nHost: node\r\nContent-Type: application/json\r\n{headers}Content-Length: {len(data)}\r\n\r\n"
+    return head.encode() + data

@@ -1,0 +1,278 @@
+"""Thousands of tenants: `python -m benchmarks.scenarios.many_tenants PART [--nodes 1 3] [--commit COMMIT] [--check]`.
+
+`burst`     1,500 precise and 18,500 flexible jobs are due in the same second. Compare their lateness and cost for 1,000 tenants with the
+            same burst for one tenant, and with the precise jobs alone.
+`idle`      Compare the CPU time of idle nodes with 9,000 queues, each with a waiting worker, with that for 10 queues.
+`overload`  Offer 1,000 queues twice the jobs that the nodes can run, and then a quarter of them.
+`target`    One node's share of the target load: 3,000 tenants, 300,000 schedules, and nine callbacks for each worker's job. Once a minute,
+            20,000 of the schedules are due at once. Find the highest rate of steady creates at which precise p99 stays under a second.
+
+Each measurement starts new nodes. `--scale 0.1` tries a part at a tenth of its size.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import math
+import random
+import sys
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from benchmarks.harness.client import instant, now_ms, run_loop
+from benchmarks.harness.common import ROOT, BenchmarkFailed, Figure, percentile, process_cpu_s, report
+from benchmarks.harness.served import built_tree, served_cluster
+from benchmarks.harness.tenant_load import FLEXIBLE, PRECISE, RECEIVER_DELAY_S, SETTINGS, TenantLoad, for_each, open_load
+from tests.harness.cluster_process import ClusterProcesses
+
+T = TypeVar("T")
+
+PRECISE_JOBS, BURST_JOBS = 1_500, 20_000
+TARGET_RATES: Final = (50, 100, 200, 400, 800, 1_600, 3_200)
+PERIOD_MS: Final = 60_000
+DAY_MS: Final = 86_400_000
+# More creates than this are never in flight. A producer that reaches the limit counts its job as rejected.
+CREATES_IN_FLIGHT_MAX: Final = 4_000
+
+
+@dataclass(frozen=True)
+class Setup:
+    nodes: int
+    tree: Path
+    scale: float
+
+    def scaled(self, count: int) -> int:
+        return max(round(count * self.scale), 1)
+
+    def run(self, tenant_count: int, measure: Callable[[ClusterProcesses, TenantLoad], Awaitable[T]]) -> T:
+        async def with_load(cluster: ClusterProcesses) -> T:
+            async with open_load(cluster, tenant_count) as load:
+                return await measure(cluster, load)
+
+        with served_cluster(self.nodes, self.tree, balanced=False, settings=SETTINGS) as cluster:
+            return run_loop(with_load(cluster))
+
+
+def cpu_s(cluster: ClusterProcesses) -> float:
+    """Return the CPU time of all nodes and of their executors."""
+    nodes = [node.pid for node in cluster.nodes.values()]
+    executors = [int(child) for pid in nodes for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+    return sum(map(process_cpu_s, nodes + executors))
+
+
+def largest_rss_mib(cluster: ClusterProcesses) -> float:
+    return max(int(Path(f"/proc/{node.pid}/statm").read_text().split()[1]) for node in cluster.nodes.values()) / 256
+
+
+async def sleep_until(at_ms: float) -> None:
+    await asyncio.sleep(max(at_ms - now_ms(), 0) / 1000)
+
+
+async def create_steadily(load: TenantLoad, rate: float, seconds: float, create: Callable[[], Awaitable[bool]]) -> int:
+    """Send single creates at a fixed rate, whether or not earlier ones have returned. Return how many were accepted."""
+    start_ms, in_flight, sent = now_ms(), set[asyncio.Future[bool]](), []
+    for number in range(round(rate * seconds)):
+        if (at_ms := start_ms + number * 1000 / rate) > now_ms():
+            await sleep_until(at_ms)
+        if len(in_flight) >= CREATES_IN_FLIGHT_MAX:
+            load.rejected["create not sent"] += 1
+            continue
+        sent.append(task := asyncio.ensure_future(create()))
+        in_flight.add(task)
+        task.add_done_callback(in_flight.discard)
+    return sum(await asyncio.gather(*sent))
+
+
+def burst(setup: Setup, kinds: list[str]) -> list[Figure]:
+    precise_count, tenants = setup.scaled(PRECISE_JOBS), setup.scaled(1_000)
+
+    async def measure(cluster: ClusterProcesses, load: TenantLoad, *, tenants: int, jobs: int, is_callback: bool) -> tuple[float, float]:
+        """Return precise p99 in milliseconds, and the CPU time per job in microseconds."""
+        due_ms = now_ms() + 7_000 + setup.nodes * (0.15 * jobs + 2.5 * tenants)
+        if is_callback:
+            await for_each(range(tenants), load.add_receiver)
+
+        async def create(batch: tuple[int, range]) -> None:
+            tenant, numbers = batch
+            items = [load.job(tenant, PRECISE if n < precise_count else FLEXIBLE, due_ms, is_callback=is_callback) for n in numbers]
+            await load.must("POST", "/v1/jobs:batch", tenant, {"jobs": items})
+
+        of_tenant = [range(tenant, jobs, tenants) for tenant in range(tenants)]
+        await for_each([(n.start, n[first : first + 500]) for n in of_tenant for first in range(0, len(n), 500)], create, 4)
+        if now_ms() > due_ms - 3_000:
+            raise BenchmarkFailed("creating the jobs took too long; use an idle machine")
+        for number in range(0 if is_callback else max(tenants, 8)):
+            load.add_worker(number % tenants, after_s=random.random() * (due_ms - now_ms() - 1_500) / 1000)
+        await sleep_until(due_ms - 300)
+        before_s = cpu_s(cluster)
+        await load.wait_started(jobs)
+        await asyncio.sleep(RECEIVER_DELAY_S + 0.4)  # the last completions count too
+        return percentile(load.late_ms[PRECISE], 0.99), (cpu_s(cluster) - before_s) * 1e6 / jobs
+
+    figures, cpu_of_one = [], {}
+    for kind in kinds:
+        (alone_ms, _), (many_ms, many_us), (one_ms, cpu_of_one[kind]) = (
+            setup.run(count, partial(measure, tenants=count, jobs=jobs, is_callback=kind == "callbacks"))
+            for count, jobs in ((tenants, precise_count), (tenants, setup.scaled(BURST_JOBS)), (1, setup.scaled(BURST_JOBS)))
+        )
+        figures += [
+            Figure(f"{kind}: precise p99, one tenant", one_ms, "ms"),
+            Figure(f"{kind}: precise p99, {tenants:,} tenants", many_ms, "ms"),
+            Figure(f"{kind}: the same without the flexible jobs", alone_ms, "ms"),
+            Figure(f"{kind}: precise p99 with them, to that without", many_ms / alone_ms, "x", 1.25),
+            Figure(f"{kind}: CPU per job, one tenant", cpu_of_one[kind], "us"),
+            Figure(f"{kind}: CPU per job, {tenants:,} tenants", many_us, "us"),
+            Figure(f"{kind}: CPU per job, many tenants to one", many_us / cpu_of_one[kind], "x", 1.5),
+        ]
+    if len(cpu_of_one) == 2:
+        ratio = cpu_of_one["callbacks"] / cpu_of_one["workers"]
+        figures.append(Figure("CPU per callback, to that per worker's job", ratio, "x", 3 if setup.nodes == 1 else None))
+    return figures
+
+
+def idle(setup: Setup) -> list[Figure]:
+    async def measure(cluster: ClusterProcesses, load: TenantLoad, *, queues: list[tuple[int, str]]) -> tuple[float, float]:
+        """Return the cores that each node uses, and the memory of the largest."""
+
+        async def fill(place: tuple[int, str]) -> None:
+            jobs = [load.job(place[0], PRECISE, now_ms() + DAY_MS, queue=place[1]) for _ in range(8)]
+            await load.must("POST", "/v1/jobs:batch", place[0], {"jobs": jobs})
+
+        await for_each(queues, fill, 8)
+        for tenant, queue in queues:
+            load.add_worker(tenant, queue, after_s=random.random() * 5)
+        await asyncio.sleep(10)
+        before_s = cpu_s(cluster)
+        await asyncio.sleep(15)
+        return (cpu_s(cluster) - before_s) / 15 / setup.nodes, largest_rss_mib(cluster)
+
+    many = setup.scaled(9_000)
+    (few_cores, few_mib), (many_cores, many_mib) = (
+        setup.run(min(count, 3_000), partial(measure, queues=[(number % 3_000, f"q{number}") for number in range(count)]))
+        for count in (10, many)
+    )
+    return [
+        Figure("idle CPU of a node, 10 queues", few_cores * 100, "% of a core"),
+        Figure(f"idle CPU of a node, {many:,} queues", many_cores * 100, "% of a core"),
+        Figure("idle CPU, many queues to few", many_cores / few_cores, "x", 2),
+        Figure("memory, 10 queues", few_mib, "MiB"),
+        Figure(f"memory, {many:,} queues", many_mib, "MiB"),
+    ]
+
+
+def overload(setup: Setup) -> list[Figure]:
+    tenants, seconds = setup.scaled(1_000), 15
+
+    async def measure(_cluster: ClusterProcesses, load: TenantLoad) -> list[Figure]:
+        accepted = 0
+
+        async def create() -> bool:
+            nonlocal accepted
+            tenant = random.randrange(tenants)
+            is_accepted = await load.try_create(tenant, load.job(tenant, PRECISE, now_ms()))
+            accepted += is_accepted
+            return is_accepted
+
+        async def start_rate(phase: Awaitable[object]) -> float:
+            before, start_ms = load.started_count, now_ms()
+            await phase
+            return (load.started_count - before) * 1000 / (now_ms() - start_ms)
+
+        async def create_until(end_ms: float) -> None:
+            while now_ms() < end_ms:
+                await create()
+
+        for tenant in range(tenants):
+            load.add_worker(tenant, after_s=random.random() * 2)
+        await asyncio.sleep(3)
+        peak = await start_rate(for_each([now_ms() + seconds * 1000] * 128, create_until, 128))
+        await load.wait_started(accepted)
+        overloaded = await start_rate(create_steadily(load, 2 * peak, seconds, create))
+        await create_steadily(load, peak / 4, 10, create)
+        load.take_lateness()
+        await create_steadily(load, peak / 4, 5, create)
+        await load.wait_started(accepted)
+        return [
+            Figure("peak rate, with 128 producers that wait for responses", peak, "jobs/s"),
+            Figure("rate under twice that load", overloaded, "jobs/s", note=f"rejected: {dict(+load.rejected)}"),
+            Figure("share of the peak rate that is lost", max(1 - overloaded / peak, 0) * 100, "%", 20),
+            Figure("p99 lateness from 10 s after the overload", percentile(load.late_ms[PRECISE], 0.99), "ms", 1_000),
+        ]
+
+    return setup.run(tenants, measure)
+
+
+def target(setup: Setup) -> list[Figure]:
+    tenants, schedule_count, due_count = setup.scaled(3_000), setup.scaled(300_000), setup.scaled(BURST_JOBS)
+
+    def is_callback(tenant: int) -> bool:
+        return tenant % 10 > 0
+
+    async def measure(cluster: ClusterProcesses, load: TenantLoad) -> list[Figure]:
+        await for_each(filter(is_callback, range(tenants)), load.add_receiver)
+
+        async def add_schedules(numbers: range, timing: Callable[[int], dict[str, object]]) -> None:
+            async def add(tenant: int) -> None:
+                kinds = {number: PRECISE if number < setup.scaled(PRECISE_JOBS) else FLEXIBLE for number in numbers[tenant::tenants]}
+                templates = {number: load.template(tenant, kind, is_callback=is_callback(tenant)) for number, kind in kinds.items()}
+                batch = [{"name": f"s{number}", "job_template": template, **timing(number)} for number, template in templates.items()]
+                await load.must("POST", "/v1/schedules:batch", tenant, {"schedules": batch})
+
+            await for_each(range(min(tenants, len(numbers))), add, 8)
+
+        # These are due between two and 24 hours from now.
+        await add_schedules(range(due_count, schedule_count), lambda n: {"every_s": 86_400, "anchor_at": instant(later_ms + n * 250)})
+        top_ms = math.ceil((now_ms() + 20_000 + due_count * setup.nodes) / 1000) * 1000
+        await add_schedules(
+            range(due_count), lambda _: {"every_s": PERIOD_MS // 1000, "start_at": instant(top_ms), "anchor_at": instant(top_ms)}
+        )
+        for tenant in range(0, tenants, 10):
+            load.add_worker(tenant, after_s=random.random())
+
+        def create() -> Awaitable[bool]:
+            tenant = random.randrange(tenants)
+            return load.try_create(tenant, load.job(tenant, PRECISE, now_ms() + 1_000, is_callback=is_callback(tenant)))
+
+        figures, best, expected = [], 0, 0
+        for rate in TARGET_RATES:
+            if now_ms() > top_ms - 5_000:
+                break  # the nodes are still busy with the previous step
+            await sleep_until(top_ms - 5_000)
+            accepted = await create_steadily(load, rate, 25, create)
+            expected += accepted + due_count
+            await load.wait_started(expected)
+            late_ms, top_ms = load.take_lateness(), top_ms + PERIOD_MS
+            p99_ms = percentile(late_ms[PRECISE], 0.99)
+            note = f"{rate * 25 - accepted:,} creates rejected; the last flexible job started after {max(late_ms[FLEXIBLE]) / 1000:.1f} s"
+            figures.append(Figure(f"precise p99 at {rate:,} creates a second", p99_ms, "ms", note=note))
+            if p99_ms >= 1_000 or accepted < rate * 25:
+                break
+            best = rate
+        highest = Figure("highest rate with precise p99 under a second", best, "creates/s")
+        return [*figures, highest, Figure("memory of the largest node", largest_rss_mib(cluster), "MiB")]
+
+    later_ms = now_ms() + 7_200_000
+    return setup.run(tenants, measure)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("part", choices=("burst", "idle", "overload", "target"))
+    parser.add_argument("--nodes", type=int, nargs="+", default=[1], help="the sizes of cluster to measure")
+    parser.add_argument("--kinds", nargs="+", choices=("workers", "callbacks"), default=["workers", "callbacks"], help="for burst")
+    parser.add_argument("--commit", help="run the nodes of this commit instead of the working tree")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tenants, queues, schedules and jobs")
+    parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
+    arguments = parser.parse_args()
+    tree = built_tree(arguments.commit) if arguments.commit else ROOT
+    part = {"burst": partial(burst, kinds=arguments.kinds), "idle": idle, "overload": overload, "target": target}[arguments.part]
+    setups = [Setup(nodes, tree, arguments.scale) for nodes in arguments.nodes]
+    return max(report(f"{arguments.part}, {setup.nodes} node(s)", part(setup), check=arguments.check) for setup in setups)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
