@@ -1,4 +1,4 @@
-"""Bounds on the executor's connections. This is the only place where the executor uses aiohttp's private names.
+"""Bounds on the executor's connections. They depend on private names of aiohttp.
 
 aiohttp has no public way to limit idle connections, unsolicited responses or the total size of headers. A renamed private name could turn
 such a limit off silently, so the connector checks all of them when it is made, and the executor does not start without them.

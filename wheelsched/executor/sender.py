@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
-from multidict import CIMultiDict
+from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
 from wheelsched import tracing
@@ -31,6 +31,7 @@ from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, ConnectionLi
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
+from wheelsched.executor.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
@@ -96,6 +97,7 @@ class CallbackSender:
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
+        self._plain = PlainRequests(self._kept)
         # Used to retry after a keep-alive connection turns out to be closed, because the next pooled one may be just as stale.
         self._fresh = self._session(force_close=True)
         return self
@@ -182,6 +184,8 @@ class CallbackSender:
             "middlewares": (_prevent_retry,) if job.target.method in _RETRIED_BY_AIOHTTP else None,
         }
         try:
+            if self._proxy is None and not isinstance(body, BlobBody) and len(body or b"") <= PLAIN_BODY_BYTES_MAX:
+                return await self._exchange_plain(place, request, progress)
             return await _exchange(self._kept, request, progress)
         except aiohttp.ClientConnectorError:
             raise
@@ -191,6 +195,17 @@ class CallbackSender:
             if progress.is_connection_new or not _is_silent(error):
                 raise
         return await _exchange(self._fresh, request, progress)
+
+    async def _exchange_plain(
+        self, place: _Destination, request: dict[str, Any], progress: _HttpRequestProgress
+    ) -> CallbackHttpResponse | CallbackTransportFailure:
+        connection, is_complete = await self._plain.connect(place.origin, request["ssl"]), False
+        try:
+            head, content = await self._plain.send(connection, request["method"], place.url, request["headers"], request["data"])
+            response, is_complete = await _read_response(head.code, head.headers, content, progress)
+            return response
+        finally:
+            self._plain.finish(connection, is_complete=is_complete)
 
     async def _signed_body(self, job: OutgoingWebhookRequest, signer: Signer, progress: _HttpRequestProgress) -> bytes | BlobBody:
         if job.payload_ref is None:
@@ -294,24 +309,24 @@ async def _exchange(
     except _NotRetried as carried:
         raise carried.error from carried.error.__cause__
     async with response:
-        status = response.status
-        if not 200 <= status <= 599:
+        result, is_complete = await _read_response(response.status, response.headers, response.content, progress)
+        if not is_complete:
             response.close()
-            return CallbackTransportFailure("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status")
-        progress.status = status
-        body = bytearray()
-        while len(body) < BODY_BYTES_MAX and (part := await response.content.read(BODY_BYTES_MAX - len(body))):
-            body += part
-        if not response.content.at_eof():
-            response.close()  # do not wait for the rest of the body
-        headers = response.headers
-        return CallbackHttpResponse(
-            status,
-            bytes(body),
-            _plain(headers.get("Content-Type")),
-            _plain(headers.get("Location")),
-            tuple(headers.getall("Retry-After", ())),
-        )
+        return result
+
+
+async def _read_response(
+    status: int, headers: CIMultiDictProxy[str], content: aiohttp.StreamReader, progress: _HttpRequestProgress
+) -> tuple[CallbackHttpResponse | CallbackTransportFailure, bool]:
+    """Read up to `BODY_BYTES_MAX` of a response's body. Also return whether that was all of it, so that the connection can be reused."""
+    if not 200 <= status <= 599:
+        return CallbackTransportFailure("invalid-answer", f"the server returned {status}, which is not a valid final HTTP status"), False
+    progress.status = status
+    body = bytearray()
+    while len(body) < BODY_BYTES_MAX and not content.at_eof() and (part := await content.read(BODY_BYTES_MAX - len(body))):
+        body += part
+    content_type, location = _plain(headers.get("Content-Type")), _plain(headers.get("Location"))
+    return CallbackHttpResponse(status, bytes(body), content_type, location, tuple(headers.getall("Retry-After", ()))), content.at_eof()
 
 
 def _plain(value: str | None) -> str | None:
@@ -376,6 +391,7 @@ class _Destination:
     """
 
     url: URL
+    origin: URL
     host: str
     address: str
 
@@ -386,4 +402,4 @@ def _destination_of(text: str) -> _Destination:
     origin, after = origin_of(text), _AUTHORITY.sub("", text)
     host = plain_host(origin.host)
     url = URL(origin.name.replace(origin.host, host, 1) + after, encoded=True)
-    return _Destination(url, host, host if is_address(host) else "")
+    return _Destination(url, url.origin(), host, host if is_address(host) else "")

@@ -75,6 +75,13 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[str]]:
     assert not stopped
 
 
+@pytest.fixture(autouse=True, params=["plain", "session"])
+def way_of_sending(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every test runs twice, because small requests bypass aiohttp's session and must behave exactly as they would with it."""
+    if request.param == "session":
+        monkeypatch.setattr(caller_module, "PLAIN_BODY_BYTES_MAX", -1)
+
+
 @pytest.fixture
 async def caller() -> AsyncIterator[CallbackSender]:
     async with a_caller() as caller:
@@ -108,6 +115,14 @@ async def silence(_writer: asyncio.StreamWriter) -> None:
 
 
 # What is sent
+
+
+@pytest.mark.parametrize(("method", "length"), [("GET", None), ("DELETE", "0"), ("PUT", "2"), ("PATCH", "2")])
+async def test_the_length_of_the_body_is_stated_for_every_method_but_get(caller: CallbackSender, method: str, length: str | None) -> None:
+    async with Receiver() as receiver:
+        assert (await called(caller, a_callback(receiver.url, method=method, payload=b"{}"))).outcome == "succeeded"
+    [request] = receiver.received
+    assert (request.method, request.path, request.headers.get("Content-Length")) == (method, "/", length)
 
 
 async def test_a_receiver_gets_the_payload_as_it_came_signed_and_with_its_headers(caller: CallbackSender) -> None:
