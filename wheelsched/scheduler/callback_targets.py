@@ -38,6 +38,8 @@ from wheelsched.scheduler.structures import PriorityRoundRobin
 # How long a target is remembered after its last call. A failing one is remembered for as long as its breaker could hold back jobs.
 KNOWN_MS: Final = 600_000
 FAILED_KNOWN_MS: Final = FAILING_AFTER_MS
+# A healthy target whose window has grown to `PROVEN_WINDOW` is remembered for over a day, so that hourly and daily bursts skip slow start.
+PROVEN_WINDOW, PROVEN_KNOWN_MS = 20, 25 * 3_600_000
 # Beyond this many targets, the least recently called are forgotten early. Each takes a kilobyte, and a tenant could give every job a
 # different host.
 KNOWN_MAX: Final = 100_000
@@ -714,7 +716,8 @@ class CallbackTargetLimiter:
         now_ms, surplus = self._now_ms(), len(self._known) - KNOWN_MAX
         for target in list(islice(self._known, JUDGED)):
             is_well = target.breaker.state is target.host.breaker.state is BreakerState.CLOSED
-            is_old = target.called_at_ms <= now_ms - (KNOWN_MS if is_well else FAILED_KNOWN_MS)
+            well_known_ms = PROVEN_KNOWN_MS if target.breaker.window >= PROVEN_WINDOW else KNOWN_MS
+            is_old = target.called_at_ms <= now_ms - (well_known_ms if is_well else FAILED_KNOWN_MS)
             if target.in_flight or target.parked or not (is_old or (is_well and surplus > 0)):
                 self._known[target] = self._known.pop(target)  # move it to the back
             else:

@@ -502,6 +502,18 @@ def test_targets_that_nobody_calls_any_more_are_forgotten_well_or_not(monkeypatc
     assert not list(known)
 
 
+@pytest.mark.parametrize(("pause_h", "concurrency"), [(1, 110), (24, 110), (26, 10)])
+def test_an_hourly_or_daily_burst_to_a_healthy_host_skips_slow_start(pause_h: int, concurrency: int) -> None:
+    now_ms = 0
+    known = callback_targets.CallbackTargetLimiter(4_000, lambda: now_ms)
+    origin = CallbackUrlOrigin("http://shop.example:80", "shop.example")
+    for _ in range(100):
+        known.end(known.begin("a", origin), CircuitBreakerCallOutcome.SUCCESS)
+    now_ms = pause_h * 3_600_000
+    known.sweep()
+    assert sum(known.begin("a", origin) is not None for _ in range(200)) == concurrency
+
+
 def test_jobs_that_wait_for_thousands_of_hosts_are_not_all_looked_at_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each second all were, and again for each that had been cancelled when somebody looked at their queue: the node stood still for a
     minute."""
