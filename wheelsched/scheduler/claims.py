@@ -55,6 +55,10 @@ class RemoteClaimHook(Protocol):
         """Note that a long poll has started to wait, so that other nodes can be asked for jobs."""
         ...
 
+    def on_wait_ended(self, waiter: ClaimWaiter) -> None:
+        """Note that a long poll has stopped waiting, for whatever reason."""
+        ...
+
     def on_surplus(self, queue: QueueState) -> None:
         """Offer a queue's ready jobs to other nodes, because no worker on this node is waiting for them.
 
@@ -257,6 +261,8 @@ class ClaimBroker:
             handle.cancel()
             waiter.leave()
             self.waiter_count -= 1
+            if self.remote is not None:
+                self.remote.on_wait_ended(waiter)
 
     @staticmethod
     def _time_out(waiter: ClaimWaiter) -> None:

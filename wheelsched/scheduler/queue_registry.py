@@ -31,6 +31,7 @@ class QueueRegistry:
         # Queues that have spilled, and perhaps some that have been refilled since. The refill loop scans only these, because there may be
         # 100,000 queues in all.
         self._spilling: dict[QueueState, None] = {}
+        self.forgotten_count = 0  # lets those who keep queues notice that some were deleted
         self._sharing: LimitSharingHook | None = None
         self._wants_callbacks = wants_callbacks
 
@@ -90,6 +91,7 @@ class QueueRegistry:
         """Remove a queue that was deleted, alone or with its tenant. Its number is never reused, because timers may still carry it."""
         if (queue := self._by_name.pop((tenant, name), None)) is not None:
             self._by_number[queue.number] = None
+            self.forgotten_count += 1
             self._spilling.pop(queue, None)
             del self._by_tenant[tenant][name]
             if not self._by_tenant[tenant]:

@@ -626,6 +626,52 @@ async def test_a_queue_that_nobody_claims_from_any_more_is_not_talked_of(world: 
     assert all(not claims.offers._demand and not claims.demand.hints for claims in world.claims.values())
 
 
+async def idle_polls(world: World, count: int) -> list[asyncio.Task[list[ClaimedJob]]]:
+    """Open a long poll at node 1 on each of `count` queues, and wait until nothing changes any more."""
+    polls = [world.poll(1, f"q{number}") for number in range(count)]
+    await world.settle()
+    await world.advance(ms=DEMAND_MS + 2 * RENEW_MS)
+    world.calls.clear()
+    return polls
+
+
+async def test_idle_long_polls_cost_one_digest_a_second_and_still_get_jobs(world: World) -> None:
+    polls = await idle_polls(world, 100)
+    await world.advance(ms=5 * RENEW_MS)
+    assert sorted(world.calls) == [(1, 2, "demand_digest")] * 5 + [(1, 3, "demand_digest")] * 5
+    assert not world.claims[2].offers._recent and not world.claims[1].demand._touched
+    await world.nodes[2].create("q7")
+    await world.settle()
+    assert len(polls[7].result()) == 1
+
+
+@pytest.mark.parametrize("trouble", ["long outage", "older release", "queue deleted", "offer lost"])
+async def test_an_idle_long_poll_gets_its_job_although_a_peer_cannot_use_the_digest(world: World, trouble: str) -> None:
+    polls = await idle_polls(world, 10)
+    peer = world.nodes[2]
+    if trouble == "long outage":
+        world.fault = lambda _sender, _node, _method: "refuse"
+    elif trouble == "older release":
+        del peer.node.leaders._handlers["demand_digest"]
+    elif trouble == "queue deleted":
+        peer.node.dispatcher.drop_queue("default", "q7")
+    await world.advance(ms=2 * DEMAND_MS)
+    faults = ["lose"] * (trouble == "offer lost")
+    world.fault = lambda _sender, _node, method: faults.pop() if method == "offer" and faults else ""
+    await peer.create("q7")
+    await world.advance(ms=4 * RENEW_MS)
+    assert len(polls[7].result()) == 1
+
+
+async def test_peers_forget_the_demand_of_idle_long_polls_that_were_cancelled(world: World) -> None:
+    polls = await idle_polls(world, 10)
+    for poll in polls[1:]:
+        poll.cancel()
+    await world.advance(ms=DEMAND_MS + 3 * RENEW_MS)
+    assert [queue.name for queue in world.claims[2].offers._demand] == ["q0"]
+    assert [queue.name for queue in world.claims[1].demand._sent_demand[2]] == ["q0"]
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_network_that_loses_calls_loses_no_job_and_leases_none_twice(seed: int) -> None:

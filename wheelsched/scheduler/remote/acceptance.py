@@ -12,8 +12,8 @@ So no job is claimed without a waiter, and no waiter is promised jobs twice. Eve
 after three seconds, an offer after 250 ms and a promise after two seconds. If the outcome of a delivery is unknown, the attempt ends when
 its lease expires.
 
-No wake-up is lost: a leader checks its ready jobs as soon as demand arrives, and checks the demand whenever jobs become ready. All demand
-is resent every second in case a message was lost.
+No wake-up is lost: a leader checks its ready jobs as soon as demand arrives, and checks the demand whenever jobs become ready. A digest
+of all demand is compared every second, in case a message was lost.
 """
 
 from __future__ import annotations

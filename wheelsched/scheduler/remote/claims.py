@@ -35,7 +35,18 @@ from wheelsched.scheduler.remote.forwarded_claims import (
     ForwardedClaimResponse,
     RemotelyClaimedJobs,
 )
-from wheelsched.scheduler.remote.offers import BURST, CLAIM_NOW, DELIVER, DEMAND, OFFER, RENEW_MS, RPC_ERRORS, WITHDRAW, JobOfferSender
+from wheelsched.scheduler.remote.offers import (
+    BURST,
+    CLAIM_NOW,
+    DELIVER,
+    DEMAND,
+    DEMAND_DIGEST,
+    OFFER,
+    RENEW_MS,
+    RPC_ERRORS,
+    WITHDRAW,
+    JobOfferSender,
+)
 
 TICK_MS: Final = 250
 # How often a burst of precise jobs is announced. It must be well below `flexible_budget.LINGER_S`.
@@ -152,7 +163,7 @@ class RemoteClaims:
                     if now_ms >= renew_at_ms:
                         renew_at_ms = now_ms + RENEW_MS
                         self.demand.renew(now_ms)
-                        self.offers.forget(now_ms)
+                        self.offers.review(now_ms)
                     await self._clock.sleep_until(now_ms + TICK_MS)
             finally:
                 self.offers.is_closed = True
@@ -181,6 +192,7 @@ class RemoteClaims:
     def register(self, server: RpcServer) -> None:
         server.serve(CLAIM_NOW, self.claim_now)
         server.serve(DEMAND, self.offers.on_demand, with_sender=True)
+        server.serve(DEMAND_DIGEST, self.offers.on_digest, with_sender=True)
         server.serve(OFFER, self.acceptor.on_offer, with_sender=True)
         server.serve(WITHDRAW, self.acceptor.on_withdraw, with_sender=True)
         server.serve(BURST, self._claims.budget.pause)
@@ -229,6 +241,12 @@ class RemoteClaims:
             asked.add(_LOCAL)
             jobs = await self._claim_local(wanted, jobs_max, max(until_ms - self._clock.mono_ms(), 0) if wait_ms else 0)
         states = self._queue_states(tenant, queues)
+        if (
+            not jobs
+            and wait_ms
+            and (not any(queue.needs_share for queue in states) or wait_ms >= self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS))
+        ):
+            return []
         is_first = any(queue not in self.demand.interest for queue in states)
         for queue in states:
             self.demand.note_interest(queue)
@@ -240,9 +258,6 @@ class RemoteClaims:
             except BaseException:
                 self.give_back(jobs)
                 raise
-        share_ms = self._wait_budget_ms(SHARE_MS, SHARE_ROUND_TRIPS)
-        if wait_ms and (wait_ms >= share_ms or not any(queue.needs_share for queue in states)):
-            return []
         if not trusts_hints or any(queue.needs_share for queue in states):
             return await self._search(wanted, states, self.demand.nodes)
         now_ms = self._clock.mono_ms()
@@ -480,6 +495,10 @@ class RemoteClaims:
 
     def on_wait(self, waiter: ClaimWaiter) -> None:
         self.demand.on_wait(waiter)
+
+    def on_wait_ended(self, waiter: ClaimWaiter) -> None:
+        for queue in waiter.queues:
+            self.demand.touch(queue)
 
     def _on_burst(self) -> None:
         """Have the other nodes hold back their flexible jobs, because those would compete for the same workers and replicas."""

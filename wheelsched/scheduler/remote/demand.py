@@ -1,4 +1,9 @@
-"""Tells the other nodes how many jobs this node's workers are waiting for, and caches what those nodes report having ready (*hints*)."""
+"""Tells the other nodes how many jobs this node's workers are waiting for, and caches what those nodes report having ready (*hints*).
+
+Demand is sent when it changes. It is also resent every second for the queues that are *active*, that is, have had jobs or claims that do
+not wait, because their hints must stay fresh. For all other queues, one digest a second renews the demand and shows whether any was lost.
+So idle long polls cost nothing but their own requests. A peer of an older release rejects the digest, and is sent all demand instead.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +14,20 @@ from typing import Final
 
 from wheelsched.cluster.routing.router import Request
 from wheelsched.core.clock import Clock
+from wheelsched.core.errors import Unavailable
 from wheelsched.scheduler.queues import ClaimWaiter, QueueState
-from wheelsched.scheduler.remote.offers import DEMAND, RENEW_MS, RPC_ERRORS, ReadyJobsSummary, Spawn
+from wheelsched.scheduler.remote.offers import (
+    BUCKET_COUNT,
+    DEMAND,
+    DEMAND_DIGEST,
+    RENEW_MS,
+    RPC_ERRORS,
+    ReadyJobsSummary,
+    Spawn,
+    queue_hash,
+)
 
-# Hints for a queue are refreshed for this long after a claim, so that the next claim knows which node has the oldest jobs.
+# A queue is active for this long after a claim, so that the next claim knows which node has the oldest jobs.
 INTEREST_MS: Final = 5_000
 # A worker that claimed this recently is expected to poll again.
 POLL_GAP_MS: Final = 250
@@ -46,7 +61,10 @@ class DemandSender:
         self._clock = clock
         self._spawn = spawn
         self.nodes: list[int] = []  # the peers, cached once per tick because claims are far more frequent
-        self.interest: dict[QueueState, int] = {}  # monotonic time of each queue's last claim
+        self.interest: dict[QueueState, int] = {}  # monotonic time of each active queue's last claim
+        self._touched: dict[QueueState, int] = {}  # queues whose demand may have changed since the last renewal, and when
+        self._wanted: list[dict[QueueState, None]] = [{} for _ in range(BUCKET_COUNT)]  # the queues in the digests, by bucket
+        self._digests = [0] * BUCKET_COUNT
         self._sent_demand: dict[int, dict[QueueState, int]] = {}  # node -> the free slots last sent to it, by queue
         self._unsent: dict[int, dict[QueueState, None]] = {}
         self._sending: set[int] = set()
@@ -58,7 +76,7 @@ class DemandSender:
 
     def on_wait(self, waiter: ClaimWaiter) -> None:
         for queue in waiter.queues:
-            self.note_interest(queue)
+            self.touch(queue)
             for node in self.nodes:
                 # A peer that already knows of free slots offers its jobs anyway. It learns the new count from its next offer, or within a
                 # second.
@@ -68,6 +86,7 @@ class DemandSender:
     def note_told(self, node: int, queue: QueueState) -> None:
         """Note that a node has been told the queue's current demand, in the response to its offer."""
         self._sent_demand.setdefault(node, {})[queue] = queue.wanted_jobs
+        self._touched.setdefault(queue, -POLL_GAP_MS)
 
     def request_hints(self, queues: Sequence[QueueState], nodes: Sequence[int]) -> list[asyncio.Future[None]]:
         """Ask `nodes` what they have ready in these queues. Return a future for each response, except from nodes that have timed out."""
@@ -84,13 +103,14 @@ class DemandSender:
     def has_nothing(self, node: int, queue: QueueState, now_ms: int) -> bool:
         """Return whether another node's recent report shows that asking it for jobs of this queue would be pointless.
 
-        That is true in two cases. Either the node has no ready jobs. Or a limit keeps its jobs from starting, and it already knows that
-        workers here are waiting, so it will offer the jobs as soon as it can.
+        That is true if the node has no ready jobs. It is also true if the node knows that workers here are waiting, and has reported no
+        job that may start, because it then offers its jobs as soon as it can.
         """
+        is_told = self._sent_demand.get(node, {}).get(queue, 0) > 0
         cached = self.hints.get(queue, {}).get(node)
         if cached is None or now_ms >= cached.until_ms:
-            return False
-        return cached.is_empty or (not cached.ready and self._sent_demand.get(node, {}).get(queue, 0) > 0)
+            return is_told
+        return cached.is_empty or (not cached.ready and is_told)
 
     def remote_heads(self, queue: QueueState, now_ms: int, asked: set[int]) -> list[tuple[int, int, int]]:
         """Return (lane, fire_at_ms, node) of the first ready job on each peer that is not in `asked`, as the peer last reported it."""
@@ -100,11 +120,17 @@ class DemandSender:
             if cached.ready > 0 and now_ms < cached.until_ms and node not in asked
         ]
 
+    def touch(self, queue: QueueState) -> None:
+        """Note that a long poll on the queue has begun or ended."""
+        self._touched[queue] = self._clock.mono_ms()
+
     def note_interest(self, queue: QueueState) -> None:
+        """Make the queue active. A peer that has not heard of it is asked for hints at once."""
         if queue not in self.interest:
             for node in self.nodes:
-                self._schedule_demand(node, queue)
-        self.interest[queue] = self._clock.mono_ms()
+                if queue not in self._sent_demand.get(node, ()):
+                    self._schedule_demand(node, queue)
+        self.interest[queue] = self._touched[queue] = self._clock.mono_ms()
 
     def _schedule_demand(self, node: int, queue: QueueState) -> None:
         """Arrange to tell a node how many of the queue's jobs the workers waiting here can take.
@@ -140,7 +166,7 @@ class DemandSender:
                     # A failure that came at once, as from a node that is restarting, costs the next claim nothing.
                     now_ms = self._clock.mono_ms()
                     self._note_silent(node, now_ms + SILENT_MS if now_ms - sent_ms > FILL_MS else 0)
-                    return  # all demand is resent within a second
+                    return  # the next digest shows what is missing
                 finally:
                     if answered is not None:
                         answered.set_result(None)
@@ -159,7 +185,7 @@ class DemandSender:
         This is always False for a queue with a cluster-wide limit. That limit is divided according to which jobs workers are waiting for,
         so the other nodes need exact numbers.
         """
-        return not queue.wanted_jobs and not queue.needs_share and now_ms < self.interest.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
+        return not queue.wanted_jobs and not queue.needs_share and now_ms < self._touched.get(queue, -POLL_GAP_MS) + POLL_GAP_MS
 
     def _note_silent(self, node: int, until_ms: int) -> None:
         self._silent_until_ms[node] = until_ms
@@ -170,21 +196,24 @@ class DemandSender:
     def take_hints(self, node: int, queues: list[QueueState], hints: list[ReadyJobsSummary]) -> None:
         until_ms = self._clock.mono_ms() + HINT_MS
         for queue, hint in zip(queues, hints, strict=False):
+            if queue not in self.interest:
+                continue
             self.hints.setdefault(queue, {})[node] = CachedReadyJobsSummary(
                 hint.ready, hint.lane, hint.fire_at_ms, hint.is_empty, until_ms, not hint.ready and hint.lane >= 0
             )
 
     def renew(self, now_ms: int) -> None:
-        """Tell all other nodes again which jobs this node's workers want.
+        """Send all other nodes the demand that has changed, the demand of the active queues, and the digests.
 
         Also forget the queues that no worker has asked for lately, and the nodes that have left.
         """
         for queue, claimed_at_ms in list(self.interest.items()):
-            if not queue.wanted_jobs and now_ms - claimed_at_ms > INTEREST_MS:
+            if now_ms - claimed_at_ms > INTEREST_MS:
                 del self.interest[queue]
                 self.hints.pop(queue, None)
-                for sent in self._sent_demand.values():
-                    sent.pop(queue, None)
+                self._touched.setdefault(queue, claimed_at_ms)
+        for queue in list(self._touched):
+            self._review(queue, now_ms)
         for node in self._sent_demand.keys() - set(self.nodes):
             del self._sent_demand[node]
             self._unsent.pop(node, None)
@@ -193,4 +222,44 @@ class DemandSender:
                 cached.pop(node, None)
         for node in self.nodes:
             for queue in self.interest:
+                self._schedule_demand(node, queue)
+        if any(self._wanted):
+            asyncio.get_running_loop().call_soon(self._send_digests)  # after the changes
+
+    def _review(self, queue: QueueState, now_ms: int) -> None:
+        """Bring the digests up to date for a queue that was touched, and send its demand to the nodes that know another figure."""
+        is_between_polls = self._is_between_polls(queue, now_ms)
+        is_wanted, name_hash = is_between_polls or queue.wanted_jobs > 0, queue_hash(queue)
+        bucket = self._wanted[name_hash % BUCKET_COUNT]
+        self._digests[name_hash % BUCKET_COUNT] += name_hash * (is_wanted - (queue in bucket))
+        if is_wanted:
+            bucket[queue] = None
+        else:
+            bucket.pop(queue, None)
+        if is_between_polls:
+            return
+        outdated = [node for node in self.nodes if self._sent_demand.get(node, {}).get(queue, 0) != queue.wanted_jobs]
+        for node in outdated:
+            self._schedule_demand(node, queue)
+        if is_wanted or not outdated:  # the digests cover a wanted queue from now on
+            del self._touched[queue]
+            if not is_wanted and queue not in self.interest:
+                for sent in self._sent_demand.values():
+                    sent.pop(queue, None)
+
+    def _send_digests(self) -> None:
+        body = DEMAND_DIGEST.encode((self._digests,))
+        for node in self.nodes:
+            self._spawn(self._send_digest(node, body), "renew demand")
+
+    async def _send_digest(self, node: int, body: bytes) -> None:
+        differing: Sequence[int] = ()
+        try:
+            differing = DEMAND_DIGEST.decode_result(await self._request(node, DEMAND_DIGEST.name, body, RENEW_MS))
+        except RPC_ERRORS as error:
+            # Only a rejection by the peer itself means an older release. Sending everything to a slow peer would add to its load.
+            if type(error) is Unavailable:
+                differing = range(BUCKET_COUNT)
+        for number in differing:
+            for queue in self._wanted[number % BUCKET_COUNT]:
                 self._schedule_demand(node, queue)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -24,6 +25,8 @@ from wheelsched.scheduler.queues import QueueState, ReadyJobReservation
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000
+# The queues in demand are hashed into this many buckets, each with its own digest, so that a difference costs only a partial resend.
+BUCKET_COUNT: Final = 64
 OFFER_MS: Final = 250
 # The most jobs reserved for one node at a time: enough for one round trip, yet cheap to put back.
 OFFER_JOBS_MAX: Final = 1_000
@@ -104,6 +107,8 @@ class LeasedJobsMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 CLAIM_NOW: Final[Rpc[list[ClaimedJob]]] = Rpc("claim_now", tuple[str, list[str], int, int | None, str], list[ClaimedJob])
 DEMAND: Final[Rpc[list[ReadyJobsSummary]]] = Rpc("demand", tuple[list[tuple[str, str, int]]], list[ReadyJobsSummary], is_safe=True)
+# Takes the digest of each bucket, and returns the buckets in which the receiver has other queues. Older releases reject it.
+DEMAND_DIGEST: Final[Rpc[list[int]]] = Rpc("demand_digest", tuple[list[int]], list[int], is_safe=True)
 OFFER: Final[Rpc[JobOfferResponse]] = Rpc("offer", tuple[JobOffer], JobOfferResponse)
 WITHDRAW: Final[Rpc[None]] = Rpc("withdraw", tuple[int], None, is_safe=True)
 # Announces that the sender is starting a burst of precise jobs. Older releases reject it.
@@ -112,12 +117,29 @@ BURST: Final[Rpc[None]] = Rpc("precise_burst", tuple[()], None, is_safe=True)
 DELIVER: Final[Rpc[list[int] | None]] = Rpc("deliver", tuple[int, list[LeasedJobsMessage]], list[int] | None, is_safe=True)
 
 
+def queue_hash(queue: QueueState) -> int:
+    """Return a hash of the queue's name that is the same on every node. A bucket's digest is the sum of its queues' hashes."""
+    return zlib.crc32(f"{queue.tenant}/{queue.name}".encode())
+
+
+class _DemandBucket:
+    """One peer's demand for the queues of one bucket. All of it is valid until `until_ms`, because the peer's digest has matched."""
+
+    __slots__ = ("digest", "queues", "until_ms")
+
+    def __init__(self) -> None:
+        self.digest = 0  # of the queues with free slots
+        self.until_ms = 0
+        self.queues: dict[QueueState, None] = {}
+
+
 class _RemoteJobDemand:
     """How many jobs of one queue the workers on one peer are waiting for (`slots`), as last reported to this node."""
 
-    __slots__ = ("is_offered", "quiet_until_ms", "since_ms", "slots", "until_ms", "update_count")
+    __slots__ = ("bucket", "hash", "is_offered", "quiet_until_ms", "since_ms", "slots", "until_ms", "update_count")
 
-    def __init__(self) -> None:
+    def __init__(self, bucket: _DemandBucket, name_hash: int) -> None:
+        self.bucket, self.hash = bucket, name_hash
         self.slots = 0
         self.until_ms = 0
         self.update_count = 0  # how many demand updates have arrived
@@ -126,11 +148,12 @@ class _RemoteJobDemand:
         self.since_ms = 0  # since when the node has had demand without being granted a job
 
     def is_wanting(self, now_ms: int) -> bool:
-        return self.slots > 0 and self.quiet_until_ms <= now_ms < self.until_ms
+        return self.slots > 0 and self.quiet_until_ms <= now_ms and (now_ms < self.until_ms or now_ms < self.bucket.until_ms)
 
     def want(self, slots: int, now_ms: int) -> None:
         if self.slots <= 0:
             self.since_ms = now_ms
+        self.bucket.digest += self.hash * ((slots > 0) - (self.slots > 0))
         self.slots = slots
 
 
@@ -161,6 +184,9 @@ class JobOfferSender:
         self._spawn = spawn
         self._give_back = give_back
         self._demand: dict[QueueState, dict[int, _RemoteJobDemand]] = {}  # per queue, the least recently served node first
+        self._buckets: dict[int, list[_DemandBucket]] = {}  # by node
+        self._recent: dict[QueueState, None] = {}  # queues whose demand has changed lately, or has jobs waiting for it
+        self._forgotten_count = 0
         self._number = 0
         self.is_closed = True
         self.made = 0
@@ -189,11 +215,26 @@ class JobOfferSender:
             demand.want(slots, now_ms)
             demand.until_ms = now_ms + DEMAND_MS
             demand.update_count += 1
+            self._recent[queue] = None
             self._note_wanted(queue)
             if queue.ready_count:
                 self._claims.serve(queue)
             hints.append(self._hint(queue))
         return hints
+
+    def on_digest(self, sender: int, digests: list[int]) -> list[int]:
+        """Renew a node's demand in the buckets whose digests match, and return the numbers of the others, which it must send again."""
+        until_ms = self._clock.mono_ms() + DEMAND_MS
+        differing = []
+        for number, (bucket, digest) in enumerate(zip(self._buckets_of(sender), digests, strict=False)):
+            if bucket.digest == digest:
+                bucket.until_ms = until_ms
+            else:
+                differing.append(number)
+        return differing
+
+    def _buckets_of(self, node: int) -> list[_DemandBucket]:
+        return self._buckets.get(node) or self._buckets.setdefault(node, [_DemandBucket() for _ in range(BUCKET_COUNT)])
 
     def summaries(self, tenant: str, queues: Sequence[str]) -> list[ReadyJobsSummary]:
         """Return a summary of the jobs that are ready here in each of the queues."""
@@ -206,7 +247,10 @@ class JobOfferSender:
         All leaders hear of waiting workers in the same order. If they all kept that order, they would offer their jobs to the same few
         nodes. So only the first two nodes are appended, and later ones are inserted at a position that differs from leader to leader.
         """
-        turns, demand = list(self._demand.get(queue, {}).items()), _RemoteJobDemand()
+        name_hash = queue_hash(queue)
+        bucket = self._buckets_of(node)[name_hash % BUCKET_COUNT]
+        bucket.queues[queue] = None
+        turns, demand = list(self._demand.get(queue, {}).items()), _RemoteJobDemand(bucket, name_hash)
         turns.insert(hash((self._salt, node)) % (len(turns) + 1) if len(turns) >= 2 else len(turns), (node, demand))
         self._demand[queue] = dict(turns)
         return demand
@@ -223,16 +267,40 @@ class JobOfferSender:
         by_node = self._demand.get(queue, {})
         queue.remote_demand = sum(demand.slots > 0 and not demand.is_offered for demand in by_node.values())
 
-    def forget(self, now_ms: int) -> None:
-        """Discard the requests for jobs that peers have not renewed within `DEMAND_MS`."""
-        for queue, by_node in list(self._demand.items()):
-            expired = [node for node, demand in by_node.items() if now_ms >= demand.until_ms and not demand.is_offered]
-            for node in expired:
-                del by_node[node]
-            if not by_node:
-                del self._demand[queue]
-            if expired:
-                self._note_wanted(queue)
+    def review(self, now_ms: int) -> None:
+        """Discard the demand that peers have not renewed within `DEMAND_MS`, and try again to offer the jobs that are still waiting.
+
+        This does not visit the idle queues whose demand a digest has renewed.
+        """
+        queues, self._recent = self._recent, {}
+        if self._forgotten_count != self._queues.forgotten_count:
+            self._forgotten_count = self._queues.forgotten_count
+            queues.update(dict.fromkeys(self._demand))
+        for buckets in self._buckets.values():
+            for bucket in buckets:
+                if now_ms >= bucket.until_ms:
+                    queues.update(bucket.queues)
+        for queue in queues:
+            self._expire(queue, now_ms)
+            if queue.remote_demand and queue.ready_count:
+                self._recent[queue] = None
+                self._claims.serve(queue)
+
+    def _expire(self, queue: QueueState, now_ms: int) -> None:
+        # The demand for a deleted queue is dropped. Its digest then differs, so the peer sends it again for the queue's new state.
+        is_deleted = self._queues.by_number(queue.number) is None
+        by_node = self._demand.get(queue, {})
+        for node, demand in list(by_node.items()):
+            if demand.slots > 0 and now_ms < demand.bucket.until_ms and not is_deleted:
+                continue
+            if demand.is_offered or (now_ms < demand.until_ms and not is_deleted):
+                self._recent[queue] = None
+                continue
+            demand.want(0, now_ms)
+            del by_node[node], demand.bucket.queues[queue]
+            self._note_wanted(queue)
+        if not by_node:
+            self._demand.pop(queue, None)
 
     # Offers.
 
@@ -243,6 +311,7 @@ class JobOfferSender:
         offer costs its own messages and log entries.
         """
         now_ms, ready_count = self._clock.mono_ms(), queue.ready_count
+        self._recent[queue] = None
         while queue.ready_count:
             wanting = [(node, demand) for node, demand in self._demand.get(queue, {}).items() if demand.is_wanting(now_ms)]
             node = next((node for node, demand in wanting if not demand.is_offered), None)
@@ -310,6 +379,7 @@ class JobOfferSender:
             demand.quiet_until_ms = self._clock.mono_ms() + QUIET_MS
         finally:
             demand.is_offered = False
+            self._recent[queue] = None
             slots = 0 if granted is None else granted.slots
             # A demand update that arrived during the offer may be newer or older than the response. Use the larger count, because
             # overestimating costs one round trip and underestimating costs a second.
