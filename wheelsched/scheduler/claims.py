@@ -9,9 +9,10 @@ Flexible jobs are reserved only as far as the node's `FlexibleBudget` allows.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -43,6 +44,14 @@ class _ClaimPart(NamedTuple):
 
     queue: QueueState
     jobs: list[ReservedJob]
+
+
+class _ClaimCommand(NamedTuple):
+    """One `Claim` for a group, and the parts whose jobs it lists, in order."""
+
+    group: int
+    command: Claim
+    parts: list[_ClaimPart]
 
 
 _Proposal = tuple["asyncio.Future[list[Reply]]", list[_ClaimPart]]  # a pending proposal, and the parts that it claims
@@ -441,22 +450,27 @@ class ClaimBroker:
     async def _claim(
         self, reserved: list[tuple[QueueState, ReadyJobReservation]], *, lease_ms: int | None, worker: str
     ) -> list[ClaimedJob]:
-        """Propose a `Claim` for each queue and group in `reserved`, and return the jobs that were leased."""
-        commands: list[tuple[int, AnyCommand]] = []
-        parts: list[_ClaimPart] = []
+        """Claim the jobs in `reserved` through the log, and return those that were leased.
+
+        Queues with the same lease length share one `Claim` per group, except that a strict rate needs a command to itself.
+        """
+        commands: dict[tuple[int, int, QueueState | None], _ClaimCommand] = {}
         for queue, reservation in reserved:
             if reservation.epoch != queue.limits.epoch:
                 # The reservation was made under a share of the limit that this node has since lost. `_serve_all` serves the queue below.
                 self._put_back(queue, reservation)
                 continue
+            settings = queue.settings
+            length_ms, is_paced = settings.lease_ms if lease_ms is None else lease_ms, settings.rate_burst >= 0
             for group, of_group in self._find(queue, reservation).items():
-                names = [(job.job_id, job.version) for job in of_group]
-                settings = queue.settings
-                commands.append(
-                    (group, Claim(names, settings.lease_ms if lease_ms is None else lease_ms, worker, settings.rate_burst >= 0))
-                )
-                parts.append(_ClaimPart(queue, of_group))
-        inflight, refused = self._propose(commands, parts)
+                names, part = [(job.job_id, job.version) for job in of_group], _ClaimPart(queue, of_group)
+                key = group, length_ms, queue if is_paced else None
+                if (shared := commands.get(key)) is None:
+                    commands[key] = _ClaimCommand(group, Claim(names, length_ms, worker, is_paced), [part])
+                else:
+                    shared.command.jobs.extend(names)
+                    shared.parts.append(part)
+        inflight, refused = self._propose(commands.values())
         try:
             if inflight:
                 await self._wait_for_proposals(inflight)
@@ -479,32 +493,38 @@ class ClaimBroker:
             else:
                 claimed += of_proposal
                 replies += future.result()
-        handed = self._hand_over(claimed, replies)
+        has_preference = len(reserved) > 1 and not reserved[0][1].are_callbacks
+        handed = self._hand_over(claimed, replies, [queue for queue, _ in reserved] if has_preference else ())
         self._serve_all(reserved)
         if refused is not None and not handed:
             raise refused
         return handed
 
-    def _propose(self, commands: list[tuple[int, AnyCommand]], parts: list[_ClaimPart]) -> tuple[list[_Proposal], Exception | None]:
+    def _propose(self, commands: Collection[_ClaimCommand]) -> tuple[list[_Proposal], Exception | None]:
         """Propose `Claim` commands. If a proposal is rejected at once, end the reservations of its jobs.
 
         Return (the pending proposals, the error of a rejected proposal or None). The caller raises that error if it ends up with no jobs.
         """
-        if not parts:
+        if not commands:
             return [], None
         if self._replicas.groups_share_fate:
+            pairs: list[tuple[int, AnyCommand]] = []
+            parts: list[_ClaimPart] = []
+            for group, command, of_command in commands:
+                pairs.append((group, command))
+                parts += of_command
             try:
-                return [(self._replicas.propose_many(commands, urgent=True).future, parts)], None
+                return [(self._replicas.propose_many(pairs, urgent=True).future, parts)], None
             except Unavailable as error:
                 self._end_unclaimed(parts, error)
                 return [], error
         inflight: list[_Proposal] = []
         refused: Exception | None = None
-        for command, part in zip(commands, parts, strict=True):
+        for group, command, parts in commands:
             try:
-                inflight.append((self._replicas.propose_many((command,), urgent=True).future, [part]))
+                inflight.append((self._replicas.propose_many(((group, command),), urgent=True).future, parts))
             except Unavailable as error:
-                self._end_unclaimed([part], error)
+                self._end_unclaimed(parts, error)
                 if not isinstance(error, NotLeader):
                     refused = error
         return inflight, refused
@@ -556,19 +576,22 @@ class ClaimBroker:
         for queue, _ in reserved:
             self.serve(queue)
 
-    def _hand_over(self, parts: list[_ClaimPart], replies: Sequence[Reply]) -> list[ClaimedJob]:
+    def _hand_over(self, parts: list[_ClaimPart], replies: Sequence[Reply], preference: Sequence[QueueState] = ()) -> list[ClaimedJob]:
         """End the reservations of applied claims, and return the leased jobs.
 
-        They are sorted by queue preference, then lane (precise first), priority, `fire_at` and creation order.
+        They are sorted by their queues' order in `preference`, then lane (precise first), priority, `fire_at` and creation order.
         """
         self._end_reservations(parts)
         handed: list[ClaimedJob] = []
         order: list[tuple[int, int]] = []
-        started: dict[QueueState, list[JobState]] = {}  # in order of preference, like `parts`
-        for part, reply in zip(parts, replies, strict=True):
-            queue, of_group = part.queue, part.jobs
-            started.setdefault(queue, []).extend(filter(None, reply.states))
-            dropped = hand_over(of_group, reply.states, len(started), decode_spec, ClaimedJob, handed, order)
+        started: dict[QueueState, list[JobState]] = {}
+        ranks = {queue: rank for rank, queue in enumerate(preference)} if preference else {}
+        all_states = replies[0].states if len(replies) == 1 else tuple(chain.from_iterable([reply.states for reply in replies]))
+        end = 0
+        for queue, of_group in parts:
+            states = all_states[end : (end := end + len(of_group))]
+            started.setdefault(queue, []).extend(filter(None, states))
+            dropped = hand_over(of_group, states, ranks.get(queue, 0), decode_spec, ClaimedJob, handed, order)
             for _ in range(dropped):
                 queue.drop_reserved()  # the job changed between becoming ready and being claimed
             # Reservations end here and not in the claim's effect, because a node that loses leadership even briefly gets no effects. So for
@@ -576,9 +599,9 @@ class ClaimBroker:
             # afterwards.
             queue.reserved -= len(of_group) - dropped
             if queue.has_callbacks:
-                self._note_callback_claims(of_group, reply.states)
-        for queue, states in started.items():
-            self._on_started(queue, states)
+                self._note_callback_claims(of_group, states)
+        for queue, of_queue in started.items():
+            self._on_started(queue, of_queue)
         return handed if len(handed) < 2 else [handed[index] for index in sorted(range(len(handed)), key=order.__getitem__)]
 
     def _note_callback_claims(self, jobs: Sequence[ReservedJob], states: Sequence[JobState | None]) -> None:

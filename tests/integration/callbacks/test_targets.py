@@ -17,7 +17,7 @@ from tests.harness.process import size
 from wheelsched.cluster.replication import proposal_queue
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.schemas.callbacks import CallbackUrlOrigin
-from wheelsched.model.commands import Cancel, Reply
+from wheelsched.model.commands import Cancel, Claim, Reply
 from wheelsched.model.rows import CALLBACK_INDEX_BASE, TIMER, ClaimedJob, QueueSettings
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import TenantRow
@@ -401,6 +401,26 @@ def test_precise_ones_come_first_then_priorities_by_weight_then_the_oldest() -> 
             # What was resumed first had its turn before the other was there.
             assert sorted(called[:6]) == sorted(late + later)
             assert sorted(called[6:]) == sorted(flexible)
+
+    on_virtual_loop(story())
+
+
+def test_the_callbacks_of_many_tenants_share_their_commands(monkeypatch) -> None:
+    async def story() -> None:
+        async with open_calling(lambda host, job, now: OK) as calling:
+            await calling.node.queues.put("t0", "q", QueueSettings(lease_ms=7_000))
+            tenants = {(await calling.create(tenant=f"t{number}", delay_s=1))[0]: f"t{number}" for number in range(100)}
+            propose_many, claims = calling.node.replicas.propose_many, []
+
+            def counted(pairs, **options):
+                claims.extend(command for _, command in pairs if isinstance(command, Claim))
+                return propose_many(pairs, **options)
+
+            monkeypatch.setattr(calling.node.replicas, "propose_many", counted)
+            await asyncio.sleep(3)
+            assert sorted(call.job_id for call in calling.calls) == sorted(tenants)
+            assert len(claims) <= 2 * calling.node.group_count + 1
+            assert [tenants[job_id] for claim in claims if claim.lease_ms == 7_000 for job_id, _ in claim.jobs] == ["t0"]
 
     on_virtual_loop(story())
 

@@ -663,6 +663,18 @@ async def test_an_idle_long_poll_gets_its_job_although_a_peer_cannot_use_the_dig
     assert len(polls[7].result()) == 1
 
 
+@pytest.mark.parametrize("is_older_release", [False, True])
+async def test_the_jobs_of_many_queues_reach_a_peer_in_a_few_requests(world: World, is_older_release: bool) -> None:
+    polls = await idle_polls(world, 100)
+    if is_older_release:
+        del world.nodes[1].node.leaders._handlers["claim_batch"]
+    await world.nodes[2].create_many([{"queue": f"q{number}"} for number in range(100)])
+    await world.settle()
+    assert [[job.state.queue for job in poll.result()] for poll in polls] == [[f"q{number}"] for number in range(100)]
+    sent = world.count("offer") + world.count("deliver") + world.count("claim_batch")
+    assert sent == 201 if is_older_release else sent <= 6
+
+
 async def test_peers_forget_the_demand_of_idle_long_polls_that_were_cancelled(world: World) -> None:
     polls = await idle_polls(world, 10)
     for poll in polls[1:]:

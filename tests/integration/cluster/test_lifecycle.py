@@ -225,7 +225,7 @@ async def test_answers_that_cannot_be_read_end_no_node(monkeypatch: pytest.Monke
             return msgspec.msgpack.encode("odd")
 
         with monkeypatch.context() as patch:
-            for part in (node.leaders, node.remote_claims, node.remote_claims.demand, node.remote_claims.offers, node.allowances):
+            for part in (node.leaders, node.remote_claims, node.remote_claims.demand, node.remote_claims.offers._batcher, node.allowances):
                 patch.setattr(part, "_request", odd)
             node.leaders.propose_later(META_GROUP, PutQueue("default", "later"))
             assert await node.claim("default", ["q"], jobs_max=1, lease_ms=None, wait_ms=5_000, worker="w") == []

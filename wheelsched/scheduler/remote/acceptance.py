@@ -9,7 +9,7 @@ A long poll (a *waiter*) is served in four steps:
 - *Delivery*: the leader claims only the accepted jobs through its log, and sends them.
 
 So no job is claimed without a waiter, and no waiter is promised jobs twice. Every lost message is covered by a timeout: demand expires
-after three seconds, an offer after 250 ms and a promise after two seconds. If the outcome of a delivery is unknown, the attempt ends when
+after three seconds, an offer within one and a promise after two seconds. If the outcome of a delivery is unknown, the attempt ends when
 its lease expires.
 
 No wake-up is lost: a leader checks its ready jobs as soon as demand arrives, and checks the demand whenever jobs become ready. A digest

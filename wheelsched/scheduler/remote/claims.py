@@ -16,6 +16,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -28,6 +29,7 @@ from wheelsched.model.rows import ClaimedJob
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queues import ClaimWaiter, QueueState
 from wheelsched.scheduler.remote.acceptance import OfferAcceptor
+from wheelsched.scheduler.remote.batching import BATCH, answer_batch
 from wheelsched.scheduler.remote.demand import FILL_MS, CachedReadyJobsSummary, DemandSender
 from wheelsched.scheduler.remote.forwarded_claims import (
     COMPLETE_AND_CLAIM,
@@ -196,6 +198,7 @@ class RemoteClaims:
         server.serve(OFFER, self.acceptor.on_offer, with_sender=True)
         server.serve(WITHDRAW, self.acceptor.on_withdraw, with_sender=True)
         server.serve(BURST, self._claims.budget.pause)
+        server.serve(BATCH, partial(answer_batch, server), with_sender=True)
         server.serve(DELIVER, self.acceptor.on_deliver)
 
     def _spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any] | None:

@@ -16,16 +16,8 @@ from wheelsched.cluster.routing.router import Request
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import Unavailable
 from wheelsched.scheduler.queues import ClaimWaiter, QueueState
-from wheelsched.scheduler.remote.offers import (
-    BUCKET_COUNT,
-    DEMAND,
-    DEMAND_DIGEST,
-    RENEW_MS,
-    RPC_ERRORS,
-    ReadyJobsSummary,
-    Spawn,
-    queue_hash,
-)
+from wheelsched.scheduler.remote.batching import Spawn
+from wheelsched.scheduler.remote.offers import BUCKET_COUNT, DEMAND, DEMAND_DIGEST, RENEW_MS, RPC_ERRORS, ReadyJobsSummary, queue_hash
 
 # A queue is active for this long after a claim, so that the next claim knows which node has the oldest jobs.
 INTEREST_MS: Final = 5_000

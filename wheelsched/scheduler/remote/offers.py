@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import structlog
@@ -22,12 +22,16 @@ from wheelsched.model.rows import TIMER_BYTES, ClaimedJob
 from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState, ReadyJobReservation
+from wheelsched.scheduler.remote.batching import RpcBatcher, Spawn
 
 RENEW_MS: Final = 1_000
 DEMAND_MS: Final = 3_000
 # The queues in demand are hashed into this many buckets, each with its own digest, so that a difference costs only a partial resend.
 BUCKET_COUNT: Final = 64
+# An offer's timeout grows by a millisecond for each other offer in flight, because both nodes must get through those too. In a burst, a
+# fixed timeout would withdraw every offer, and the retries would add to the load.
 OFFER_MS: Final = 250
+OFFER_MS_MAX: Final = 1_000
 # The most jobs reserved for one node at a time: enough for one round trip, yet cheap to put back.
 OFFER_JOBS_MAX: Final = 1_000
 # After a node fails to respond to an offer, it gets no offers for this long.
@@ -43,8 +47,6 @@ STARVED_MS: Final = 1_000
 RPC_ERRORS: Final = (WheelschedError, msgspec.DecodeError)
 
 log = structlog.get_logger()
-
-Spawn = Callable[[Coroutine[Any, Any, Any], str], "asyncio.Task[Any] | None"]
 
 
 class ReadyJobsSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -179,7 +181,8 @@ class JobOfferSender:
         self._salt = salt
         self._claims = claims
         self._queues = queues
-        self._request = request
+        self._batcher = RpcBatcher(request, clock, spawn)
+        self._offers_in_flight = 0
         self._clock = clock
         self._spawn = spawn
         self._give_back = give_back
@@ -369,15 +372,18 @@ class JobOfferSender:
         self._number += 1
         number, update_count = self._number, demand.update_count
         granted: JobOfferResponse | None = None
+        timeout_ms = min(OFFER_MS + self._offers_in_flight, OFFER_MS_MAX)
+        self._offers_in_flight += 1
         try:
             body = OFFER.encode((JobOffer(number, queue.tenant, queue.name, count),))
-            granted = OFFER.decode_result(await self._request(node, OFFER.name, body, OFFER_MS))
+            granted = OFFER.decode_result(await self._batcher.request(node, OFFER.name, body, timeout_ms))
         except RPC_ERRORS as error:
             if isinstance(error, OutcomeUnknown):
                 self.unanswered += 1
                 self._spawn(self._withdraw(node, number), "withdraw an offer")
             demand.quiet_until_ms = self._clock.mono_ms() + QUIET_MS
         finally:
+            self._offers_in_flight -= 1
             demand.is_offered = False
             self._recent[queue] = None
             slots = 0 if granted is None else granted.slots
@@ -391,7 +397,7 @@ class JobOfferSender:
 
     async def _withdraw(self, node: int, number: int) -> None:
         with suppress(*RPC_ERRORS):  # the promises expire anyway
-            await self._request(node, WITHDRAW.name, WITHDRAW.encode((number,)), RENEW_MS)
+            await self._batcher.request(node, WITHDRAW.name, WITHDRAW.encode((number,)), RENEW_MS)
 
     # Deliveries.
 
@@ -402,6 +408,9 @@ class JobOfferSender:
 
         Claims that finish in the same loop iteration are delivered together.
         """
+        if len(parts) == 1:
+            await self._deliver(node, epoch, [await self._claim_for(queue, *parts[0])])
+            return
         spawned = [self._spawn(self._claim_for(queue, grant, part), "claim for another node") for grant, part in parts]
         claims = [task for task in spawned if task is not None]
         while claims:
@@ -435,7 +444,7 @@ class JobOfferSender:
         refused: list[int] | None = None
         while True:
             try:
-                refused = DELIVER.decode_result(await self._request(node, DELIVER.name, body, DELIVER_MS))
+                refused = DELIVER.decode_result(await self._batcher.request(node, DELIVER.name, body, DELIVER_MS))
                 break
             except Unavailable:
                 if not may_have_arrived:
