@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.api.openapi_descriptions import DESCRIPTIONS
 from wheelsched.api.routes import ROUTES, Route, RouteParameter
 from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
@@ -218,7 +217,7 @@ def _operation(route: Route) -> dict[str, Any]:
     operation: dict[str, Any] = {
         "operationId": route.operation_id,
         "summary": route.summary,
-        "description": DESCRIPTIONS.get(route.operation_id, ""),
+        "description": route.description,
         "tags": [route.tag],
         "parameters": list(_parameters(route)),
         "responses": {str(status): _response(route, status, model) for status, model in route.responses.items()},

@@ -34,8 +34,7 @@ def test_every_route_is_in_it_and_nothing_else() -> None:
 def test_every_operation_has_a_description_that_adds_to_its_summary() -> None:
     operations = [operation for item in DOCUMENT["paths"].values() for operation in item.values()]
     missing = [each["operationId"] for each in operations if each["description"] in ("", each["summary"])]
-    assert not missing, "describe these in wheelsched/api/openapi_descriptions.py"
-    assert openapi.DESCRIPTIONS.keys() == {each["operationId"] for each in operations}
+    assert not missing
 
 
 def validator_of(schema: dict[str, Any]) -> jsonschema.Draft202012Validator:
