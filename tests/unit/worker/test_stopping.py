@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import functools
+import math
 import multiprocessing
 import os
 import signal
@@ -183,6 +185,19 @@ def test_a_running_worker_leaves_the_standard_library_unchanged(server: FakeServ
 
     with running(app):
         assert server.wait_report(server.add("mail"))["result"] == names
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs InterpreterPoolExecutor")
+def test_a_handler_can_use_other_interpreters(server: FakeServer) -> None:
+    app = app_of(server)
+
+    @app.task("mail")
+    def work(job: Job) -> int:
+        with concurrent.futures.InterpreterPoolExecutor(1) as executor:
+            return executor.submit(math.factorial, 5).result()
+
+    with running(app):
+        assert server.wait_report(server.add("mail")).get("result") == 120
 
 
 async def test_a_call_that_its_caller_has_given_up_counts_as_stuck_until_it_ends() -> None:
