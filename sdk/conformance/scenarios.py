@@ -147,7 +147,8 @@ async def late_claim(trial: Trial) -> None:
     trial.proxy.inject("heartbeat", Effect.DELAY_RESPONSE)
     trial.proxy.resume.set()
     trial.proxy.resume = asyncio.Event()
-    await trial.wait(rule, "a heartbeat or another claim", lambda: hold.started or trial.proxy.calls[1:])
+    find = trial.proxy.find
+    await trial.wait(rule, "a heartbeat or another claim", lambda: hold.started or find("heartbeat") or find("claim")[1:])
     await asyncio.sleep(HANDLER_START_S)
     trial.proxy.resume.set()
     require(not hold.started, rule, "the handler of a job was started after its lease had expired")

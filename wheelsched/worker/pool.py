@@ -22,7 +22,7 @@ import structlog
 from wheelsched import tracing
 from wheelsched.worker import pool_process, system
 from wheelsched.worker.handlers import Handler, Running
-from wheelsched.worker.job import Job
+from wheelsched.worker.job import Job, mono_ms
 from wheelsched.worker.outcomes import Snooze, WorkerProcessDied
 from wheelsched.worker.pool_process import HEADER, Call, Finished, Progress, Setup, frame
 
@@ -81,7 +81,8 @@ class Processes:
 
     async def _run(self, handler: Handler, job: Job) -> Any:
         call = frame(Call(pickle.dumps(handler), job, tracing.traceparent(), tracing.is_exporting()))
-        process = await self._take_in_time(job.remaining_s)
+        deadlines_ms = [at_ms for at_ms in (job._signs.deadline_ms, job._signs.soft_deadline_ms) if at_ms is not None]
+        process = await (self._take_in_time((min(deadlines_ms) - mono_ms()) / 1000) if deadlines_ms else self._take())
         try:
             if (error := process.started.result()) is not None:
                 raise error
@@ -101,10 +102,8 @@ class Processes:
             raise finished.error
         return finished.result
 
-    async def _take_in_time(self, left_s: float | None) -> _Process:
+    async def _take_in_time(self, left_s: float) -> _Process:
         """Return a process, or release the job without using an attempt if it has had to wait too long for one."""
-        if left_s is None:
-            return await self._take()
         loop, was_ready = asyncio.get_running_loop(), bool(self._idle)
         began_s = loop.time()
         with suppress(TimeoutError):

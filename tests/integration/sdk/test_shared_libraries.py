@@ -55,17 +55,32 @@ async def use(job):
 ASYNCPG = """
 import asyncpg
 
+SLOW = "DO $$ BEGIN RAISE NOTICE 'running'; PERFORM pg_sleep(600); END $$"
 lock = asyncio.Lock()
 
+async def copy(reader, writer):
+    while data := await reader.read(65536):
+        writer.write(data)
+    writer.close()
+
+async def forward(reader, writer):
+    from_server, to_server = await asyncio.open_unix_connection(ADDRESS)
+    await asyncio.gather(copy(reader, to_server), copy(from_server, writer), return_exceptions=True)
+
+# Over TCP, asyncpg needs a task and a round trip to cancel a query. The test's server has only a Unix socket.
 @app.on_start
 async def connect():
-    global connection
-    connection = await asyncpg.connect(ADDRESS)
+    global connection, proxy
+    proxy = await asyncio.start_server(forward, "127.0.0.1", 0)
+    connection = await asyncpg.connect(host="127.0.0.1", port=proxy.sockets[0].getsockname()[1], user="tests", database="postgres")
 
 async def use(job):
-    mark(job.payload)
+    if job.payload == "second":
+        mark("second")
+    else:
+        connection.add_log_listener(lambda *_: mark("first"))
     async with lock:
-        await connection.execute("SELECT pg_sleep(600)" if job.payload == "first" else "SELECT 1")
+        await connection.execute(SLOW if job.payload == "first" else "SELECT 1")
 """
 
 ANYIO = """
@@ -122,7 +137,7 @@ def address_for(source, server):
         yield server.url
         return
     with postgres_server() as postgres:
-        yield postgres.url("postgres")
+        yield str(postgres.directory / ".s.PGSQL.5432")
 
 
 @pytest.mark.parametrize("source", [AIOHTTP, ASYNCPG, ANYIO, JOBLIB, SENTRY], ids=["aiohttp", "asyncpg", "anyio", "joblib", "sentry-sdk"])

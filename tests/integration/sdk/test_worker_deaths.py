@@ -13,9 +13,11 @@ import pytest
 from structlog.testing import capture_logs
 
 from benchmarks.harness.common import running_node
+from tests.support.fake_server import FakeServer, Fault
 from tests.unit.worker.test_stopping import until
-from tests.unit.worker.test_worker import running, wait
+from tests.unit.worker.test_worker import Run, running, wait
 from wheelsched.client import Client, JobFailed
+from wheelsched.core.errors import Forbidden
 from wheelsched.worker import App, Fatal, Job
 
 pytestmark = [pytest.mark.slow, pytest.mark.blocking_allowed, pytest.mark.xdist_group("worker_deaths")]
@@ -141,6 +143,16 @@ def test_on_dead_runs_once_for_each_death_whatever_its_cause(url, client):
     assert len(list(client.jobs.iterate(queue="orders.on-dead"))) == 5
 
 
+def test_a_worker_that_may_not_read_dead_jobs_exits_and_says_what_it_needs():
+    with FakeServer() as server:
+        server.always("/v1/events", Fault(403, code="forbidden"))
+        app = App(server.url)
+        app.task("orders")(lambda job: None)
+        app.on_dead(lambda job: None)
+        with pytest.raises(Forbidden, match="on_dead hooks need the scopes read and produce"):
+            Run(app).join()
+
+
 @pytest.mark.parametrize("hook", [lambda: None, lambda job, more: None, "text"])
 def test_an_on_dead_hook_must_take_the_job(hook):
     with pytest.raises(TypeError, match="on_dead hook"):
@@ -169,19 +181,21 @@ def test_a_job_that_is_claimed_while_the_loop_is_blocked_keeps_its_attempt(url, 
     assert runs == ["block", "second"]
 
 
-def test_starting_a_pool_process_does_not_use_up_a_jobs_timeout(url, client, tmp_path):
-    source = """
+@pytest.mark.parametrize("limit", ["timeout_s", "soft_timeout_s"])
+def test_starting_a_pool_process_does_not_use_up_a_jobs_timeout(url, client, tmp_path, limit):
+    source = f"""
 import multiprocessing, time
 from wheelsched.worker import App
 if multiprocessing.parent_process():
     time.sleep(3)
 app = App()
 
-@app.task("slow-import", processes=True)
+@app.task("{limit}", processes=True, {limit}=3)
 def work(job):
+    time.sleep(0.1)
     return "ran"
 """
-    job = client.jobs.create("slow-import", timeout_s=3, retry=ONCE)
+    job = client.jobs.create(limit, timeout_s=3 if limit == "timeout_s" else 600, retry=ONCE)
     with command(tmp_path, url, source):
         assert client.jobs.wait(job, timeout_s=60).result == "ran"
 

@@ -52,7 +52,7 @@ def test_a_handler_can_catch_its_soft_timeout_or_fail_of_it(handler):
         app = app_of(server)
         app.task("mail", soft_timeout_s=0.2, timeout_s=600, processes=handler is in_process)(handler)
         with running(app):
-            # A new pool process may use up the whole soft limit while it imports this module.
+            # A new pool process imports this module during its first attempt, which may use up the whole soft limit.
             server.wait_report(server.add("mail"))
             assert server.wait_report(server.add("mail"))["result"] == "cleaned up, 0"
             report = server.wait_report(server.add("mail", "raise"))
