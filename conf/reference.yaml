@@ -133,6 +133,10 @@ store:
   free_bytes_stop: 536870912
   # Maximum size of the Raft logs kept for lagging nodes, capped at a tenth of free space. Nodes further behind get snapshots. (at least 67,108,864)
   log_bytes_max: 8589934592
+  # Pause between background checks of all stored data for damage. 0 disables them. (0 to 31,536,000)
+  check_interval_s: 86400
+  # Set to true to let a cluster node with damaged data replace itself, and copy its groups from the other nodes. (true or false)
+  rebuild_damaged: false
 
 blobs:
   # Blob storage: file:///folder, s3://bucket/prefix, gs://… or az://…. If empty, a single node uses node.data_dir and a cluster disables blobs.

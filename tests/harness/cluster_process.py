@@ -53,7 +53,7 @@ class ClusterProcesses:
         self.peer_ports = dict(zip(self.names, ports[size : 2 * size], strict=True))
         self.listen_ports = dict(zip(self.names, ports[2 * size :], strict=True)) if proxied else self.peer_ports
         self.file = folder / "cluster.yaml"
-        self._replication_factor = min(3, size)
+        self.replication_factor = min(3, size)
         self._settings = {"scheduler.canary_interval_s": 0, **(settings or {})}  # tests count rows, and compare them at rest
         self.write_file()
         self.nodes = {name: self._make_node(name, dict(self._settings), (data_dirs or {}).get(name)) for name in self.names}
@@ -86,7 +86,7 @@ class ClusterProcesses:
             "cluster": {
                 "name": "processes",
                 "group_count": self.group_count,
-                "replication_factor": self._replication_factor,
+                "replication_factor": self.replication_factor,
                 "nodes": nodes,
             },
             "node": {"data_dir": str(self.folder / "{id}")},

@@ -42,7 +42,7 @@ class SiteCluster(ClusterProcesses):
         self, folder: Path, hosts: Hosts, sites: Mapping[str, Sequence[str]], *, group_count: int, settings: Mapping[str, object]
     ) -> None:
         super().__init__(folder, 0, group_count=group_count, settings=settings)
-        self._replication_factor = 3
+        self.replication_factor = 3
         self.hosts, self.sites, self.token = hosts, sites, new_token()
         self.site_of = {name: site for site, names in sites.items() for name in names}
         (folder / "token").write_text(self.token)

@@ -33,18 +33,28 @@ _TAKE_S: Final = 7 * 86_400.0
 
 @click.command()
 @click.argument("path")
+@click.option(
+    "--data-dir",
+    "data_dirs",
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
+    multiple=True,
+    help="Read this data directory of a stopped node instead of asking a running one. May be repeated.",
+)
 @remote_options
-def backup(session: CommandContext, path: str) -> int:
-    """Back up a running node or cluster.
+def backup(session: CommandContext, path: str, data_dirs: tuple[Path, ...]) -> int:
+    """Back up a running node or cluster, or the data of stopped nodes.
 
-    PATH is a directory on the node that receives the request, or a bucket URL.
+    PATH is a directory on the node that receives the request, or a bucket URL. With --data-dir, it is a directory on this machine.
 
     \b
     Example:
       wheelsched backup /var/backups/wheelsched/2026-11-05
       wheelsched backup /mnt/nfs/nightly --url http://10.0.0.1:8080 --json
       wheelsched backup s3://my-bucket/backups/2026-11-05
+      wheelsched backup /var/backups/wheelsched/survivor --data-dir /var/lib/wheelsched
     """
+    if data_dirs:
+        return _back_up_stopped(session.output, data_dirs, path)
     # Resolve a relative path against the user's working directory, because the node's may differ.
     path = path if "://" in path else str(Path(path).absolute())
     taking = _BackupThread(session.remote.with_timeout(timeout_s=_TAKE_S), path)
@@ -60,6 +70,30 @@ def backup(session: CommandContext, path: str) -> int:
         done, f"{done['path']}: backup {done['id']}, {done['rows']:,} rows of {done['groups']} groups, {_size(done['bytes'])}"
     )
     session.output.say(f"check it with `wheelsched verify {done['path']}`")
+    return OK
+
+
+def _back_up_stopped(output: Output, data_dirs: Sequence[Path], path: str) -> int:
+    from wheelsched.runtime.logs import setup_logs
+    from wheelsched.services.backup import BackupUnusable
+    from wheelsched.services.backup.from_data_dirs import back_up_data_dirs
+    from wheelsched.store.errors import StoreError
+
+    if "://" in path:
+        raise CommandFailed(
+            "--data-dir cannot write to a bucket; give a directory, and upload it afterwards", exit_code=USAGE, code="usage"
+        )
+    setup_logs(level="warning", format="text")
+    try:
+        manifest = asyncio.run(back_up_data_dirs(data_dirs, Path(path)))
+    except (BackupUnusable, StoreError) as error:
+        raise CommandFailed(str(error)) from error
+    except OSError as error:
+        raise CommandFailed(f"cannot write the backup: {error}; both {path} and the data directories need free space") from error
+    if output.as_json:
+        output.document({"path": path} | _summary(manifest))
+    output.say(f"{path}: backup {manifest.id}, {manifest.row_count:,} rows of {len(manifest.groups)} groups, {_size(manifest.byte_count)}")
+    output.say(f"it lacks any write that had not reached these nodes; check it with `wheelsched verify {path}`")
     return OK
 
 
@@ -198,7 +232,7 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
 
 def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str], *, hold: bool) -> int:
     from wheelsched.services.backup import BackupUnusable
-    from wheelsched.services.backup.restore_data_dirs import check_backup
+    from wheelsched.services.backup.restore_data_dirs import check_backup, former_standby_nodes
     from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
     from wheelsched.store.errors import StoreError
 
@@ -223,6 +257,11 @@ def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str
     if settings.cluster.nodes:
         names = ", ".join(node.id for node in settings.cluster.nodes)
         output.say(f"start {names}; the cluster forms once all of them are running, each restored from this backup")
+        if standby := former_standby_nodes(path, manifest, settings):
+            output.say(
+                f"warning: {', '.join(standby)} will vote, so groups may span both regions; to keep standby nodes, restore with one "
+                "region in cluster.nodes, and add the other with `wheelsched cluster add --standby`"
+            )
     if hold:
         output.say("no jobs will run until `wheelsched cluster release`")
     return OK

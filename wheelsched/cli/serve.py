@@ -308,6 +308,8 @@ async def _serve_until_stopped(
         await server.close()
     if node.removed:
         output.say(f"stopped: {node.removed}")
+    elif node.failure:
+        raise CommandFailed(node.failure)
     elif node.store.must_stop and not asked:
         raise CommandFailed(
             f"the node stopped: its disk is nearly full; free space, or delete {data_dir(settings) / BALLAST_NAME}, and start it again"

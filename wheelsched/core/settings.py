@@ -262,6 +262,12 @@ class StoreSettings(_Section, frozen=True):
             ),
         ),
     ] = 8 * 1024**3
+    check_interval_s: Annotated[
+        int, Meta(ge=0, le=31_536_000, description="Pause between background checks of all stored data for damage. 0 disables them.")
+    ] = 86_400
+    rebuild_damaged: Annotated[
+        bool, _doc("Set to true to let a cluster node with damaged data replace itself, and copy its groups from the other nodes.")
+    ] = False
 
 
 class BlobSettings(_Section, frozen=True):

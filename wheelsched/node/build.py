@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 import structlog
@@ -45,8 +45,9 @@ from wheelsched.raft import make_configuration
 from wheelsched.runtime.clock import JumpGuardedClock, OffsetClock, RealClock, VirtualClock
 from wheelsched.runtime.metrics import Metrics
 from wheelsched.services import format0
-from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt
-from wheelsched.store.data_directory import DirectoryIdentity
+from wheelsched.store import DataDirectoryUnusable, Store, StoreCorrupt, damage
+from wheelsched.store.data_directory import DB_NAME, DirectoryIdentity
+from wheelsched.store.fail_stop import EXIT_STORAGE_FAILED, exit_now
 from wheelsched.store.format import directory_format
 from wheelsched.store.memory import MemoryStore
 from wheelsched.store.raftlog import RaftLog
@@ -71,6 +72,16 @@ async def open_node(settings: Settings, *, without: Collection[str] = (), archiv
         ValueError: A `cluster.tls` file is unusable.
         OSError: The peer address is in use.
     """
+    try:
+        return await _open_node(settings, without, archive_line)
+    except StoreCorrupt as error:
+        if not settings.store.rebuild_damaged or not damage.set_aside(_data_dir(settings)):
+            raise
+        log.warning("node_rebuilds", error=str(error))
+    return await _open_node(settings, without, archive_line)
+
+
+async def _open_node(settings: Settings, without: Collection[str], archive_line: ArchiveLine | None) -> Node:
     try:
         if settings.cluster.nodes:
             return await open_member(settings, without=without, archive_line=archive_line)
@@ -138,6 +149,8 @@ async def open_member(settings: Settings, *, without: Collection[str] = (), arch
     try:
         _check_format(store, settings)
         identity = LocalIdentityStore.open(store, settings, rng)
+        if settings.store.kind == "rocksdb" and damage.has_set_aside(_data_dir(settings)):
+            identity.may_found, identity.replaces_itself = False, settings.store.rebuild_damaged
         if identity.was_single_node:
             await identity.found(InitialCluster.of(settings, single_node=True))
             log.info("cluster_of_one", node=identity.name, advice="add the others with `wheelsched cluster add`, then start them")
@@ -321,16 +334,33 @@ def _groups(settings: Settings) -> tuple[int, ...]:
 def open_store(settings: Settings, metrics: Metrics) -> Store:
     if settings.store.kind == "memory":
         return MemoryStore()
-    data_dir = Path(settings.node.data_dir.replace("{id}", settings.node.id))
+    data_dir = _data_dir(settings)
     cluster = settings.cluster
     identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=settings.node.id)
     format0.finish_conversion(data_dir)
-    open_rocks = partial(RocksStore, data_dir, settings.store, identity=identity, on_sync_s=metrics.fsync.observe)
+    open_rocks = partial(
+        RocksStore,
+        data_dir,
+        settings.store,
+        identity=identity,
+        fatal=partial(_exit_on_store_error, settings),
+        on_sync_s=metrics.fsync.observe,
+    )
     store = open_rocks()
     if format0.has_format_0(store):
         format0.convert_directory(store, data_dir, settings.store, format_max=offered_format(settings))
         store = open_rocks()
     return store
+
+
+def _data_dir(settings: Settings) -> Path:
+    return Path(settings.node.data_dir.replace("{id}", settings.node.id))
+
+
+def _exit_on_store_error(settings: Settings, message: str) -> NoReturn:
+    """Exit with the code that tells a service manager not to restart the node, unless a restart will rebuild it."""
+    will_rebuild = settings.store.rebuild_damaged and damage.is_marked_damaged(_data_dir(settings) / DB_NAME)
+    exit_now(message, 1 if will_rebuild else EXIT_STORAGE_FAILED)
 
 
 def read_zone_data(settings: Settings) -> ZoneData:

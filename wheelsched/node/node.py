@@ -28,6 +28,7 @@ from wheelsched.model import keys
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRestore
 from wheelsched.node.components import NodeComponents
+from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.result_types import Readiness
@@ -66,10 +67,13 @@ class Node(NodeComponents):
         )
         self._stop = asyncio.Event()
         self.removed = ""  # if the node stopped because it was removed from the cluster, the reason
+        self.failure = ""  # if the node stopped itself because of its disk, the message for the operator
+        self.checker = DamageChecker(self, lambda: self.cluster.view(), self._fail)  # `join` replaces `cluster`
         self._hands_over = True
         self.promotion: ForcedPromotionCoordinator | None = None  # set by `join`
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
+        self.background_tasks |= {"damage check": self.checker.run, "rebuild": self.checker.delete_damaged_database}
         if self.network is not None:
             self.background_tasks |= {
                 "fitness": partial(watch_leader_health, self),
@@ -153,6 +157,10 @@ class Node(NodeComponents):
         """Make `run` return once leaderships are handed over and everything proposed has been applied."""
         self.drain()
         self._stop.set()
+
+    def _fail(self, message: str) -> None:
+        self.failure = message
+        self.stop()
 
     async def _hand_over(self) -> None:
         """Transfer this node's leaderships before it stops, so that no group has to wait for an election."""
@@ -299,13 +307,18 @@ class Node(NodeComponents):
             reasons += self.network.clock_guard.reasons()
         if self.network is not None and not self.roster.is_standby and (reason := self.leaders.reach.reason()):
             reasons.append(reason)
+        if self.membership is not None and self.settings.cluster.processes > 1 and self.settings.cluster.replication_factor == 1:
+            # No other machine has these groups, and the process that lost them cannot answer the probe itself.
+            reasons += [f"{name} has lost its data directory, with the only copy of its groups" for name in self.membership.emptied_nodes()]
         return Readiness(not reasons, tuple(reasons))
 
     def health(self) -> NodeHealthReport:
         """Return the summary of this node's health that appears in the cluster status on every node."""
         free_bytes = self.store.statistics().disk_free_bytes
         lag_ms = self.dispatcher.firing.lag_ms()
-        return NodeHealthReport(self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached)
+        return NodeHealthReport(
+            self.readiness().reasons, free_bytes, lag_ms, self.zones.version, self.leaders.reach.unreached, self.checker.damage
+        )
 
 
 async def _watch_transport(transport: asyncio.Task[None] | None) -> None:

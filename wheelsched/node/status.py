@@ -8,6 +8,7 @@ from typing import Any
 from wheelsched import __version__
 from wheelsched.cluster.membership.member_table import group_name
 from wheelsched.cluster.transport.stats import PeerStatistics
+from wheelsched.core.instants import format_instant
 from wheelsched.model.rows import GroupState
 from wheelsched.node.node import Node
 
@@ -44,6 +45,8 @@ def node_status(node: Node) -> dict[str, Any]:
             "disk_bytes": store.disk_bytes,
             "memory_bytes": store.memory_bytes,
             "syncs": store.sync_count,
+            "checked_at": format_instant(node.checker.checked_at_ms) if node.checker.checked_at_ms else None,
+            "damage": node.checker.damage or None,
         },
         "groups_without_leader": 0 if node.network is None else node.leaders.reach.missed_count,
         "led": list(node.dispatcher.led),

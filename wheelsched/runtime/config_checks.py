@@ -130,6 +130,8 @@ def _cluster_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
         yield "cluster.tls.mode", f"cluster.tls.mode {cluster.tls.mode} has no effect without a certificate; set cluster.tls.cert_file"
     if cluster.extra_secret_file and not cluster.secret_file:
         yield "cluster.extra_secret_file", "cluster.extra_secret_file has no effect without cluster.secret_file; set both"
+    if settings.store.rebuild_damaged and (len(cluster.nodes) < 3 or cluster.replication_factor < 3):
+        yield "store.rebuild_damaged", "store.rebuild_damaged needs other replicas to copy; use cluster.replication_factor 3 or more"
     if settings.node.join_only and len(cluster.nodes) < 2:
         yield "node.join_only", "node.join_only needs another node to join; list the cluster's nodes in cluster.nodes"
     if 0 < cluster.standby_lag_max_s < 5:

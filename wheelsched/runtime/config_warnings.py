@@ -30,11 +30,16 @@ def ineffective_settings(settings: Settings) -> Iterator[tuple[str, str]]:
     # Each case is a condition, the settings or sections that have no effect under it, and the reason with its remedy.
     cases = (
         (is_alone, _OF_A_CLUSTER, "on a single node; remove it, or list the nodes in cluster.nodes"),
+        (
+            not cluster.nodes and cluster.replication_factor > 1,
+            ("cluster.replication_factor",),
+            "on a single machine, which keeps one copy; remove it, or list the nodes in cluster.nodes",
+        ),
         (bool(cluster.nodes), ("clock.kind", "clock.start"), "in a cluster, which always uses the real clock; remove it"),
         (is_alone and settings.clock.kind == "virtual", ("clock.offset_file",), "on a virtual clock; remove it, or set clock.kind to real"),
         (
             settings.store.kind == "memory",
-            ("store.block_cache_mib", "store.write_buffer_mib", "store.free_bytes_min", "store.free_bytes_stop"),
+            ("store.block_cache_mib", "store.write_buffer_mib", "store.free_bytes_min", "store.free_bytes_stop", "store.check_interval_s"),
             "on a store in memory; remove it, or set store.kind to rocksdb",
         ),
         (

@@ -3,6 +3,7 @@
     wheelsched.pid   locked with flock by the owner; it contains the pid for operators
     db/              the RocksDB database; a rename puts it in place, complete with its identity row
     db.creating/     a database whose creation was interrupted; the next start removes it
+    db.damaged/      a damaged database, kept until the node has been rebuilt from the others (see `damage.py`)
     ballast          reserved disk space (see `disk_space.py`)
     processes/       the directories of the machine's other node processes, if it has any (see `runtime/per_process_settings.py`)
 
@@ -26,10 +27,11 @@ from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreEr
 
 DB_NAME = "db"
 CREATING_NAME = "db.creating"
+DAMAGED_DB_NAME = "db.damaged"
 PID_NAME = "wheelsched.pid"
 IDENTITY_KEY = b"I"  # in raft_meta
 
-_OURS = frozenset((DB_NAME, CREATING_NAME, PID_NAME, BALLAST_NAME, PROCESSES_NAME, "lost+found"))
+_OURS = frozenset((DB_NAME, CREATING_NAME, DAMAGED_DB_NAME, PID_NAME, BALLAST_NAME, PROCESSES_NAME, "lost+found"))
 
 
 class DirectoryIdentity(msgspec.Struct, array_like=True, frozen=True):
@@ -111,8 +113,8 @@ class DataDirectory:
         creating.rename(self.db_path)
         sync_directory(self.path)  # makes the rename durable
 
-    def check_identity(self, row: bytes | None, expected: DirectoryIdentity) -> DirectoryIdentity:
-        """Decode the directory's identity row, which says whose data it holds, check it against `expected`, and return it.
+    def check_identity(self, row: bytes | None, expected: DirectoryIdentity | None) -> DirectoryIdentity:
+        """Decode the directory's identity row, which says whose data it holds, check it against `expected` if given, and return it.
 
         Raise `StoreCorrupt` if the row is missing or unreadable. Raise `DataDirectoryUnusable` if the data format is unknown, or if the
         cluster name, group count or node id differs.
@@ -132,6 +134,7 @@ class DataDirectory:
                 "wrote it, or restore a backup taken before the upgrade"
             )
         found = msgspec.msgpack.decode(row, type=DirectoryIdentity)
+        expected = expected or found
         for name, ours, theirs in (
             ("cluster.name", expected.cluster_name, found.cluster_name),
             ("cluster.group_count", expected.group_count, found.group_count),

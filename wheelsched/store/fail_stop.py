@@ -10,10 +10,12 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import NoReturn, Protocol
 
 import structlog
 
+from wheelsched.store.damage import is_corruption, record_damage
 from wheelsched.store.errors import StoreFailed
 
 log = structlog.get_logger()
@@ -38,19 +40,20 @@ class NoFaultHooks:
         pass
 
 
-def exit_now(message: str) -> NoReturn:
+def exit_now(message: str, code: int = EXIT_STORAGE_FAILED) -> NoReturn:
     """Print `message` to stderr and exit at once, from any thread. Cleanup is skipped, since it could write data or send responses."""
     print(message, file=sys.stderr, flush=True)
-    os._exit(EXIT_STORAGE_FAILED)
+    os._exit(code)
 
 
 class DiskErrorHandler:
     """Stops a store at its first disk error: records the error, and calls `fatal`, which normally exits the process.
 
-    Every later call to `check` raises `StoreFailed`.
+    Every later call to `check` raises `StoreFailed`. If the error shows that the database at `db_path` is damaged, that is recorded there.
     """
 
-    def __init__(self, fatal: Callable[[str], NoReturn]) -> None:
+    def __init__(self, fatal: Callable[[str], NoReturn], db_path: Path | None = None) -> None:
+        self._db_path = db_path
         self.fatal = fatal
         self._lock = threading.Lock()
         self.message = ""  # describes the first failure; empty until there is one
@@ -67,7 +70,9 @@ class DiskErrorHandler:
         """
         with self._lock:
             first = not self.message
-            if first:
+            if first and self._db_path is not None and is_corruption(error):
+                self.message = f"wheelsched: {record_damage(self._db_path, f'{what}: {error}')}"
+            elif first:
                 self.message = f"wheelsched: {what}: {error}; the node is stopping because the state of the disk is unknown"
         if first:
             log.error("store_failed", what=what, error=str(error))

@@ -18,6 +18,7 @@ This module works around four surprises in rocksdict 0.3.29, which `tests/unit/s
 from __future__ import annotations
 
 import os
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -30,7 +31,8 @@ import rocksdict
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import Rows, StoreStatistics, wal_check
-from wheelsched.store.data_directory import IDENTITY_KEY, DataDirectory, DirectoryIdentity
+from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
+from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
 from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
@@ -48,7 +50,7 @@ _NEAR_BYTES = 10
 # While the disk is low, the deletions of a purge are flushed to a file every three seconds (12 disk checks).
 _FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
-_REMEDY = "Restore a backup, or move {} away and replace this node (`wheelsched cluster replace`)"
+_CHECK_ROWS_PER_CLOCK_READ = 16
 
 
 class RocksStore(WriteBufferedStore):
@@ -59,7 +61,7 @@ class RocksStore(WriteBufferedStore):
         data_dir: str | Path,
         settings: StoreSettings,
         *,
-        identity: DirectoryIdentity = DEFAULT_IDENTITY,
+        identity: DirectoryIdentity | None = DEFAULT_IDENTITY,
         fatal: Callable[[str], NoReturn] = exit_now,
         faults: FaultHooks | None = None,
         disk: Callable[[Path], tuple[int, int]] = measure_disk,
@@ -68,12 +70,13 @@ class RocksStore(WriteBufferedStore):
         """Open the database in `data_dir`, or create it if the directory is empty. Nothing is repaired silently.
 
         Raise `DataDirectoryUnusable` if the directory is in use, does not match `identity` or has an unknown format. Raise `StoreCorrupt`
-        if data is damaged or missing, and `StoreError` for any other failure.
+        if data is damaged or missing, and `StoreError` for any other failure. An `identity` of None accepts any node's database.
         """
         super().__init__()
-        self._failure = DiskErrorHandler(fatal)
+        self._failure = DiskErrorHandler(fatal, Path(data_dir) / DB_NAME)
         self._faults = faults or NoFaultHooks()
-        self._cache = rocksdict.Cache(settings.block_cache_mib * MIB)
+        self._cache_bytes = settings.block_cache_mib * MIB
+        self._cache = rocksdict.Cache(self._cache_bytes)
         # The buffer manager must not stall writes, because a stalled write holds the GIL and blocks the whole process.
         self._buffers = rocksdict.WriteBufferManager(settings.write_buffer_mib * MIB, False)
         self._cursors: weakref.WeakSet[RocksCursor] = weakref.WeakSet()
@@ -85,7 +88,8 @@ class RocksStore(WriteBufferedStore):
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
         try:
-            self._directory.create_database(lambda path: self._create(path, settings, identity))
+            self._directory.create_database(lambda path: self._create(path, settings, identity or DEFAULT_IDENTITY))
+            check_not_damaged(self._directory.db_path)
             self._mark = WalSyncMarker(self._directory.db_path)
             self._check_wal()
             self._db = self._open(self._directory.db_path, settings, create=False)
@@ -206,6 +210,41 @@ class RocksStore(WriteBufferedStore):
         cursor = RocksCursor(column.iter(), lambda error: self._read_failed(family, error))
         self._cursors.add(cursor)
         return cursor
+
+    def check_rows(self, family: str, start: bytes, end: bytes, *, budget_s: float) -> bytes | None:
+        """Read rows from `start` towards `end` for about `budget_s`, so that RocksDB verifies the checksums of their blocks.
+
+        Return the key to continue from, or None at the end. Raise `StoreCorrupt` for a damaged block. Unlike other reads, that does not
+        stop the store, because nothing depends on the rows. The blocks are not added to the cache.
+        """
+        column, options = self._columns[family], _below(end or BEYOND_ALL_KEYS)
+        options.fill_cache(False)
+        until_s = time.perf_counter() + budget_s
+        try:
+            iterator = column.iter(options)
+            iterator.seek(start)
+            count = 0
+            while iterator.valid():
+                count += 1
+                if not count % _CHECK_ROWS_PER_CLOCK_READ and time.perf_counter() >= until_s:
+                    key: bytes = iterator.key()
+                    return key
+                iterator.next()
+            iterator.status()
+        except Exception as error:
+            if is_corruption(error):
+                raise StoreCorrupt(str(error)) from error
+            raise self._read_failed(family, error) from error
+        return None
+
+    def empty_cache(self) -> None:
+        """Empty the block cache, so that `check_rows` reads the disk and not an intact copy in memory."""
+        self._cache.set_capacity(0)
+        self._cache.set_capacity(self._cache_bytes)
+
+    def record_damage(self, detail: str) -> str:
+        """Make this database refuse to open again, and return the message for the operator."""
+        return record_damage(self._directory.db_path, detail)
 
     # ---- writes
 
@@ -345,7 +384,7 @@ class RocksStore(WriteBufferedStore):
         except wal_check.WalLost as error:
             raise StoreCorrupt(
                 f"{path} is incomplete: {error} (WAL files: {_wal_files(path)}). Nothing was changed; put the file back if you have it."
-                f" {_REMEDY.format(path.parent)}"
+                f" {REMEDY.format(path.parent)}"
             ) from error
         except OSError as error:
             raise StoreError(f"{path} cannot be opened: {error}") from error
@@ -355,8 +394,7 @@ class RocksStore(WriteBufferedStore):
         if found < synced:
             path = self._directory.db_path
             raise StoreCorrupt(
-                f"{path} ends at sequence number {found}, but {synced} was synced: the end of its WAL is lost."
-                f" {_REMEDY.format(path.parent)}"
+                f"{path} ends at sequence number {found}, but {synced} was synced: the end of its WAL is lost. {REMEDY.format(path.parent)}"
             )
 
     def _read_failed(self, family: str, error: Exception) -> StoreError:
@@ -527,7 +565,7 @@ def _open_error(path: Path, message: str) -> StoreError:
         )
     if "Corruption" in message or "Invalid argument" in message:
         return StoreCorrupt(
-            f"{path} cannot be read back: {message} (WAL files: {_wal_files(path)}); synced data may be lost. {_REMEDY.format(path.parent)}"
+            f"{path} cannot be read back: {message} (WAL files: {_wal_files(path)}); synced data may be lost. {REMEDY.format(path.parent)}"
         )
     return StoreError(f"{path} cannot be opened: {message}")
 

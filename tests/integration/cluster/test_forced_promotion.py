@@ -12,6 +12,7 @@ from tests.harness.virtual_regions import VirtualRegions, open_regions
 from tests.sim.promotion_sim import Load, check_jobs, promote
 from wheelsched.cluster.promotion import coordinator
 from wheelsched.core.errors import CursorExpired, InvalidRequest, Unavailable
+from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import NodeSettings
 
 pytestmark = pytest.mark.virtual_time
@@ -150,6 +151,9 @@ async def test_the_lag_limit_stops_the_active_side_until_it_is_lifted() -> None:
         regions.cut(["n1"], NEW)
         await asyncio.sleep(5)
         assert not await takes_writes()
+        (trouble,) = [each for each in (await regions.call("n1", "GET", "/v1/overview"))["trouble"] if each["code"] == "no-leader"]
+        assert "cluster.standby_lag_max_s" in trouble["detail"] and "no leader" not in trouble["detail"]
+        assert trouble["detail"] in (await regions.call("n1", "GET", "/v1/cluster"))["warnings"]
         await regions.kill("n1")
         await regions.start("n1")
         assert not await takes_writes(), "a restart must not give the old side more time"
@@ -289,3 +293,15 @@ async def test_nodes_with_join_only_found_no_cluster(monkeypatch: pytest.MonkeyP
         assert all(regions.identity(name).is_blank for name in OLD)
         await add_again(regions, *OLD)
         await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 6)
+
+
+async def test_complete_until_is_not_in_the_future_after_a_wrong_clock_was_corrected() -> None:
+    async with open_regions(active=1, standby=1, group_count=1) as regions:
+        for ahead_ms in (3_600_000, 0):
+            regions.clock.stepped_ms = ahead_ms
+            await asyncio.sleep(2)
+            await regions.call("n1", "POST", "/v1/jobs", {"queue": "q"})
+        await asyncio.sleep(1)
+        assert regions.nodes["s1"].replicas.group_state(0).time_ms > regions.clock.wall_ms()
+        await regions.kill("n1")
+        assert parse_instant((await promote(regions, "s1"))["groups"][0]["complete_until"]) <= regions.clock.wall_ms()

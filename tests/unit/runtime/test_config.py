@@ -195,6 +195,10 @@ def test_mistyped_environment_variable_of_a_section_is_refused() -> None:
         ({"clock.kind": "virtual", "clock.start": "2026-11-01T00:00:00"}, "has no UTC offset; add Z"),
         ({"store.free_bytes_min": 1, "store.free_bytes_stop": 2}, "before it starts rejecting"),
         ({"http.host": "example.org"}, "reachable from other machines"),
+        ({"cluster.tls.mode": "accept"}, "cluster.tls.mode accept has no effect without a certificate"),
+        ({"cluster.extra_secret_file": "extra"}, "cluster.extra_secret_file has no effect without cluster.secret_file"),
+        ({"node.join_only": True}, "node.join_only needs another node to join"),
+        ({"store.rebuild_damaged": True}, "store.rebuild_damaged needs other replicas"),
     ],
 )
 def test_values_that_contradict_each_other(overrides: dict[str, str], told: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.support.operations import damage_jobs_table
 from wheelsched.core.settings import StoreSettings
 from wheelsched.model.keys import INDEX, JOBS, RAFT_LOG, RAFT_META, STATE
 from wheelsched.store import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
@@ -296,6 +297,9 @@ def test_a_row_that_cannot_be_read_ends_the_node_and_no_scan_stops_short(open_st
             use(store)
         assert len(fatal) == 1
         store.close()
+        with pytest.raises(StoreCorrupt, match=rf"{largest.name}.* Restore a backup"):
+            open_store(tmp_path)
+        (tmp_path / DB_NAME / "DAMAGED").unlink()
 
 
 def walk(store: RocksStore) -> None:
@@ -367,3 +371,19 @@ def test_a_lookup_loads_only_a_small_part_of_a_filter_and_an_index(open_store: O
     store = open_store(tmp_path)
     assert store.get(STATE, b"050000-") is None
     assert store._cache.get_usage() < 50_000, "the whole filter has 125,000 bytes"
+
+
+def test_a_check_finds_damage_behind_the_cache_and_leaves_the_store_running(open_store: OpenStore, tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    rows = {b"%06d" % number: os.urandom(1_000) for number in range(500)}
+    store.write({"jobs": rows})
+    store.close()
+    store = open_store(tmp_path)
+    assert len(store.scan("jobs", b"", b"", 1_000)) == len(rows)
+    assert store.check_rows("jobs", b"", b"", budget_s=60) is None
+    assert store.check_rows("jobs", b"", b"", budget_s=0) in rows
+    table = damage_jobs_table(tmp_path)
+    store.empty_cache()
+    with pytest.raises(StoreCorrupt, match=table.name):
+        store.check_rows("jobs", b"", b"", budget_s=60)
+    assert store.get("jobs", b"000499") == rows[b"000499"]

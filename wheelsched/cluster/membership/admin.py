@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
@@ -15,6 +15,7 @@ from wheelsched.cluster.membership.planner import MembershipPlanInput, plan_memb
 from wheelsched.cluster.membership.reconciler import MembershipReconciler
 from wheelsched.cluster.membership.replication_factor import new_replication_factor, replication_factor_warnings
 from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeHealthReport
+from wheelsched.cluster.membership.standby_lag import describe_stopped_groups
 from wheelsched.cluster.replication.multi_raft import MultiRaft
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
@@ -110,7 +111,7 @@ class ClusterStatusReport:
 
     `is_switching`: the standby and active nodes are swapping roles (a planned promotion).
     `is_settled`: no replica is being moved, and no move will start unless a node goes down or comes up.
-    `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine, or cannot use all its nodes.
+    `warnings`: sentences that say why the cluster would not survive the loss of a zone or a machine, or what else an operator must fix.
     """
 
     cluster_id: bytes
@@ -138,16 +139,21 @@ class ClusterAdmin:
         *,
         own_id: int,
         offset_ms: Callable[[int], int | None],
+        emptied_nodes: Callable[[], Sequence[str]] = tuple,
+        limits_standby_lag: Callable[[], bool] = bool,
     ) -> None:
         """Create the admin operations for the node with the raft id `own_id`.
 
         `offset_ms(node)`: returns how far a node's clock is ahead of this node's, or None if that is unknown.
+        `emptied_nodes()`: returns the names of the members that have come back without their data.
         """
         self._table = table
         self._changes = changes
         self._membership = membership
         self._own_id = own_id
         self._offset_ms = offset_ms
+        self._emptied_nodes = emptied_nodes
+        self._limits_standby_lag = limits_standby_lag
 
     # ---- changes. These raise `NotFound`, `NameTaken` or `InvalidRequest`, and like any write, `Unavailable` or `OutcomeUnknown`.
 
@@ -231,10 +237,22 @@ class ClusterAdmin:
             (
                 *(risk.detail for risk in find_risks(state.members, state.groups, state.replication_factor)),
                 *replication_factor_warnings(state),
+                *self._fault_warnings(state),
                 *unnamed_places(state.members),
                 *outgrown_groups(state.members, len(state.groups) - 1),
             ),
         )
+
+    def _fault_warnings(self, state: MembershipPlanInput) -> Iterator[str]:
+        for node, report in state.reports.items():
+            yield from _damage_warnings(self._table.name_of(node), report.health)
+        for name in self._emptied_nodes():
+            remedy = "restore a backup" if state.replication_factor == 1 else f"run `wheelsched cluster replace {name}`"
+            yield f"{name} has lost its data directory; put it back, or {remedy}"
+        if count := sum(seen.waits_for_standby for _, seen in state.leaders.values()):
+            yield describe_stopped_groups(count)
+        if self._limits_standby_lag() and not any(row.standby for row in self._table.live()):
+            yield "cluster.standby_lag_max_s has no effect, because the cluster has no standby nodes"
 
     async def _plan_input(self) -> MembershipPlanInput:
         table = self._table
@@ -360,7 +378,8 @@ class SingleNodeAdmin:
             machine=self._settings.node.machine,
             is_standby=False,
         )
-        return ClusterStatusReport(b"", 1, 1, (member,), tuple(self._group(group, name) for group in sorted(self._groups)))
+        groups = tuple(self._group(group, name) for group in sorted(self._groups))
+        return ClusterStatusReport(b"", 1, 1, (member,), groups, warnings=_damage_warnings(name, member.health))
 
     def _group(self, group: int, name: str) -> GroupStatusView:
         status = self._replicas.status(group)
@@ -399,3 +418,9 @@ class SingleNodeAdmin:
     @staticmethod
     def _reject() -> NoReturn:
         raise InvalidRequest(_REMEDY)
+
+
+def _damage_warnings(name: str, health: NodeHealthReport | None) -> tuple[str, ...]:
+    if health is None or not health.damage:
+        return ()
+    return (f"the data of {name} is damaged ({health.damage}); replace that node or, if it has the only copy, restore a backup",)

@@ -113,6 +113,8 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 ASK: Final[Rpc[BootstrapResponse]] = BareRpc("bootstrap", BootstrapRequest, BootstrapResponse)
 JOIN: Final[Rpc[JoinResponse]] = BareRpc("join", BootstrapRequest, JoinResponse)
+# Asks to replace the member that has the sender's name and raft id, whose data is damaged. The response is the obstacle, or empty.
+REBUILD: Final[Rpc[str]] = Rpc("rebuild", tuple[BootstrapRequest], str)
 
 
 class MemberJoinOperations(Protocol):
@@ -127,6 +129,10 @@ class MemberJoinOperations(Protocol):
 
         Return the reason for a rejection, or an empty string on success. May raise `Unavailable` or `OutcomeUnknown`.
         """
+        ...
+
+    async def replace_damaged(self, name: str, raft_id: int, incarnation: bytes) -> str:
+        """Replace a member that has come back with another data directory. Return why that is not safe now, or an empty string."""
         ...
 
     def rows(self) -> Sequence[MemberRow]:
@@ -150,13 +156,15 @@ class BootstrapHandler:
         """
         server.serve(ASK, partial(self._describe, catch_up))
         server.serve(JOIN, self._join)
+        server.serve(REBUILD, self._rebuild)
 
     async def _describe(self, catch_up: Callable[[], Awaitable[None]] | None, request: BootstrapRequest) -> BootstrapResponse:
         identity, table = self._identity, self.table
         if identity.is_blank and not identity.may_found:
             raise Unavailable(f"{identity.name} is waiting to join an existing cluster", retry_after_s=1)
         founders = {node.raft_id for node in identity.founding.nodes} if identity.founding is not None else set()
-        if not identity.is_blank and request.raft_id not in founders:
+        has_lost_data = identity.known(request.raft_id) not in (b"", request.incarnation)  # this holds even if there is no majority
+        if not identity.is_blank and request.raft_id not in founders and not has_lost_data:
             # The requester may have just been added, and a rejection would make it exit. So only a node with a current table may reject it.
             if table is None:
                 raise Unavailable(f"{identity.name} is starting; retry shortly", retry_after_s=1)
@@ -175,6 +183,11 @@ class BootstrapHandler:
             raise Unavailable(f"{self._identity.name} has no member list yet", retry_after_s=1)
         refusal = await self.table.bind(request.name, request.raft_id, request.incarnation)
         return JoinResponse(self._identity.cluster_id, refusal, tuple(self.table.rows()), self._identity.era)
+
+    async def _rebuild(self, request: BootstrapRequest) -> str:
+        if self.table is None:
+            raise Unavailable(f"{self._identity.name} has no member list yet", retry_after_s=1)
+        return await self.table.replace_damaged(request.name, request.raft_id, request.incarnation)
 
 
 async def bootstrap(
@@ -268,6 +281,8 @@ class _Bootstrap:
             try:
                 await self._transport.wait_connected(node)
                 response = await self._call(node, ASK)
+                if self._identity.replaces_itself and not response.is_member:
+                    raise Unavailable(await self._call(node, REBUILD) or "this node is being replaced")
                 if not self._is_founder_with(response) and not await self._join(node, response):
                     return  # joined an existing cluster, possibly through another peer
             except BootstrapRefused:

@@ -58,6 +58,8 @@ class LocalIdentityStore:
         self._row = row
         self._durable: set[int] = set(row.known)
         self.may_found = True  # if False, a node without a cluster can only join one, and helps no other node to found one
+        self.replaces_itself = False  # its earlier data was damaged, so it asks the cluster to replace the member that had that data
+        self.emptied: set[int] = set()  # the peers that last connected with a different data directory than the recorded one
 
     @classmethod
     def load(cls, store: Store) -> LocalIdentityStore | None:
@@ -203,7 +205,9 @@ class LocalIdentityStore:
             self._row = msgspec.structs.replace(self._row, known={**self._row.known, raft_id: incarnation})
             self._write()
         elif first != incarnation:
+            self.emptied.add(raft_id)
             return lost_data(name, recorder=self.name, recorder_is_blank=self.is_blank)
+        self.emptied.discard(raft_id)
         if raft_id not in self._durable:
             # Sync even if a concurrent handshake wrote the record, because nothing may rely on it before it is on disk.
             await self._store.sync()

@@ -223,11 +223,15 @@ class MemberTableEditor:
                 if row.generation > 1 and (http or row.http, peer or row.peer) == (row.http, row.peer):
                     return [row]  # the same request was repeated
                 raise InvalidRequest(f"{name} has not joined yet, so it does not need replacing; start it with an empty node.data_dir")
-            _check_majorities(table, row)
-            gone = msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=True)
-            return [gone, self._new_row(table, name, http or row.http, peer or row.peer, standby=row.standby, instead=row.raft_id)]
+            return self._replacement(table, row, http or row.http, peer or row.peer)
 
         return (await self._change(decide, author))[-1]
+
+    def _replacement(self, table: MemberTable, row: MemberRow, http: str, peer: str) -> list[MemberRow]:
+        """Return the rows that declare a member lost and add its successor. Raise `InvalidRequest` if a group would lose its majority."""
+        _check_majorities(table, row)
+        gone = msgspec.structs.replace(row, state=MemberState.DRAINING, leaves=True, is_gone=True)
+        return [gone, self._new_row(table, row.name, http, peer, standby=row.standby, instead=row.raft_id)]
 
     async def swap_sides(self, *, if_version: int, era: int, author: AuditAuthor = NOBODY) -> bool:
         """Make the standby nodes active and the active nodes standby. Return False, and change nothing, if the table has changed.
@@ -277,6 +281,26 @@ class MemberTableEditor:
                     f"{name} joined with a different data directory; put that directory back, or run `wheelsched cluster replace {name}`"
                 )
             return [msgspec.structs.replace(row, incarnation=incarnation)]
+
+        try:
+            await self._change(decide)
+        except InvalidRequest as error:
+            return error.detail
+        return ""
+
+    async def replace_damaged(self, name: str, raft_id: int, incarnation: bytes) -> str:
+        """Replace a member that has set its damaged data aside, at its own request. Return why that is not safe now, or an empty string.
+
+        No operator has judged the situation, so all other active nodes must be up.
+        """
+
+        def decide(table: MemberTable) -> list[MemberRow]:
+            row = table.members.get(raft_id)
+            if row is None or row.name != name or row.leaves or row.incarnation in (b"", incarnation):
+                return []
+            if down := [other.name for other in table.live() if not (other is row or other.standby or self._is_connected(other.raft_id))]:
+                raise InvalidRequest(f"{name} is not rebuilt while {', '.join(down)} is down")
+            return self._replacement(table, row, row.http, row.peer)
 
         try:
             await self._change(decide)

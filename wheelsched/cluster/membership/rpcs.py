@@ -42,6 +42,7 @@ class GroupStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A group's status as its leader reports it. `outgoing` lists the old voters during a joint configuration, and is otherwise empty.
 
     `standby_lag_ms`: how far the group's standby copies are behind (`standby_lag.py`), or None if the cluster has no standby nodes.
+    `waits_for_standby`: the group has stopped because of `cluster.standby_lag_max_s`.
     """
 
     group: int
@@ -57,6 +58,7 @@ class GroupStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     replicas: tuple[ReplicaProgressReport, ...]
     format: int = 1
     standby_lag_ms: int | None = None
+    waits_for_standby: bool = False
 
     def members(self) -> set[int]:
         return {*self.voters, *self.outgoing, *self.learners}
@@ -82,6 +84,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `reasons`: why the node is not ready; empty if it is ready.
     `unreached`: the peers that it has no connection to.
+    `damage`: what its background check found wrong with its stored data, or empty.
     """
 
     reasons: tuple[str, ...]
@@ -89,6 +92,7 @@ class NodeHealthReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     dispatch_lag_ms: int
     time_zone_data: str
     unreached: tuple[int, ...] = ()
+    damage: str = ""
 
 
 class NodeStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -242,6 +246,7 @@ class MembershipRpcHandler:
             peers,
             self._replicas.group_state(group).format,
             self._standby_lag_ms(group),
+            self._replicas.waits_for_standby(group),
         )
 
     def start_step(self, step: MembershipStep) -> None:

@@ -100,6 +100,8 @@ class MembershipService:
             self.changes,
             self.reconciler,
             own_id=identity.raft_id,
+            emptied_nodes=self.emptied_nodes,
+            limits_standby_lag=lambda: self.standby_lag_max_ms > 0,
             offset_ms=lambda node: offsets.offset_ms(node, wall_ms=clock.wall_ms(), mono_ms=clock.mono_ms()),
         )
         bootstrap.table = self.changes
@@ -116,6 +118,10 @@ class MembershipService:
     def on_sealed(self) -> None:
         """Disconnect from the nodes that a forced promotion (a failover to the standby nodes) excludes, once this node has joined it."""
         self._on_members(self.table)
+
+    def emptied_nodes(self) -> list[str]:
+        """Return the names of the members that have come back without their data, and have not been replaced yet."""
+        return [row.name for row in self.table.live() if row.raft_id in self._identity.emptied] if self._identity.emptied else []
 
     def risks(self) -> list[PlacementRisk]:
         """Return the ways in which the cluster would not survive the loss of a zone or a machine, according to this node's table."""

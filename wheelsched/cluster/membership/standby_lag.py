@@ -65,6 +65,10 @@ class StandbyLagMonitor:
         """Return the lag of each group that this node leads, including the meta group. The result is empty without standby nodes."""
         return {group: lag for group in self._groups if (lag := self.lag_ms(group)) is not None}
 
+    def stopped_groups(self) -> list[int]:
+        """Return the groups that this node has stopped as their leader, because of `cluster.standby_lag_max_s`."""
+        return [group for group in self._groups if self._replicas.waits_for_standby(group)]
+
     async def run(self) -> None:
         """Periodically record the commit index of each led group with the time, until cancelled. The lag is computed from these records."""
         while True:
@@ -79,3 +83,11 @@ def _of_majority(values: Iterable[int], *, default: int) -> int:
     """Return the lower median of `values`, or `default` if there are none. A majority of the values is at least this high."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2] if ordered else default
+
+
+def describe_stopped_groups(count: int) -> str:
+    """Return the message for the operator about groups that `cluster.standby_lag_max_s` has stopped."""
+    return (
+        f"{count} groups have stopped because their standby copies are further behind than cluster.standby_lag_max_s; restore the link to "
+        "the standby nodes, or set it to 0 and send SIGHUP"
+    )

@@ -206,7 +206,7 @@ class PromotionParticipant:
     def _copy_of(self, replica: Replica, *, is_sealed: bool) -> StandbyReplicaReport:
         sealed, state = self._replicas.sealed, replica.state
         row = sealed.promotion_of(replica) if is_sealed and sealed is not None else None
-        until_ms = state.time_ms if row is None else row.complete_until_ms
+        until_ms = self._replicas.last_stamp_ms(replica.group) if row is None else row.complete_until_ms
         return StandbyReplicaReport(
             state.applied_index, replica.raft.term, replica.raft.configuration, until_ms, row is not None, replica.left is not None
         )

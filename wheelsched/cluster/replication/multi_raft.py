@@ -45,7 +45,7 @@ from wheelsched.core.errors import InvalidRequest, NotLeader, OutcomeUnknown, Un
 from wheelsched.core.limits import ENTRY_COMMANDS_MAX
 from wheelsched.engine import JobCache
 from wheelsched.model.command_traits import FORMAT_GATED, NEEDS_LEASE, format_error
-from wheelsched.model.commands import AnyCommand, Complete, Create
+from wheelsched.model.commands import AnyCommand, Complete, Create, decode_entry
 from wheelsched.model.effects import Effect
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.promotion import ForcedPromotionSeal
@@ -54,6 +54,7 @@ from wheelsched.raft import (
     AnyMessage,
     Append,
     Configuration,
+    EntryKind,
     InstallSnapshot,
     MemberChange,
     MemberChangeKind,
@@ -248,6 +249,18 @@ class MultiRaft:
         """Return the group's state as applied on this node. The caller must not change it."""
         return self._replicas[group].state
 
+    def last_stamp_ms(self, group: int) -> int:
+        """Return the timestamp of the group's last applied commands, or the group's time if they have left the log.
+
+        The group's time never goes back, so it may still be ahead because of a clock that has been corrected since.
+        """
+        state = self._replicas[group].state
+        for index in range(state.applied_index, self._log.first_index(group) - 1, -1):
+            (entry,) = self._log.read(group, index, index)
+            if entry.kind == EntryKind.COMMANDS:
+                return decode_entry(entry.payload).stamp_ms
+        return state.time_ms
+
     def applied_index(self, group: int) -> int:
         """Return the index of the last entry that this node has applied in the group."""
         return self._replicas[group].state.applied_index
@@ -275,6 +288,13 @@ class MultiRaft:
         while a majority has heard from this node so recently that no other node can have been elected.
         """
         return self._leaderships.leads(self._replicas[group])
+
+    def waits_for_standby(self, group: int) -> bool:
+        """Return whether this node is the group's Raft leader, but has stopped it because its standby replicas are too far behind."""
+        replica = self._replicas[group]
+        return (
+            replica.raft.leadership is not None and replica.works_until_ms is not None and self._clock.mono_ms() >= replica.works_until_ms
+        )
 
     def leader_of(self, group: int) -> int | None:
         """Return the id of the group's leader according to the local replica, or None if it knows of none."""

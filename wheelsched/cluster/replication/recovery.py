@@ -31,7 +31,7 @@ def load_replica(
     first_configuration: Callable[[int], Configuration],
 ) -> Replica:
     """Return this node's replica of a group, as stored on disk."""
-    _finish_installing(store, raft_log, group)
+    finish_installing(store, raft_log, group)
     row, left = raft_log.configuration(group), raft_log.left(group)
     configuration = first_configuration(group) if row is None else decode_configuration(row)
     state = raft_log.group_state(group)
@@ -73,7 +73,7 @@ def make_raft(
     return raft, timeouts
 
 
-def _finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
+def finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
     """Clean up after a crash during a snapshot transfer.
 
     If the whole snapshot had arrived, install it again from the start. Otherwise delete the part that had arrived.

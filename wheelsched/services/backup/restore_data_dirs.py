@@ -24,11 +24,12 @@ from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.settings import Settings
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
-from wheelsched.model.keys import META_GROUP
+from wheelsched.model.cluster import MEMBERS_PREFIX, MemberState, decode_member
+from wheelsched.model.keys import META, META_GROUP
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group, verify
-from wheelsched.services.backup.format import ManifestGroupEntry
+from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEntry
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore import check_splittable
 from wheelsched.store import Store, StoreError
@@ -70,6 +71,16 @@ def check_backup(folder: Path, settings: Settings, *, on_group: Callable[[Manife
     check_target_groups(manifest, settings.cluster.group_count)
     check_splittable(folder, manifest, settings.cluster.group_count)
     return manifest
+
+
+def former_standby_nodes(folder: Path, manifest: BackupManifest, settings: Settings) -> list[str]:
+    """Return the nodes in `cluster.nodes` that were standby nodes, if it also lists others. A restore gives every listed node a vote."""
+    (entry,) = (entry for entry in manifest.groups if entry.group == META_GROUP)
+    chunks = (chunk for chunk in BackupGroupReader(folder, entry).chunks() if chunk.family == META)
+    members = [decode_member(row) for chunk in chunks for key, row in chunk.rows if key.startswith(MEMBERS_PREFIX)]
+    listed = {node.id for node in settings.cluster.nodes}
+    standby = listed & {member.name for member in members if member.standby and member.state != MemberState.REMOVED}
+    return [] if standby == listed else sorted(standby)
 
 
 def restore(

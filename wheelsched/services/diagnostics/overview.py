@@ -14,7 +14,7 @@ import msgspec
 
 from wheelsched.cluster.membership.failure_domains import FailureDomain
 from wheelsched.cluster.membership.service import MembershipService
-from wheelsched.cluster.membership.standby_lag import BEHIND_MS
+from wheelsched.cluster.membership.standby_lag import BEHIND_MS, describe_stopped_groups
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
@@ -55,6 +55,7 @@ class _NodeHealth(msgspec.Struct, array_like=True, frozen=True):
     is_clock_off: bool
     lag_ms: int
     standby_lags_ms: list[int] = []  # of each group that the node leads
+    stopped: list[int] = []  # the groups that the node would lead, but that `cluster.standby_lag_max_s` has stopped
 
 
 OVERVIEW: Final[Rpc[_NodeOverview]] = Rpc("overview", tuple[str, int], _NodeOverview, is_safe=True)
@@ -212,7 +213,8 @@ class OverviewService:
         lag_ms = 0 if isinstance(self._clock, VirtualClock) else self._dispatcher.firing.lag_ms()
         membership = self._membership()
         standby_lags_ms = [] if membership is None else list(membership.standby_lag.lags_ms().values())
-        return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms, standby_lags_ms)
+        stopped = [] if membership is None else membership.standby_lag.stopped_groups()
+        return _NodeHealth(list(self._dispatcher.led), not self._store.writable, self._is_clock_off(), lag_ms, standby_lags_ms, stopped)
 
     async def _cluster_trouble(self) -> list[DetectedProblem]:
         """Return the cluster's current problems, such as a node that is down. Each is dated from when this node first saw it."""
@@ -229,13 +231,15 @@ class OverviewService:
         for node in self._leaders.peers():
             if node not in conditions:
                 yield "node-down", node, 1, f"node {self._name_of(node)} is not responding"
-        if unled := self._group_count - len({group for condition in conditions.values() for group in condition.led}):
-            yield (
-                "no-leader",
-                0,
-                unled,
-                f"{unled} of {self._group_count} groups have no leader; their jobs cannot start and are not counted",
-            )
+        led = {group for condition in conditions.values() for group in condition.led}
+        if unled := self._group_count - len(led):
+            stopped = len({group for condition in conditions.values() for group in condition.stopped} - led)
+            causes = [describe_stopped_groups(stopped)] if stopped else []
+            if unled > stopped:
+                causes.append(
+                    f"{unled - stopped} of {self._group_count} groups have no leader; their jobs cannot start and are not counted"
+                )
+            yield "no-leader", 0, unled, "; ".join(causes)
         if self._dispatcher.on_hold:
             yield "held", 0, self._group_count, HELD
         for node, condition in conditions.items():
