@@ -138,7 +138,7 @@ async def test_the_client_returns_a_result_and_raises_for_a_failure_or_a_timeout
         await client.complete(tokens[good.job_id], result=7)
         await client.complete(tokens[bad.job_id], "fatal_failure", error="no card")
         assert (await waits[0]).result == 7
-        with pytest.raises(JobFailed, match='is DEAD: "no card"') as failed:
+        with pytest.raises(JobFailed, match="is DEAD: no card") as failed:
             await waits[1]
         assert pickle.loads(pickle.dumps(failed.value)).job.last_error == "no card"
 

@@ -21,7 +21,8 @@ def test_the_generated_types_are_up_to_date() -> None:
 def test_the_package_has_the_servers_version_and_no_runtime_dependencies() -> None:
     package = json.loads((FOLDER / "package.json").read_text(encoding="utf-8"))
     assert package["version"] == __version__
-    assert [key for key in package if key.lower().endswith("dependencies")] == ["devDependencies"]
+    assert [key for key in package if key.lower().endswith("dependencies")] == ["peerDependencies", "devDependencies"]
+    assert list(package["peerDependencies"]) == ["@types/node"] and package["peerDependenciesMeta"]["@types/node"]["optional"]
 
 
 def test_the_lock_file_names_no_registry() -> None:
