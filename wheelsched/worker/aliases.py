@@ -25,6 +25,7 @@ def has_one_way_aliases(model: Any) -> bool:
 
 def with_readable_names(data: Any, members: list[Any]) -> Any:
     """Return the JSON value `data`, with its fields renamed as the models among `members` read them."""
+    members = members_of(fields_of(each)["root"] if getattr(each, "__pydantic_root_model__", False) else each for each in members)
     if isinstance(data, list):
         return [with_readable_names(item, item_members(members, index)) for index, item in enumerate(data)]
     if not isinstance(data, dict):
@@ -45,8 +46,9 @@ def with_readable_names(data: Any, members: list[Any]) -> Any:
 @functools.lru_cache(maxsize=1_024)
 def _names_of(record: Any) -> Mapping[str, tuple[str, list[str]]]:
     """Return, for each field, the name under which it is written and those under which it is read."""
+    fields = fields_of(record)
     if not is_model(record):
-        return {name: (name, [name]) for name in fields_of(record)}
+        return {name: (name, [name]) for name in fields}
     by_name = record.model_config.get("populate_by_name") or record.model_config.get("validate_by_name")
     names = {}
     for name, field in record.model_fields.items():

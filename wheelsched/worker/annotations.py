@@ -54,6 +54,7 @@ def class_of(kind: Any) -> Any:
 def fields_of(kind: Any) -> Mapping[str, Any]:
     """Return the annotation of each field of a record, a `TypedDict` or a named tuple, by attribute name."""
     if is_model(kind):
+        kind.model_rebuild(raise_errors=False)  # resolves forward references and generates aliases, unless that has been done
         return {name: field.annotation for name, field in kind.model_fields.items()}
     try:
         hints = typing.get_type_hints(kind)

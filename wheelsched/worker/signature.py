@@ -82,7 +82,8 @@ class HandlerTypes:
             self._signature = signature = inspect.signature(handler)
             self._returns = signature.return_annotation
             self._parameter = _job_parameter(signature, is_wrapped=hasattr(handler, "__wrapped__"))
-        words = re.findall(r"\w+", str(self._signature))
+        annotations = [each.annotation for each in self._signature.parameters.values()] if self._signature else []
+        words = re.findall(r"\w+", str([*annotations, self._returns]))
         self._locals = {word: local_names[word] for word in words if word in local_names} if local_names else {}
         try:
             _ = self.payload

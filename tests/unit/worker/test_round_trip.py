@@ -45,6 +45,10 @@ class LateCharge(Charge):
     fee: int
 
 
+class Outer(pydantic.BaseModel):
+    inner: "Cleanup"  # only a worker uses this model, so it is unresolved until the first job arrives
+
+
 class Cleanup(pydantic.BaseModel, extra="forbid"):
     dry_run: bool = pydantic.Field(False, serialization_alias="dryRun")
     days: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("age", "maxAge"))
@@ -87,6 +91,7 @@ async def round_trip(kind, value):
         (Refund | Charge, Charge(7)),
         (Charge | LateCharge, LateCharge(7, 1)),
         (Cleanup, CLEANUP),
+        (pydantic.RootModel[list[Cleanup]], pydantic.RootModel[list[Cleanup]]([CLEANUP])),
         (list[Plan], [Plan(steps={"a": [None, CLEANUP]})]),
         (datetime, datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1).astimezone(UTC)),
     ],
@@ -132,6 +137,10 @@ async def test_another_producers_payload_becomes_the_member_that_ignores_the_few
     assert ended.job.payload == Refund(7, "broken")
 
 
+async def test_the_aliases_of_a_model_behind_a_forward_reference_are_read():
+    assert (await perform(echo_task(Outer), {"inner": {"dryRun": True}})).job.payload.inner.dry_run
+
+
 async def test_a_result_that_could_be_either_member_of_a_union_is_not_guessed():
     with pytest.raises(ResultUnavailable, match="cannot tell a Charge from a Void"):
         await round_trip(Charge | Void, Charge(7))
@@ -165,7 +174,7 @@ class Types:
         )
 
     def scalar(self, _depth):
-        kind = self.rng.choice([int, int, str, *SCALARS])
+        kind = self.rng.choice([int, *SCALARS] if self.rng.random() < 0.5 else [int])
         return kind, lambda: self.rng.choice(SCALARS[kind])
 
     def container(self, depth):
@@ -211,7 +220,7 @@ async def test_a_value_of_any_type_arrives_equal_or_is_rejected_before_it_is_sen
         for seed in range(size("ROUND_TRIP_SEEDS", 300)):
             types, app = Types(seed), App()
             try:
-                kind, make = types.any(3)  # pydantic rejects a msgspec struct inside a model
+                kind, make = types.union(0) if seed % 2 else types.any(3)  # pydantic may reject the type
                 task = echo_task(kind, app)
             except (TypeError, pydantic.PydanticSchemaGenerationError):
                 outcomes["rejected at import"] += 1
