@@ -6,7 +6,19 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-OWN = ("__init__", "client", "django", "logformat", "outbox", "tracing", "webhooks", "worker")
+OWN = (
+    "__init__",
+    "client",
+    "django",
+    "logformat",
+    "outbox",
+    "testing/__init__",
+    "testing/perform",
+    "testing/threads",
+    "tracing",
+    "webhooks",
+    "worker",
+)
 SHARED = ("core", "schemas")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -27,6 +28,7 @@ def test_the_sdk_imports_nothing_outside_itself_and_its_dependencies() -> None:
     outside = [
         f"{file.relative_to(ROOT)} imports {name}"
         for file in FILES
+        if file != ROOT / "wheelsched/testing/__init__.py"  # it names the test node only for type checkers
         for name in SOURCES["imports_of"](file)
         if name.partition(".")[0] not in allowed or SOURCES["file_of"](ROOT, name) not in (None, *FILES)
     ]
@@ -71,3 +73,28 @@ def test_the_pytest_plugin_imports_no_server() -> None:
 @pytest.mark.blocking_allowed
 def test_perform_is_the_function_even_after_its_module_was_imported() -> None:
     assert "wheelsched.node" in modules_after("import wheelsched.testing.node; from wheelsched.testing import *; assert callable(perform)")
+
+
+TEST_PROGRAM = """
+import asyncio, pathlib, sys
+sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in repr(finder).lower()]
+import wheelsched.testing
+from wheelsched.worker import App
+
+assert pathlib.Path(wheelsched.__file__).is_relative_to(pathlib.Path.cwd())
+app = App(eager=True)
+add = app.function(name="add")(lambda x, y: x + y)
+print(add.delay(1, 2).result, asyncio.run(wheelsched.testing.perform(add, {"args": [3, 4]})).result)
+from wheelsched.testing import SyncTestNode
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.blocking_allowed
+def test_tasks_can_be_tested_with_the_sdks_files_alone(tmp_path: Path) -> None:
+    for file in FILES:
+        (copy := tmp_path / file.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+    done = subprocess.run([sys.executable, "-c", TEST_PROGRAM], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.stdout == "3 7\n", done.stderr
+    assert "ImportError: SyncTestNode needs the full package" in done.stderr

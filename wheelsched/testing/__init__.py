@@ -52,6 +52,7 @@ this package.
 """
 
 import importlib
+import importlib.util
 import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -82,7 +83,9 @@ class _LazyPackage(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+        if importlib.util.find_spec(module := f"{__name__}.{_MODULES[name]}") is None:
+            raise ImportError(f"{name} needs the full package wheelsched; with wheelsched-sdk, use perform or app.running_eagerly()")
+        return getattr(importlib.import_module(module), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         # Importing the module `perform` would otherwise hide the function of that name.

@@ -17,6 +17,7 @@ from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
 from wheelsched.testing.threads import TestThreads
 from wheelsched.worker.attempts import ABANDON_S, timeout_of
+from wheelsched.worker.function import Function
 from wheelsched.worker.handlers import Coroutines, Starter
 from wheelsched.worker.hooks import Hooks
 from wheelsched.worker.job import Job, Signs, mono_ms
@@ -54,7 +55,7 @@ class Ended:
 
 
 async def perform(
-    handler: Callable[[Job], Any],
+    handler: Callable[[Job], Any] | Function[..., Any],
     payload: Any = None,
     *,
     blob: bytes | None = None,
@@ -79,11 +80,13 @@ async def perform(
     `job_key` set the `Job` properties of the same names.
 
     Args:
-        handler: A `Task`, or any function that takes a `Job`.
+        handler: A `Task`, any function that takes a `Job`, or a `Function`, whose payload is `{"args": [...], "kwargs": {...}}`.
         payload: The job's payload.
         blob: A payload as bytes that need not be JSON, instead of `payload`.
         timeout_s: The attempt's time limit, in real time.
     """
+    if isinstance(handler, Function):
+        handler = handler.task
     task = handler if isinstance(handler, Task) else Task(queue, handler, kind_of(handler, processes=False))
     now = datetime.now(UTC)
     claimed = ClaimedJob(
