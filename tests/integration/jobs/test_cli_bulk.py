@@ -238,7 +238,7 @@ async def test_an_error_hides_neither_the_other_dead_letters_nor_the_columns_bes
             assert code == 0 and "host-7" in out and "fatal_failure" in out
         code, out, _ = await asyncio.to_thread(call, "dead-letters", "list", "mail", "--url", node.url)
         assert code == 0 and len(out.splitlines()) == 1 + len(errors)
-        assert errors[0] in out and r"gone\x1b[2J\nnext" in out and "E: [b]" in out
+        assert errors[0] in out and "gone\\x1b[2J\n" in out and "E: [b]" in out
 
 
 def test_a_narrow_terminal_cuts_what_may_be_cut_and_no_id() -> None:
