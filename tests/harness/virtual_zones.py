@@ -17,11 +17,13 @@ from msgspec.structs import replace
 from tests.harness.virtual_loop import OWNER
 from tests.harness.virtual_regions import VirtualRegions
 from tests.harness.world import ensure
+from wheelsched.cluster.replication import proposal_queue
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.transport import Transport, peer
 from wheelsched.cluster.transport.connection import PeerConnection
 from wheelsched.cluster.transport.frames import FrameKind, encode_frame
 from wheelsched.core.settings import Settings
+from wheelsched.model.commands import EntryPayload, encode_entry
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.model.keys import META_GROUP
 from wheelsched.node import build
@@ -38,6 +40,7 @@ class Traffic:
     `by_kind`: messages by Raft message type or RPC method. An RPC counts twice, for its request and its response.
     `by_node`: messages by the number of the node that sent them.
     `entries`: log entries committed in all groups, each counted once.
+    `commands`: the commands that leaders have put into log entries, by type.
     """
 
     by_kind: Counter[str] = field(default_factory=Counter)
@@ -45,6 +48,7 @@ class Traffic:
     sent_bytes: int = 0
     entries: int = 0
     seconds: float = 0.0
+    commands: Counter[str] = field(default_factory=Counter)
 
     @property
     def messages(self) -> int:
@@ -57,6 +61,7 @@ class Traffic:
             self.sent_bytes - before.sent_bytes,
             self.entries - before.entries,
             self.seconds - before.seconds,
+            self.commands - before.commands,
         )
 
 
@@ -106,6 +111,11 @@ class VirtualZones(VirtualRegions):
             traffic.by_kind.update(type(message).__name__ for _, message in pairs)
             return encode_raft_batch(pairs)
 
+        def counted_entry(entry: EntryPayload) -> bytes:
+            traffic.commands.update(type(command).__name__ for command in entry.commands)
+            return encode_entry(entry)
+
+        patch.setattr(proposal_queue, "encode_entry", counted_entry)
         patch.setattr(PeerConnection, "write", counted_write)
         patch.setattr(Transport, "request", counted_request)
         patch.setattr(peer, "encode_raft_batch", counted_batch)
@@ -114,7 +124,7 @@ class VirtualZones(VirtualRegions):
         """Return the totals since the cluster was founded."""
         entries = sum(max(node.replicas.applied_index(group) for node in self.nodes.values()) for group in self.groups)
         sent = self._traffic
-        return Traffic(sent.by_kind.copy(), sent.by_node.copy(), sent.sent_bytes, entries, self.loop.time())
+        return Traffic(sent.by_kind.copy(), sent.by_node.copy(), sent.sent_bytes, entries, self.loop.time(), sent.commands.copy())
 
     def formats(self) -> set[int]:
         """Return the data formats of the groups, as their leaders see them. 0 stands for a group without a leader."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.virtual_zones import open_zones
-from tests.sim.scale_sim import Load, Phase, lose_zone, upgrade_all
+from tests.sim.scale_sim import CONCURRENCY_MAX, Load, Phase, TenantLoad, lose_zone, upgrade_all
 from wheelsched.core.ids import group_of, parse_job_id
 from wheelsched.scheduler.remote.offers import DEMAND
 
@@ -29,6 +29,27 @@ async def test_messages_per_job_grow_little_from_three_nodes_to_nine() -> None:
         # Demand is the only message about jobs that can go to every peer, so it shows growth long before the total does.
         renewals = idle.traffic.by_kind[DEMAND.name] * many.traffic.seconds / idle.traffic.seconds
         assert (many.traffic.by_kind[DEMAND.name] - renewals) / many.jobs <= demand_max, many.traffic.by_kind
+
+
+async def test_many_queues_with_limits_and_callbacks_need_few_messages_and_commands() -> None:
+    nodes, tenants = 6, 480
+    async with open_zones(nodes, GROUPS) as cluster, TenantLoad(cluster, tenants) as load:
+        await load.start()
+        idle = (await load.idle(2)).traffic
+        singles, burst = await load.steady(rate=40, size=1, seconds=1), await load.top_of_hour(3)
+    # Each bound is about a quarter above the measured count. Renewing each queue's demand in full would break the bound on idle bytes.
+    assert idle.entries == 0
+    assert idle.messages / nodes / idle.seconds <= 210, idle.by_kind
+    assert idle.sent_bytes / nodes / idle.seconds <= 8_700
+    for phase, jobs, messages_max, commands_max, entries_max in ((singles, 40 * nodes, 29, 5, 3.6), (burst, 3 * tenants, 7.3, 3.2, 0.3)):
+        traffic = phase.traffic
+        assert phase.jobs == jobs
+        assert traffic.messages / jobs <= messages_max, traffic.by_kind
+        assert 1 < traffic.commands.total() / jobs <= commands_max, traffic.commands
+        assert traffic.entries / jobs <= entries_max
+        assert phase.lateness_ms[-1] < 1_000
+    limited = [load.most_running[tenant.client.tenant] for tenant in load.tenants if "max_concurrency" in tenant.limits]
+    assert max(limited) == CONCURRENCY_MAX < max(load.most_running.values())
 
 
 @pytest.mark.quick
