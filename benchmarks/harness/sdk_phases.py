@@ -29,12 +29,14 @@ def payload() -> dict[str, Any]:
     return {"at": time.time(), "text": "x" * 455}
 
 
-async def create(client: AsyncClient, queue: str, count: int, *, callers: int, batch: int = 1) -> None:
+async def create(client: AsyncClient, queue: str, count: int, *, callers: int, batch: int = 1, own_keys: bool = False) -> None:
     starts = iter(range(0, count, batch))
 
     async def call() -> None:
-        for _ in starts:
-            if batch == 1:
+        for start in starts:
+            if own_keys:
+                await client.jobs.create(queue, payload(), idempotency_key=f"{start:036}")  # as long as a UUID
+            elif batch == 1:
                 await client.jobs.create(queue, payload())
             else:
                 await client.jobs.create_many([NewJob(queue, payload()) for _ in range(batch)])
@@ -78,6 +80,8 @@ async def run_phases(url: str, jobs: int) -> None:
             await create(client, "few", few, callers=1)
         with phase("create, 32 async callers", jobs):
             await create(client, "many", jobs, callers=32)
+        with phase("create, 32 async callers with their own keys", jobs):
+            await create(client, "keyed", jobs, callers=32, own_keys=True)
         with phase("create in batches of 100", jobs):
             await create(client, "many", jobs, callers=4, batch=100)
     with phase("work, 10 slots", 2 * few):

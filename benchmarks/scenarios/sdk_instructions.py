@@ -22,6 +22,7 @@ BOUNDS: Final = {
     "create, one blocking caller": 680,
     "create, one async caller": 565,
     "create, 32 async callers": 88,
+    "create, 32 async callers with their own keys": 97,
     "create in batches of 100": 63,
     "work, 10 slots": 240,
     "work, 400 slots": 170,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -29,6 +30,7 @@ _ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separato
 _SCALARS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 _SCALARS_AND_RAW: Final = _SCALARS | {msgspec.Raw}
 _encode_unchecked: Final = msgspec.json.Encoder().encode
+_match_visible: Final = re.compile("[!-~]*").match
 
 
 def encode_json(value: Any) -> bytes:
@@ -178,7 +180,6 @@ def header_value(name: str, text: str, *, length_max: int) -> str:
     """Return `text` if it has 1 to `length_max` visible ASCII characters. Otherwise raise a ValueError that says what is wrong."""
     if not 1 <= len(text) <= length_max:
         raise ValueError(f"{name} has {len(text)} characters; 1 to {length_max} are allowed")
-    for position, letter in enumerate(text):
-        if not "!" <= letter <= "~":
-            raise ValueError(f"{name} has {letter!r} at position {position}; only visible ASCII characters are allowed")
+    if (visible := _match_visible(text)) and (position := visible.end()) < len(text):
+        raise ValueError(f"{name} has {text[position]!r} at position {position}; only visible ASCII characters are allowed")
     return text

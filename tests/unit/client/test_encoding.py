@@ -75,3 +75,9 @@ def test_a_job_is_encoded_with_all_of_its_options() -> None:
     job = NewJob("mail", [1], delay_s=timedelta(minutes=1), window_s=0, retry=RetryPolicy(max_attempts=2), labels={"a": "b"}, job_key="k")
     options = {"delay_s": 60, "timing": {"class": "precise"}, "retry": {"max_attempts": 2}, "labels": {"a": "b"}, "job_key": "k"}
     assert json.loads(job._encode()) == {"queue": "mail", "payload": [1], **options}
+
+
+@pytest.mark.parametrize(("text", "position"), [(" a", 0), ("ab\n", 2), ("!~\x7f ", 2), ("caf\xe9", 3), ("a\ud800", 1)])
+def test_a_header_value_is_rejected_at_its_first_character_that_is_not_visible_ascii(text: str, position: int) -> None:
+    with pytest.raises(ValueError, match=f"at position {position}; only visible ASCII"):
+        encoding.header_value("key", text, length_max=10)
