@@ -88,13 +88,16 @@ class BlockingTransport(Transport):
         self._busy.add(connection)
         is_reusable = False
         try:
-            connection.begin(request, is_silent)
-            reset_on_close(connection.socket, on=request.is_claim)
+            watched = connection.begin(request, is_silent)
+            if request.is_claim:
+                reset_on_close(connection.socket, on=True)
+            connection.http.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
             with suppress(BrokenPipeError, ConnectionResetError):  # The server may reject a request early. Its response says why.
-                connection.http.request(request.method, urlsplit(address.url).path + request.target, request.body, headers)
+                watched.send_request()
             response = connection.http.getresponse()
             content = response.read()
-            reset_on_close(connection.socket, on=False)
+            if request.is_claim:
+                reset_on_close(connection.socket, on=False)
             is_reusable = not response.will_close
         except (OSError, http.client.HTTPException) as error:
             if self._closed:
@@ -149,9 +152,10 @@ class _Connection:
         self.http = connected
         self.socket: socket.socket = connected.sock
 
-    def begin(self, request: Request, is_silent: Callable[[], bool] | None) -> None:
-        """Set the time limits for the next request."""
-        self.http.sock = _WatchedSocket(self.socket, request, is_silent)
+    def begin(self, request: Request, is_silent: Callable[[], bool] | None) -> _WatchedSocket:
+        """Set the time limits for the next request, and return the socket that collects it."""
+        self.http.sock = watched = _WatchedSocket(self.socket, request, is_silent)
+        return watched
 
     def is_quiet(self) -> bool:
         """Return whether this idle connection can be reused. If it is readable, the server has closed it."""
@@ -172,9 +176,14 @@ class _WatchedSocket(io.RawIOBase):
         self._real = real
         self._request = request
         self._is_silent = is_silent
+        self._unsent = b""
 
     def sendall(self, data: bytes) -> None:
-        left = memoryview(data)
+        """Keep `data` for `send_request`. `http.client` writes the head and the body separately, which would wake the server twice."""
+        self._unsent += data
+
+    def send_request(self) -> None:
+        left, self._unsent = memoryview(self._unsent), b""
         while left:
             left = left[self._wait(self._real.send, left) :]
 

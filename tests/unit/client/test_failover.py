@@ -55,6 +55,21 @@ def request_of(request: pytest.FixtureRequest) -> Any:
     return send
 
 
+def test_a_blocking_request_is_sent_in_one_write(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    writes: list[bytes] = []
+    send = socket.socket.send
+
+    def record(connection: socket.socket, data: Any) -> int:
+        writes.append(bytes(data))
+        return send(connection, data)
+
+    monkeypatch.setattr(socket.socket, "send", record)
+    with Client(server.url) as client:
+        client.jobs.create("mail", "hello")
+    (request,) = [write for write in writes if write.startswith(b"POST /v1/jobs ")]
+    assert request.endswith(b'"hello"}')
+
+
 def test_clients_start_at_random_addresses() -> None:
     urls = [f"http://127.0.0.1:{port}" for port in (1, 2, 3)]
     assert {blocking.BlockingTransport(urls, timeout_s=1, retries=0, backoff=SOON).url for _ in range(200)} == set(urls)
