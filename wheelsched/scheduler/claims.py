@@ -36,6 +36,9 @@ from wheelsched.store import Store
 STRAGGLERS_S: Final = 1.0
 # A claim stops looking for further jobs once caps have parked this many, which takes a few milliseconds.
 _PARKED_AT_ONCE: Final = 256
+# The most queues whose newly ready jobs are handed out in one event loop iteration. Serving a thousand at once makes each of the next
+# iterations so long that the node can lose its leader leases, and must then reload all its jobs.
+SERVED_AT_ONCE: Final = 48
 _PRECISE_ONLY: Final = LANES[:1]
 
 
@@ -368,9 +371,17 @@ class ClaimBroker:
         self._fresh[queue] = None
 
     def _serve_fresh(self) -> None:
-        queues, self._fresh = self._fresh, {}
+        queues, self._fresh = iter(self._fresh), {}
+        served = 0
         for queue in queues:
+            reserved = queue.reserved
             self.serve(queue)
+            served += queue.reserved > reserved
+            if served >= SERVED_AT_ONCE:
+                if not self._fresh:
+                    self._loop.call_soon(self._serve_fresh)
+                self._fresh = dict.fromkeys(queues) | self._fresh
+                return
 
     # Claims on behalf of other nodes and of the executor.
 

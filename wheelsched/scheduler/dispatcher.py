@@ -10,6 +10,7 @@ from bisect import insort
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import add, sub
 
 from wheelsched.cluster.replication import MultiRaft
 from wheelsched.core.clock import Clock, Rng
@@ -291,8 +292,7 @@ class Dispatcher:
         for key, row in scan_rows(self._store, keys.COUNTS, keys.group_prefix(group), size=1_000):
             queue, counts = self.queues.ensure(*keys.parse_counts_key(key)), decode_counts(row)
             queue.stored_bytes += sign * counts.stored_bytes
-            for index, count in enumerate(counts.cells):
-                queue.cells[index] += sign * count
+            queue.cells[: len(counts.cells)] = map(add if sign > 0 else sub, queue.cells, counts.cells)
             if queue.tenant_cap is not None:
                 queue.tenant_cap.recount(queue)
             queues.append(queue)

@@ -22,7 +22,8 @@ from wheelsched.core.clock import Clock
 
 # Sizes are in jobs. Each queue that has jobs being claimed adds this many, for the commands and the response that it needs by itself.
 QUEUE_COST: Final = 10
-SIZE_MIN: Final = 400
+SIZE_MIN: Final = 100
+SIZE_START: Final = 400
 SIZE_MAX: Final = 10_000
 # The amount of precise jobs being claimed that counts as a burst.
 BURST_MIN: Final = 200
@@ -87,7 +88,7 @@ class FlexibleBudget:
         self._weight_of = weight_of
         self._on_resumed = on_resumed
         self.on_burst: Callable[[], None] = lambda: None  # called on every tick of a burst on this node, to tell the other nodes
-        self.size = SIZE_MIN
+        self.size = SIZE_START
         self.charges: dict[ChargedQueue, _Charge] = {}
         self._precise = self._flexible = 0  # the sums of the charges, with their queue costs
         # The pause.
@@ -118,7 +119,7 @@ class FlexibleBudget:
         """Return whether `user` may reserve flexible jobs now."""
         if self.waiting or self._turn is not None:
             return user is self._turn
-        return self._has_room() or len(self.charges) <= (user in self.charges)
+        return self._has_room() or len(self.charges) <= (user in self.charges)  # the latter: it has the node to itself
 
     def _has_room(self) -> bool:
         return not self.is_paused and self._flexible < self.size
@@ -220,7 +221,7 @@ class FlexibleBudget:
         if not self._is_burst:
             self._is_burst = True
             self._pause_left_s = min(self._pause_left_s + (now_s - self._burst_until_s) * PAUSE_REFILL, PAUSE_MAX_S)
-            self.is_paused, self.size = self._pause_left_s >= LINGER_S, SIZE_MIN
+            self.is_paused, self.size = self._pause_left_s >= LINGER_S, min(self.size, SIZE_START)
             self._start_ticking()
             if self._had_own_burst:
                 self.on_burst()
@@ -231,7 +232,7 @@ class FlexibleBudget:
             return
         now_s = self._loop.time()
         if now_s - self._ticked_s > IDLE_S:
-            self.size, self._round = SIZE_MIN, 0
+            self.size, self._round = SIZE_START, 0
             self._rounds.clear()
         self._is_ticking, self._ticked_s = True, now_s
         self._loop.call_later(TICK_S, self._tick)
@@ -241,17 +242,19 @@ class FlexibleBudget:
         elapsed_s, self._ticked_s = now_s - self._ticked_s, now_s
         for queue in list(self.charges):
             self.settle(queue)
+        if not self.is_paused:
+            self._adapt(elapsed_s - TICK_S)
         if self._is_burst:
             self._follow_burst(now_s, elapsed_s)
-        else:
-            self._adapt(elapsed_s - TICK_S)
         self._serve_soon()
         self._is_ticking = self._is_burst or bool(self.waiting)
         if self._is_ticking:
             self._loop.call_later(TICK_S, self._tick)
+        else:
+            self.size = max(self.size, SIZE_START)  # a size that no tick can raise again must not stay small
 
     def _follow_burst(self, now_s: float, elapsed_s: float) -> None:
-        """End the pause if the burst is over or has lasted too long. In the latter case, the budget keeps its smallest size."""
+        """End the pause if the burst is over or has lasted too long. In the latter case, the budget stays small."""
         if self._had_own_burst or self._precise >= BURST_MIN:
             self._had_own_burst, self._burst_until_s = False, now_s + LINGER_S
             self.on_burst()
@@ -271,4 +274,4 @@ class FlexibleBudget:
         if lag_s > LAG_MAX_S or commit_s > self._best_commit_s + COMMIT_DELAY_MAX_S:
             self.size = max(self.size * 2 // 3, SIZE_MIN)
         elif self.waiting:
-            self.size = min(self.size * 5 // 4, SIZE_MAX)
+            self.size = min(self.size * 5 // 4, SIZE_START if self._is_burst else SIZE_MAX)

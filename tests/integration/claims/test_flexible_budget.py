@@ -17,12 +17,13 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Create
+from wheelsched.model.commands import Claim, Create
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.loop_lag import LoopLagMonitor
 from wheelsched.scheduler import flexible_budget
-from wheelsched.scheduler.flexible_budget import LINGER_S, PAUSE_MAX_S, SIZE_MIN, TICK_S, FlexibleBudget
+from wheelsched.scheduler.claims import SERVED_AT_ONCE
+from wheelsched.scheduler.flexible_budget import LINGER_S, PAUSE_MAX_S, SIZE_MIN, SIZE_START, TICK_S, FlexibleBudget
 
 pytestmark = pytest.mark.virtual_time
 
@@ -139,6 +140,23 @@ async def test_a_burst_on_one_node_holds_back_the_flexible_jobs_of_the_others():
         assert len({start.tenant for start in bench.starts if start.is_flexible and start.at_s < first_s + LINGER_S - TICK_S}) <= 1
 
 
+async def test_a_burst_in_many_queues_is_handed_out_over_several_loop_iterations(monkeypatch):
+    async with open_node() as (calling, bench):
+        node, tenants = calling.node, [f"t{number}" for number in range(4 * SERVED_AT_ONCE)]
+        await create(node, tenants, 1, at_ms=node.clock.wall_ms() + 1_000)
+        loop, propose_many, claims_by_turn = asyncio.get_running_loop(), node.replicas.propose_many, Counter()
+
+        def counted(pairs, **options):
+            claims_by_turn[loop.turn_count] += isinstance(pairs[0][1], Claim)
+            return propose_many(pairs, **options)
+
+        monkeypatch.setattr(node.replicas, "propose_many", counted)
+        for tenant in tenants:
+            bench.work(node, tenant)
+        await bench.wait_for(len(tenants))
+        assert max(claims_by_turn.values()) == SERVED_AT_ONCE
+
+
 async def test_precise_jobs_without_a_worker_hold_up_nothing():
     async with open_node() as (calling, bench):
         node, due_ms = calling.node, calling.node.clock.wall_ms() + 1_000
@@ -152,7 +170,7 @@ async def test_precise_jobs_without_a_worker_hold_up_nothing():
 
 
 async def test_tenants_with_weights_1_and_3_start_flexible_jobs_in_that_proportion(monkeypatch):
-    monkeypatch.setattr(flexible_budget, "SIZE_MAX", SIZE_MIN)  # a node on virtual time never lags, so its budget would outgrow the load
+    monkeypatch.setattr(flexible_budget, "SIZE_MAX", SIZE_START)  # a node on virtual time never lags, so its budget would outgrow the load
     async with open_node() as (calling, bench):
         node = calling.node
         await node.tenants.put("heavy", TenantRow(weight=3))
@@ -198,9 +216,9 @@ async def test_flexible_jobs_start_although_precise_jobs_never_let_up():
 
 async def test_a_queue_that_has_the_node_to_itself_is_not_limited():
     async with open_node() as (calling, bench):
-        await create(calling.node, ["only"], 3 * SIZE_MIN, at_ms=calling.node.clock.wall_ms(), window_ms=1)
-        bench.work(calling.node, "only", count=3 * SIZE_MIN // 100)
-        await bench.wait_for(3 * SIZE_MIN)
+        await create(calling.node, ["only"], 3 * SIZE_START, at_ms=calling.node.clock.wall_ms(), window_ms=1)
+        bench.work(calling.node, "only", count=3 * SIZE_START // 100)
+        await bench.wait_for(3 * SIZE_START)
         assert len({start.at_s for start in bench.starts}) == 1
 
 
@@ -233,7 +251,7 @@ async def test_the_budget_grows_while_the_node_keeps_up_and_shrinks_when_it_does
         claim(Queue())
     if trouble == "slow commits":
         commit_s = 0.2
-    for _ in range(30):
+    for _ in range(35):
         loop._now_us += 100_000 * (trouble == "loop lag")
         await asyncio.sleep(0.1 * (trouble == "slow commits") + 1e-6)
     assert budget.size == SIZE_MIN
