@@ -10,18 +10,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from wheelsched.cluster.replication import MultiRaft, ProposalReplyCollector
 from wheelsched.core.errors import NotLeader, OutcomeUnknown, Unavailable
-from wheelsched.core.ids import group_of
+from wheelsched.core.ids import group_of, group_of_serial
+from wheelsched.model import keys
 from wheelsched.model.commands import AnyCommand, Claim, ReleaseLease, Reply
-from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, ready_index_of_flags, split_job
+from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec, decode_state, ready_index_of_flags, split_job
 from wheelsched.model.states import LANES, TimingLane
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.fast_path import find, hand_over
@@ -42,14 +43,14 @@ SERVED_AT_ONCE: Final = 48
 _PRECISE_ONLY: Final = LANES[:1]
 
 
-class _ClaimPart(NamedTuple):
+class _ClaimPart(Struct, gc=False):
     """The jobs that one claim takes from one queue in one group."""
 
     queue: QueueState
     jobs: list[ReservedJob]
 
 
-class _ClaimCommand(NamedTuple):
+class _ClaimCommand(Struct, gc=False):
     """One `Claim` for a group, and the parts whose jobs it lists, in order."""
 
     group: int
@@ -230,11 +231,19 @@ class ClaimBroker:
         return reservation
 
     def _window_end_ms(self, fire_at_ms: int, serial: int) -> int:
-        """Return when the window of a ready flexible job ends. This reads the job into the cache, where its claim will look for it."""
-        job_cache = self._replicas.job_cache
-        find(self._store, job_cache, [(TimingLane.FLEXIBLE, TIMER.pack(fire_at_ms, serial, 0, 0))], self._group_count)
-        cached = job_cache.by_serial.get(serial)
-        return fire_at_ms if cached is None else cached.state.run_at_ms + decode_spec(split_job(cached.row)[0]).window_ms
+        """Return when the window of a ready flexible job ends, or its due time if the job has gone.
+
+        This leaves the job cache alone, because a queue may be served while a claim or a log entry is relying on the cache.
+        """
+        if (cached := self._replicas.job_cache.by_serial.get(serial)) is not None:
+            state, row = cached.state, cached.row
+        else:
+            group = group_of_serial(serial, self._group_count)
+            rows = self._store.find(keys.JOBS, [keys.job_seek(group, TimingLane.FLEXIBLE, fire_at_ms, serial)])
+            if not rows or (state_row := self._store.get(keys.STATE, keys.state_key(group, keys.parse_job_key(rows[0][0])[-1]))) is None:
+                return fire_at_ms
+            state, row = decode_state(state_row), rows[0][1]
+        return state.run_at_ms + decode_spec(split_job(row)[0]).window_ms
 
     def ready_count(self, queue: QueueState) -> int:
         """Return how many of a queue's jobs are ready for workers, leaving out the flexible jobs that the budget is holding back."""
@@ -483,7 +492,12 @@ class ClaimBroker:
                     shared.parts.append(part)
         inflight, refused = self._propose(commands.values())
         try:
-            if inflight:
+            if len(inflight) == 1:
+                # This is `asyncio.shield` at half the cost. The proposal's outcome is inspected below.
+                applied: asyncio.Future[None] = self._loop.create_future()
+                inflight[0][0].add_done_callback(lambda _: None if applied.done() else applied.set_result(None))
+                await applied
+            elif inflight:
                 await self._wait_for_proposals(inflight)
             else:
                 await asyncio.sleep(0)  # every job was stale or parked; yield before the caller tries again
@@ -521,9 +535,9 @@ class ClaimBroker:
         if self._replicas.groups_share_fate:
             pairs: list[tuple[int, AnyCommand]] = []
             parts: list[_ClaimPart] = []
-            for group, command, of_command in commands:
-                pairs.append((group, command))
-                parts += of_command
+            for claim in commands:
+                pairs.append((claim.group, claim.command))
+                parts += claim.parts
             try:
                 return [(self._replicas.propose_many(pairs, urgent=True).future, parts)], None
             except Unavailable as error:
@@ -531,11 +545,11 @@ class ClaimBroker:
                 return [], error
         inflight: list[_Proposal] = []
         refused: Exception | None = None
-        for group, command, parts in commands:
+        for claim in commands:
             try:
-                inflight.append((self._replicas.propose_many(((group, command),), urgent=True).future, parts))
+                inflight.append((self._replicas.propose_many(((claim.group, claim.command),), urgent=True).future, claim.parts))
             except Unavailable as error:
-                self._end_unclaimed(parts, error)
+                self._end_unclaimed(claim.parts, error)
                 if not isinstance(error, NotLeader):
                     refused = error
         return inflight, refused
@@ -544,10 +558,6 @@ class ClaimBroker:
     async def _wait_for_proposals(inflight: list[_Proposal]) -> None:
         """Wait up to `STRAGGLERS_S` for all proposals to complete. If none has completed by then, keep waiting for the first."""
         futures = [future for future, _ in inflight]
-        if len(futures) == 1:
-            with suppress(Exception):  # the caller inspects the future's exception
-                await asyncio.shield(futures[0])
-            return
         done, _ = await asyncio.wait(futures, timeout=STRAGGLERS_S)
         if not done:
             await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
@@ -599,7 +609,8 @@ class ClaimBroker:
         ranks = {queue: rank for rank, queue in enumerate(preference)} if preference else {}
         all_states = replies[0].states if len(replies) == 1 else tuple(chain.from_iterable([reply.states for reply in replies]))
         end = 0
-        for queue, of_group in parts:
+        for part in parts:
+            queue, of_group = part.queue, part.jobs
             states = all_states[end : (end := end + len(of_group))]
             started.setdefault(queue, []).extend(filter(None, states))
             dropped = hand_over(of_group, states, ranks.get(queue, 0), decode_spec, ClaimedJob, handed, order)

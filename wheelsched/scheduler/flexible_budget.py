@@ -18,6 +18,8 @@ import math
 from collections.abc import Callable
 from typing import Final, Protocol
 
+import msgspec
+
 from wheelsched.core.clock import Clock
 
 # Sizes are in jobs. Each queue that has jobs being claimed adds this many, for the commands and the response that it needs by itself.
@@ -64,14 +66,12 @@ class ChargedQueue(BudgetUser, Protocol):
     def reserved(self) -> int: ...
 
 
-class _Charge:
+class _Charge(msgspec.Struct, gc=False):
     """The jobs of one queue that are being claimed, and when the oldest claim of flexible jobs began."""
 
-    __slots__ = ("flexible", "precise", "since_s")
-
-    def __init__(self) -> None:
-        self.precise = self.flexible = 0
-        self.since_s = 0.0
+    precise: int = 0
+    flexible: int = 0
+    since_s: float = 0.0
 
 
 class FlexibleBudget:

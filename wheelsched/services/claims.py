@@ -81,7 +81,7 @@ class WorkerClaim(msgspec.Struct, gc=False):
     body_bytes: int
 
 
-class AppliedCompletions(NamedTuple):
+class AppliedCompletions(msgspec.Struct, gc=False):
     """The rendered results of a claim's completions. `made_nothing_due` is always False on a single node, which has no use for it."""
 
     results_json: bytes
@@ -168,9 +168,11 @@ class ClaimService:
                 # A busy worker reports like this after every job and then long-polls, so asking every node for jobs here would be wasted.
                 take = partial(take, trusts_hints=True)
             states = self._queues.claimed_from(tenant, queues)
-            if any(self._ready_count(queue) and queue.may_take() for queue in states):
-                with suppress(Unavailable):  # the claim is tried again below
-                    jobs = await take(wait_ms=0)
+            for queue in states:
+                if self._ready_count(queue) and queue.may_take():
+                    with suppress(Unavailable):  # the claim is tried again below
+                        jobs = await take(wait_ms=0)
+                    break
             if not jobs:
                 if ends and any(queue.shares_a_cap for queue in states):
                     wait_ms = max(wait_ms, _SLOT_TRANSFER_MS)

@@ -185,12 +185,15 @@ async def test_tenants_with_weights_1_and_3_start_flexible_jobs_in_that_proporti
         assert counts["heavy"] / counts["light"] == pytest.approx(3, abs=0.4)
 
 
-async def test_flexible_jobs_near_the_end_of_their_window_go_first():
+@pytest.mark.parametrize("is_cached", [True, False])
+async def test_flexible_jobs_near_the_end_of_their_window_go_first(is_cached):
     async with open_node() as (calling, bench):
         node = calling.node
         ends_in_s = dict(zip(TENANTS, (8, 2, 6, 1, 9, 4, 7, 3), strict=False))
         for tenant, left_s in ends_in_s.items():
             await create(node, [tenant], 100, at_ms=node.clock.wall_ms() - 100_000, window_ms=100_000 + 1_000 * left_s)
+        for job_id in [] if is_cached else list(node.replicas.job_cache.by_id):
+            node.replicas.job_cache.drop(job_id)
         await create(node, ["busy"], 300, at_ms=node.clock.wall_ms())
         bench.work(node, "busy", count=3)
         for tenant in ends_in_s:
