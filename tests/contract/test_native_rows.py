@@ -332,6 +332,7 @@ def states(draw: st.DrawFn) -> JobState:
     )
 
 
+@pytest.mark.slow
 @SETTINGS
 @given(made=st.lists(states(), min_size=1, max_size=8, unique_by=lambda state: state.serial), rank=st.integers(0, 99), data=st.data())
 def test_from_ready_records_to_jobs_handed_over(made: list[JobState], rank: int, data: st.DataObject) -> None:

@@ -176,6 +176,7 @@ BATCHES = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(batches=BATCHES, start=KEYS | st.just(b""), end=KEYS | st.just(b""), limit=st.integers(0, 20))
 def test_agrees_with_a_dict(make_store: MakeStore, batches: list[Any], start: bytes, end: bytes, limit: int) -> None:

@@ -18,6 +18,7 @@ def a_key(rng: random.Random, group: int | None = None) -> bytes:
     return group_prefix(rng.choice(GROUPS) if group is None else group) + b"%010d-end" % rng.randrange(12)
 
 
+@pytest.mark.slow
 def test_no_read_can_tell(store: AnyStore) -> None:  # noqa: F811
     """Method: the same calls to a store that is written at once."""
     rng, plain = random.Random(1), MemoryStore()

@@ -58,11 +58,13 @@ def modules_after(code: str) -> set[str]:
     return set(subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split())
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_the_worker_command_imports_no_optional_library() -> None:
     assert not modules_after("import wheelsched.worker.command, wheelsched.webhooks") & OPTIONAL
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_allowed
 def test_the_pytest_plugin_imports_no_server() -> None:
     loaded = {name for name in modules_after("import wheelsched.testing.plugin") if name.startswith("wheelsched")}

@@ -6,6 +6,8 @@ import importlib.util
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 
 def load() -> Any:
     path = Path(__file__).parents[3] / "benchmarks" / "micro" / "cron.py"
@@ -20,6 +22,7 @@ def load() -> Any:
 DIFFERENT = {f"{direction}{name}" for direction in ("", "last ") for name in ("new year's Sundays", "leap-day Sundays")} | {"last daily"}
 
 
+@pytest.mark.slow
 def test_the_small_benchmark_runs_and_agrees_with_its_peers_where_the_rules_are_the_same() -> None:
     rows = load().run("small")
     assert {(row["name"], row["baseline"]) for row in rows if not row["agrees"]} == {(name, "croniter") for name in DIFFERENT}

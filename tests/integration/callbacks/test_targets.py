@@ -296,6 +296,7 @@ def test_hundreds_of_hosts_that_hang_leave_places_to_those_that_answer() -> None
     on_virtual_loop(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "has_company", "is_paced"), [(HANGS, True, True), (HANGS, False, False), (OK, True, False)])
 def test_calls_that_nobody_answers_begin_at_a_pace_while_others_call_too(answer: Answer, has_company: bool, is_paced: bool) -> None:
     async def story() -> None:

@@ -139,6 +139,7 @@ async def test_a_full_inbox_puts_reserved_jobs_back(node: DirectNode, monkeypatc
     assert len(await node.claim()) == 1
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(40))
 async def test_no_wake_up_is_lost_in_any_interleaving(node: DirectNode, seed: int) -> None:
     """Workers arrive, hang up and run out of time, jobs are made, cancelled and given back, in every order of turns. Whenever it is

@@ -55,6 +55,7 @@ async def test_a_snooze_ends_a_job_whose_cancellation_was_requested():
         assert (await node.client.jobs.get(job.job_id)).status == "CANCELLED"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["snooze", "failed probe"])
 async def test_the_history_keeps_the_newest_releases_and_every_counted_attempt(kind):
     async with open_test_node() as node:

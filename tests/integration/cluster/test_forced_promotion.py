@@ -257,6 +257,7 @@ async def add_again(regions: VirtualRegions, *names: str) -> None:
         await regions.call("s1", "POST", "/v1/cluster/nodes", {"id": name, "http": address.http, "peer": address.peer, "standby": True})
 
 
+@pytest.mark.slow
 async def test_empty_nodes_that_list_only_each_other_join_the_cluster_that_added_them() -> None:
     async with open_regions(group_count=1) as regions:
         await lose_the_old_side(regions)
@@ -267,6 +268,7 @@ async def test_empty_nodes_that_list_only_each_other_join_the_cluster_that_added
         await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 6)
 
 
+@pytest.mark.slow
 async def test_a_second_cluster_of_emptied_nodes_stops_when_the_real_one_reaches_it() -> None:
     async with open_regions(group_count=1) as regions:
         await lose_the_old_side(regions)
@@ -281,6 +283,7 @@ async def test_a_second_cluster_of_emptied_nodes_stops_when_the_real_one_reaches
         await regions.settle("s1", lambda cluster: [node["up"] for node in cluster["nodes"]] == [True] * 4)
 
 
+@pytest.mark.slow
 async def test_nodes_with_join_only_found_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_regions(group_count=1) as regions:
         await lose_the_old_side(regions)

@@ -81,6 +81,7 @@ async def test_an_isolated_node_ends_its_long_polls_with_503_until_it_is_back() 
         assert await cluster.call(1, "POST", "/v1/queues/q:claim", {}) == {"jobs": []}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [(), (2,)])
 async def test_a_group_without_a_majority_makes_no_node_unready(old: tuple[int, ...]) -> None:
     async with five_nodes() as cluster:

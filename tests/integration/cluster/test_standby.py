@@ -151,6 +151,7 @@ async def test_standby_clocks_cannot_outvote_the_active_ones_but_prevent_a_promo
             await cluster.nodes["s1"].cluster.promote_planned()
 
 
+@pytest.mark.slow
 async def test_a_standby_node_needs_format_2_and_keeps_its_side(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)
     async with cluster_of(*ACTIVE, spare=STANDBY, format_max=1) as cluster:

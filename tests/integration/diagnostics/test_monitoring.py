@@ -111,6 +111,7 @@ async def test_prometheus_has_no_complaint_about_a_scrape() -> None:
 # One node.
 
 
+@pytest.mark.slow
 async def test_queues_beyond_a_thousand_are_added_up_and_more_may_come_during_a_scrape() -> None:
     async with open_test_node() as node:
         await node.create_many([{"queue": f"q{number}"} for number in range(1_003)])
@@ -191,6 +192,7 @@ async def test_a_cluster_exports_all_that_alerts_name_and_tells_who_is_gone(monk
         assert [seen[key] for key in ("ready", "peer_up n2", "groups_led", "groups_without_leader")] == [0, 0, 0, GROUPS + 1]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_canaries_run_in_every_group_that_has_a_quorum_and_count_nowhere_else(monkeypatch: pytest.MonkeyPatch) -> None:
     in_memory(monkeypatch)

@@ -206,6 +206,7 @@ async def test_a_flow_takes_no_place_in_its_queue(api: Scheduling) -> None:
     assert len(await work(api)) == 4 and (await statuses(api, path)).startswith("SUCCEEDED")
 
 
+@pytest.mark.slow
 async def test_a_thousand_flows_run_for_days_without_timer_or_lease(api: Scheduling) -> None:
     await api.good("POST", "/v1/jobs:batch", {"jobs": [{"queue": "billing", "tasks": {"a": {}}, "delay_s": n % 2} for n in range(1_000)]})
     for _ in range(2):

@@ -172,6 +172,7 @@ def test_a_flow_of_which_a_deleted_tenant_has_lost_a_part_ends_no_node(queue: st
     assert not group.reader.families[keys.STATE] and not group.reader.families[keys.SCHEDULES]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_every_task_has_one_job_though_leaders_are_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Five flows of ten tasks for two kills. A node dies at a random turn of the loop while an end is on its way through the log."""

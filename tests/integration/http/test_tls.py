@@ -41,6 +41,7 @@ def node_with(tls: dict[str, str]) -> ServedNode:
     return ServedNode({"http": {"tls": tls}})
 
 
+@pytest.mark.slow
 def test_the_end_of_a_certificate_is_told(tmp_path: Path) -> None:
     """As openssl reads it, in both forms that the standard has for it, with a key behind it or not; 0 for what is none."""
     authority = Authority(tmp_path)
@@ -154,6 +155,7 @@ async def test_a_clean_close_after_the_answer_was_read_keeps_the_jobs(authority:
         assert (await api.call("GET", f"/v1/jobs/{job['job_id']}")).json["status"] == "RUNNING"
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_who_is_not_let_in_harms_nothing(
     authority: Authority, tls: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -209,6 +211,7 @@ async def test_who_says_nothing_takes_no_more_than_a_place(authority: Authority,
     listener.close()
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_crowd_is_greeted_some_at_a_time(authority: Authority, tls: dict[str, str]) -> None:
     """When a node goes, its clients come to the others at once, and the loop has more to do than to greet."""

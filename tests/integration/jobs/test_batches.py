@@ -297,6 +297,7 @@ def test_completions_read_in_one_pass_are_those_read_item_by_item(body: bytes) -
     check(ends_scanned, uncompiled(ends_scanned), "/v1/attempts:complete", body)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", sorted(JOB_VALUES))
 def test_a_job_with_one_member_more(name: str) -> None:
     """Every value of every member, alone beside a queue, and twice."""

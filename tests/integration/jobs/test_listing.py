@@ -77,6 +77,7 @@ async def test_every_final_state_is_purged_after_its_own_period_and_leaves_no_ro
         assert not any(job in key for family in rows.values() for job in jobs.values() for key in family)
 
 
+@pytest.mark.slow
 async def test_cancelled_jobs_of_the_far_future_are_purged_however_many_there_are() -> None:
     """More than one sweep looks at; those that wait on are not touched."""
     async with open_test_node() as node:
@@ -139,6 +140,7 @@ async def test_a_status_is_read_from_its_own_place_whatever_else_waits() -> None
         assert await listed(node, Status.SCHEDULED) == scheduled
 
 
+@pytest.mark.slow
 async def test_what_is_queued_is_found_behind_thousands_that_retry() -> None:
     async with open_test_node() as node:
         for _ in range(6):

@@ -269,6 +269,7 @@ def test_a_node_that_would_be_open_by_mistake_is_refused_as_usage(call: Call, tm
     assert code == 2 and f"{path}:1: http.host 0.0.0.0 is reachable from other machines and auth.mode is none" in err
 
 
+@pytest.mark.slow
 def test_doctor_tells_that_nothing_can_be_written() -> None:
     """A limit on the size of files stands for a full disk."""
     command = f"ulimit -f 1; exec {sys.executable} -B -m wheelsched.cli doctor --json"  # -B, or it leaves .pyc files cut short

@@ -86,6 +86,7 @@ def test_a_silent_node_is_left_long_before_the_timeout(server: FakeServer, reque
     assert time.monotonic() - began_s < 20, "the timeout is 30 s"
 
 
+@pytest.mark.slow
 def test_a_long_poll_at_a_live_node_outlasts_its_probes(server: FakeServer, request_of: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (blocking, pooled):
         monkeypatch.setattr(module, "QUIET_S", QUIET_S)

@@ -42,6 +42,7 @@ def damaged(sample: str, seed: str) -> Iterator[bytes]:
         yield data
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_a_damaged_file_yields_a_result_or_a_located_error(kind: Kind, tmp_path: Path) -> None:
     file, outcomes = tmp_path / "input", set()
@@ -93,6 +94,7 @@ def test_a_timestamp_agrees_with_the_standard_library_and_the_api() -> None:
         assert parse_timestamp(text) == parse_instant(to_rfc_3339(text)) == round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_deep_nesting_yields_a_result_or_a_located_error(kind: Kind, tmp_path: Path) -> None:
     (tmp_path / "input").write_bytes(b"[" * 100_000 + b"]" * 100_000)

@@ -351,6 +351,7 @@ def read_crontab_call(**names: Any) -> ImportPlan:
     return read_celery_beat(json.dumps({"a": entry(schedule={"crontab": names})}), the_settings(zone="UTC"))
 
 
+@pytest.mark.slow
 @given(minute=fields(0, 59), hour=fields(0, 23))
 def test_the_times_are_celerys(minute: str, hour: str) -> None:
     day = date(2028, 3, 31)

@@ -231,6 +231,7 @@ def test_no_run_is_skipped_or_invented_in_the_nights_that_others_get_wrong(name:
         check_window(zone, nights, text, [])
 
 
+@pytest.mark.slow
 def test_no_run_is_skipped_or_invented_where_the_clock_changes_several_times_in_a_day() -> None:
     """No zone has done it yet: back and forth, twice in one direction, minutes or hours apart; but never back into what was left out."""
     rng = random.Random(SEED)
@@ -249,6 +250,7 @@ def test_no_run_is_skipped_or_invented_where_the_clock_changes_several_times_in_
         checked += 1
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=share(40))
 def test_years_of_dates_are_those_of_the_calendar(data: st.DataObject) -> None:

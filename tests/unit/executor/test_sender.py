@@ -557,6 +557,7 @@ def folder(tmp_path: Path, certificates: Path) -> Path:
     return folder
 
 
+@pytest.mark.slow
 async def test_a_secret_goes_to_its_own_host_over_tls_and_nowhere_else(tmp_path: Path, folder: Path, certificates: Path) -> None:
     (folder / "api-key").write_text("Bearer one\n")
     now_s = [100.0]

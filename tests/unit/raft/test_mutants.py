@@ -16,11 +16,13 @@ def test_the_vectors_catch(mutant: Mutant) -> None:
     assert caught_by_vectors(mutant, VECTORS, mutant.topics)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m.walk_seeds], ids=lambda mutant: mutant.name.replace(" ", "-"))
 def test_the_walk_catches(mutant: Mutant) -> None:
     assert caught_by_walk(mutant, mutant.walk_seeds)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mutant", [m for m in MUTANTS if m.plan], ids=lambda mutant: mutant.name.replace(" ", "-"))
 def test_the_plan_catches(mutant: Mutant) -> None:
     assert caught_by_plan(mutant, mutant.plan, mutant.plan_seeds)

@@ -27,12 +27,14 @@ BATCH = 20
 PLAN_SEEDS = 16
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, BATCH))
 def test_walk(first: int) -> None:
     for seed in range(first, first + BATCH):
         run_seed(seed, 600)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("plan", sorted(PLANS))
 def test_plan(plan: str) -> None:
     for seed in range(1, PLAN_SEEDS + 1):

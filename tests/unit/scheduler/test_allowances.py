@@ -264,6 +264,7 @@ class World:
             self.tell(node)
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1 << 40), cap=st.integers(1, 6), steps=st.integers(50, 400))
 @settings(deadline=None, max_examples=60)
 def test_never_do_more_run_than_the_cap_and_all_run_in_the_end(seed: int, cap: int, steps: int) -> None:
@@ -303,6 +304,7 @@ def goes_on(node: Node) -> None:
     node.epoch += 1
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [

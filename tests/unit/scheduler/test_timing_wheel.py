@@ -371,6 +371,7 @@ def test_memory_is_given_back_after_firing(native: Any) -> None:
     assert empty_bytes < 40 << 10
 
 
+@pytest.mark.slow
 def test_a_call_stays_within_its_budgets(wheels: Any) -> None:
     """Budgets, not times: the hand stops short when 65,536 were cascaded or 16,384 overdue ones popped."""
     wheel = wheels.TimingWheel(0)

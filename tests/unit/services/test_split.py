@@ -93,6 +93,7 @@ def test_an_unknown_kind_of_row_is_refused_instead_of_dropped():
         split({keys.META: {b"\0\0?": b""}}, 1, 2)
 
 
+@pytest.mark.slow
 def test_a_job_keeps_its_events_in_order_and_none_moves_to_an_earlier_position(replayed):
     rows = replayed[0][-1]
     before, after = events_by_job(rows), events_by_job(all_rows(split(rows, 1, 32)))

@@ -30,6 +30,7 @@ def test_the_lower_bound_of_read_options_is_taken_for_the_upper(tmp_path: Path) 
     db.close()
 
 
+@pytest.mark.slow
 def test_a_range_the_wrong_way_round_reaches_the_wal_and_ends_recovery_there(tmp_path: Path) -> None:
     db = rocksdict.Rdict(str(tmp_path / "db"), options())
     db[b"a"] = b""

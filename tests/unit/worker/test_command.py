@@ -245,6 +245,7 @@ def test_a_blocked_loop_fails_the_liveness_probe_and_is_logged_with_its_stack(wo
     assert worker.stop() == 0
 
 
+@pytest.mark.slow
 def test_a_worker_that_cannot_claim_is_alive_but_not_ready(worker: Worker) -> None:
     worker.server.always("/claims", Fault(503, code="unavailable"))
     worker.start("--monitor", "127.0.0.1:0", "--blocked-after", "10m")

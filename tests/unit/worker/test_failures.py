@@ -65,6 +65,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("wheelsched.worker.failures.STATUS_WAIT_S", 60.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("handler", "processes"), [(look_up_async, False), (look_up, False), (look_up, True)])
 async def test_a_failure_is_a_warning_and_the_last_one_an_error(caplog: pytest.LogCaptureFixture, handler: Any, processes: bool) -> None:
     records = await logged(caplog, handler, processes=processes)
@@ -75,18 +76,21 @@ async def test_a_failure_is_a_warning_and_the_last_one_an_error(caplog: pytest.L
         assert 'raise KeyError("the-cause")' in logging.Formatter().format(record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("handler", "processes"), [(snooze, False), (retry, False), (retry, True)])
 async def test_a_deliberate_retry_is_logged_only_if_the_job_dies(caplog: pytest.LogCaptureFixture, handler: Any, processes: bool) -> None:
     records = await logged(caplog, handler, processes=processes)
     assert [(record.levelname, vars(record)["attempt"]) for record in records] == [("ERROR", 2)]
 
 
+@pytest.mark.slow
 async def test_a_timeout_is_logged_with_the_line_that_was_waiting(caplog: pytest.LogCaptureFixture) -> None:
     (record,) = await logged(caplog, hang, attempts=1, timeout_s=1)
     assert "TimedOut" in record.getMessage()
     assert "await asyncio.Event().wait()" in logging.Formatter().format(record)
 
 
+@pytest.mark.slow
 async def test_a_process_that_exits_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     (record,) = await logged(caplog, worker_tasks.die, attempts=1, processes=True)
     assert record.levelname == "ERROR" and "WorkerProcessDied" in record.getMessage()

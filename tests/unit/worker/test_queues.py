@@ -36,6 +36,7 @@ def test_queues_take_turns_unless_a_strict_order_is_asked_for(server: FakeServer
     assert "".join(order) == expected
 
 
+@pytest.mark.slow
 def test_hundreds_of_queues_share_the_slots_and_none_starves(server: FakeServer) -> None:
     app, order, running_now, peak = app_of(server, slots=2), list[str](), set[str](), list[int]()
 

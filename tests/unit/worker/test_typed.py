@@ -389,6 +389,7 @@ def test_mypy_rejects_a_wrong_payload_type_and_accepts_untyped_tasks(tmp_path):
     assert [int(number) for number in re.findall(r"^program.py:(\d+): error", checked.stdout, re.MULTILINE)] == rejected, checked
 
 
+@pytest.mark.slow
 def test_the_sdk_does_not_import_pydantic():
     code = "import sys, wheelsched.worker; sys.exit('pydantic' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

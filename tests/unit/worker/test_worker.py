@@ -173,6 +173,7 @@ def test_what_a_handler_raises_becomes_its_outcome(
         assert report["error"] == error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [False, True])
 @pytest.mark.parametrize(
     ("handler", "outcome", "told"),
