@@ -282,6 +282,12 @@ class SnapshotStreamReceiver:
             elif now_mono_ms - incoming.heard_at_mono_ms > RECEIVER_TIMEOUT_MS:
                 self._forget(incoming, "the sender did not reconnect")
 
+    def forget_sender(self, sender: int) -> None:
+        """Discard the transfers from a node that is no longer a peer. They would keep other nodes' snapshots waiting for a slot."""
+        for key, incoming in list(self._incoming.items()):
+            if key[0] == sender:
+                self._forget(incoming, "the sender is no longer a peer")
+
     def _take(self, connection: PeerConnection, sender: int, chunk: SnapshotChunkFrame) -> None:
         key = (sender, chunk.group)
         incoming = self._incoming.get(key)

@@ -234,6 +234,7 @@ class Transport:
 
     def _forget(self, peer: PeerTransportState) -> None:
         self.offsets.forget(peer.node)
+        self._incoming.forget_sender(peer.node)
         if dialer := self._dial_tasks.pop(peer.node, None):
             dialer.cancel()
         for link in list(self._links.values()):
