@@ -65,7 +65,7 @@ def _keeps_the_fencing_counter(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "history", "noticed_as"),
     [
-        (_chooses_the_shortest_copy, History(0), "acknowledged_is_kept|applied_is_kept|committed_is_in_the_log|acknowledged_was_sent"),
+        (_chooses_the_shortest_copy, History(1), "acknowledged_is_kept|applied_is_kept|committed_is_in_the_log|acknowledged_was_sent"),
         (_forgets_the_seal_at_a_restart, History(0, kill_at="meta done", victim="s1"), "the_seal_is_durable"),
         (_keeps_the_fencing_counter, History(0, cuts_link=True), "token_grows"),
     ],
@@ -76,6 +76,6 @@ async def test_a_planted_bug_is_noticed(
 ) -> None:
     plant(monkeypatch)
     with pytest.raises((ClusterBroken, RaftInvariantBroken, ExceptionGroup)) as caught:
-        for seed in range(10):  # the first seed nearly always suffices
+        for seed in range(history.seed, history.seed + 10):  # the first seed nearly always suffices
             await run_history(dataclasses.replace(history, seed=seed))
     assert any(name in repr(caught.value) for name in noticed_as.split("|")), caught.value
