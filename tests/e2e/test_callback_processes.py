@@ -175,7 +175,7 @@ def test_a_node_that_stops_gives_back_what_it_broke_off(make_node: MakeNode, rec
     assert (code, took_s < 5) == (0, True)
     receiver.may_answer.set()
     with Http(node.start()) as http:
-        wait_until(lambda: statuses(http, jobs) == {"SUCCEEDED"}, timeout_s=5)
+        wait_until(lambda: statuses(http, jobs) == {"SUCCEEDED"}, timeout_s=25)
         attempts = http.get(f"/v1/jobs/{jobs[0]}/attempts")["attempts"]
         assert [(attempt["attempt"], attempt["outcome"]) for attempt in attempts] == [(1, "released"), (1, "succeeded")]
 

@@ -78,13 +78,13 @@ def test_a_job_that_the_server_times_out_is_logged_once_as_an_error(url, client,
 
 
 def test_a_timeout_after_a_redrive_is_an_error_only_on_the_last_attempt(url, client, caplog):
-    app, late = App(url), threading.Semaphore(0)
+    app, may_end = App(url), {2: threading.Event(), 3: threading.Event()}
 
     @app.task("redriven")
     def work(job: Job) -> None:
         if job.attempt == 1:
             raise Fatal("first")
-        late.acquire(timeout=60)
+        may_end[job.attempt].wait(60)
         until(lambda: job.timed_out)
         job.raise_if_stopped()
 
@@ -93,10 +93,10 @@ def test_a_timeout_after_a_redrive_is_an_error_only_on_the_last_attempt(url, cli
         wait_dead(client, job)
         client.jobs.redrive(job.job_id)
         until(lambda: client.jobs.get(job.job_id).attempt == 3)
-        late.release()
+        may_end[2].set()
         until(lambda: len(levels_of(caplog, job)) == 2)
         wait_dead(client, job)
-        late.release()
+        may_end[3].set()
         until(lambda: len(levels_of(caplog, job)) == 3)
     assert levels_of(caplog, job) == ["ERROR", "WARNING", "ERROR"]
 
