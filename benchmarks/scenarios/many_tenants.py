@@ -92,7 +92,7 @@ def burst(setup: Setup, kinds: list[str]) -> list[Figure]:
 
     async def measure(cluster: ClusterProcesses, load: TenantLoad, *, tenants: int, jobs: int, is_callback: bool) -> tuple[float, float]:
         """Return precise p99 in milliseconds, and the CPU time per job in microseconds."""
-        due_ms = now_ms() + 7_000 + setup.nodes * (0.15 * jobs + 2.5 * tenants)
+        due_ms = now_ms() + 7_000 + setup.nodes * (0.15 * jobs + tenants * (2 + jobs / 5_000))
         if is_callback:
             await for_each(range(tenants), load.add_receiver)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,10 +12,11 @@ from tests.harness.cluster import GROUP_COUNT, TestCluster, open_test_cluster
 from tests.harness.http import call, end, read
 from tests.harness.socket_cluster import cluster_of, in_memory
 from wheelsched.api.forwarding import REQUEST
+from wheelsched.api.handlers.audit import author_of
 from wheelsched.cluster.routing import router as leaders_module
 from wheelsched.cluster.routing.router import PROPOSE
 from wheelsched.core.errors import NotFound, NotLeader, OutcomeUnknown, Unavailable
-from wheelsched.core.ids import format_job_id, group_of, keyed_job_id, parse_job_id
+from wheelsched.core.ids import CreationSequenceCounter, format_job_id, group_of, keyed_job_id, parse_job_id
 from wheelsched.model.commands import Create
 from wheelsched.model.keys import META_GROUP
 from wheelsched.model.rows import JobSpec, encode_spec
@@ -230,3 +232,16 @@ async def test_a_resent_change_of_settings_does_not_undo_a_later_one(path: str, 
         await call(face, *meanwhile)
         again = await call(face, "GET", path)
         assert [after.get(name) for name in ("settings", "paused", "url")] == [again.get(name) for name in ("settings", "paused", "url")]
+
+
+async def test_equal_requests_at_two_nodes_in_one_millisecond_are_not_taken_for_a_resend() -> None:
+    """A command is skipped if its author is already in the audit log, so two requests must never get the same author."""
+    async with open_test_cluster() as cluster:
+        nodes = [cluster.face(node_id) for node_id in (1, 2)]
+        assert nodes[0].clock.wall_ms() == nodes[1].clock.wall_ms()
+        requests = [
+            SimpleNamespace(caller=SimpleNamespace(name="ops", token_id=""), body=b"{}", shared=SimpleNamespace(orders=orders))
+            for orders in (CreationSequenceCounter(node.clock) for node in nodes)
+        ]
+        authors = [author_of(node, request, "tenants_put") for _ in range(20_000) for node, request in zip(nodes, requests, strict=True)]
+    assert len(set(authors)) == len(authors)

@@ -29,8 +29,9 @@ _SKEW_MS: Final = 2_000
 def author_of(node: Node, request: Request, action: str) -> AuditAuthor:
     """Return the audit details of a request: who made it, when, its action and its body without secrets."""
     caller = request.caller
-    # The high bits order this node's requests, and the random low bits tell them apart from those of other nodes.
-    number = request.shared.orders.take() << 10 | node.rng.getrandbits(10)
+    # The high bits order this node's requests within a millisecond. The random low bits tell them apart from those of other nodes, and
+    # must not collide: the state machine skips a command whose author it has seen before (`engine/resends.py`).
+    number = request.shared.orders.take() % 2**31 << 32 | node.rng.getrandbits(32)
     return AuditAuthor(caller.name, caller.token_id, action, _detail(request.body), node.clock.wall_ms(), number)
 
 
