@@ -15,7 +15,7 @@ STAMP := $(VENV)/.setup-done
 # Python 3.11 or later; PYTHON3=python3.12 make setup chooses another.
 PYTHON3 ?= python3
 BUILD_INPUTS := pyproject.toml $(wildcard setup.py native/*.pyx native/*.pxd)
-TESTS := $(wildcard tests/public tests/unit tests/integration tests/contract tests/sim tests/e2e)
+TESTS := $(wildcard tests/e2e tests/sim tests/public tests/unit tests/integration tests/contract)
 # What has a compiled part is tested with it and without in one run. These show that the whole works with the plain ones alone.
 PURE_TESTS := tests/integration/claims/test_long_polls.py tests/integration/scheduler/test_rebuild.py tests/integration/sdk/test_test_node.py
 # Four workers keep two cores busy, because tests that start processes mostly wait.
@@ -67,7 +67,7 @@ test: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== the TypeScript SDK"
 	@$(if $(NODE_STAMP),$(PYTHON) -m tests.harness.isolation $(NPM) test,$(NO_NODE))
 	@echo "== the quick tests"
-	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n 3 --dist loadgroup -m 'not slow' $(TESTS)
+	$(PYTHON) -m pytest -q --maxfail=5 --durations=5 -n 3 --dist worksteal -m 'not slow' $(TESTS)
 
 test-slow: $(VENV)/.extra-test $(NODE_STAMP)
 	@echo "== a node without the compiled parts"

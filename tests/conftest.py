@@ -59,18 +59,28 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.asyncio_mode = "auto"
 
 
+def _is_slow_by_default(file: Path) -> bool:
+    return file.parent.parent == Path(__file__).parent and file.parent.name in ("e2e", "sim")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare `make test` the imports of the files that have only slow tests, which include browsers, frameworks and database drivers."""
+    if config.option.markexpr == "not slow" and collection_path.suffix == ".py" and _is_slow_by_default(collection_path):
+        return "pytest.mark.quick" not in collection_path.read_text(encoding="utf-8") or None
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Decide which tests `make test` leaves to `make test-slow`, and keep each file of end-to-end tests on one xdist worker."""
     seen: set[str] = set()
     for item in items:
-        folder = item.path.parent.name if item.path.parent.parent == Path(__file__).parent else ""
         function = item.nodeid.partition("[")[0]
-        is_slow = function in seen if item.get_closest_marker("quick") else folder in ("e2e", "sim")
+        is_slow = function in seen if item.get_closest_marker("quick") else _is_slow_by_default(item.path)
         seen.add(function)
         if is_slow:
             item.add_marker(pytest.mark.slow)
-        if folder == "e2e" and not item.get_closest_marker("xdist_group"):
+        if item.path.parent.name == "e2e" and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
 
 

@@ -89,6 +89,7 @@ def test_each_alert_has_its_runbook_and_its_test() -> None:
 
 
 @needs_promtool
+@pytest.mark.slow
 def test_alerts_fire_when_they_should_and_only_then() -> None:
     promtool("check", "config", ALERTS.with_name("prometheus.yaml"))
     promtool("test", "rules", ALERTS.with_name("alerts_test.yaml"))
