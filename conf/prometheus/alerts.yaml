@@ -85,6 +85,14 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelscheddiskfull
 
+      - alert: WheelschedStoreDamaged
+        expr: wheelsched_store_damaged == 1
+        labels: {severity: page}
+        annotations:
+          summary: 'The stored data of {{ $labels.instance }} is damaged (damaged is {{ $value }})'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedstoredamaged
+
       - alert: WheelschedQueueGrows
         expr: |
           max by (tenant, queue) (wheelsched_queue_oldest_age_seconds) > 600

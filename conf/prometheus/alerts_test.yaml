@@ -108,6 +108,13 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedDiskFull"}', value: 1}]}
 
+  - name: WheelschedStoreDamaged
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_store_damaged', values: '0x60 1x10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedStoreDamaged"}', value: 1}]}
+
   - name: WheelschedQueueGrows
     interval: 1m
     input_series:
