@@ -6,12 +6,14 @@ import base64
 import random
 import secrets
 import signal
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeProcess
 from wheelsched.client import Client, NewJob
 
 
@@ -55,11 +57,17 @@ def restart_all(cluster: ClusterProcesses, settings: Mapping[str, object] | None
         restart(cluster, name, settings)
 
 
+def reload(node: NodeProcess) -> None:
+    """Make a node read its files again, and give it time to. The nodes share their cores, so they would delay each other otherwise."""
+    node.signal(signal.SIGHUP)
+    time.sleep(0.2)
+
+
 def change_replication_factor(cluster: ClusterProcesses, factor: int) -> None:
     cluster.replication_factor = factor
     cluster.write_file()
     for node in cluster.nodes.values():
-        node.signal(signal.SIGHUP)
+        reload(node)
     wait_settled(cluster, cluster.names[0], lambda found: voter_counts(found) == {factor} and found["replication_factor"] == factor)
 
 
@@ -71,7 +79,7 @@ def rotate_secret(cluster: ClusterProcesses, folder: Path, *, after_step: Callab
         (folder / "secret").write_text(secret)
         (folder / "extra").write_text(extra)
         for name, node in cluster.nodes.items():
-            node.signal(signal.SIGHUP)
+            reload(node)
             cluster.wait(f"{name} has reloaded", lambda name=name, node=node: node.log().count("file_reloaded") > counts[name])  # type: ignore[misc]  # noqa: B023
         after_step()
 
