@@ -27,9 +27,8 @@ def derived_files() -> GeneratedFiles:
 
     yield from settings.other_files()
     yield ROOT / "conf/reference.yaml", reference_yaml()
-    for script, target in (("draw_python", "PAGE"), ("draw_metrics", "PAGE"), ("draw_dashboard", "FILE")):
-        names = runpy.run_path(str(ROOT / f"docs/{script}.py"))
-        yield names[target], names["drawn"]()
+    dashboard = runpy.run_path(str(ROOT / "docs/draw_dashboard.py"))
+    yield dashboard["FILE"], dashboard["drawn"]()
     states = runpy.run_path(str(ROOT / "docs/draw_states.py"))
     yield states["PAGE"], states["with_diagram"](states["PAGE"].read_text(encoding="utf-8"))
     types = runpy.run_path(str(ROOT / "sdk/typescript/generate_types.py"))

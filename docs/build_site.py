@@ -1,7 +1,7 @@
 """`make docs`: the site in build/html and the manual page in build/man. A warning, such as a link that leads nowhere, fails it.
 
 The pages are copied in the layout of the repository, so that the same relative links work in both. The README is the front page, and its
-table of pages is the navigation.
+table of pages is the navigation. The references that are generated from the code exist only in the site.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import shutil
 import sys
 from pathlib import Path
 
+import draw_metrics
+import draw_python
 import draw_reference
 from pygments.lexers.special import TextLexer
 from sphinx.cmd.build import build_main
@@ -32,7 +34,7 @@ SETTINGS = {
     "html_title": f"wheelsched {__version__}",
     "html_show_copyright": False,
     "html_copy_source": False,
-    "man_pages": [("docs/commands", "wheelsched", "a durable job scheduler", [], 1)],
+    "man_pages": [("docs/reference/commands", "wheelsched", "a durable job scheduler", [], 1)],
 }
 
 
@@ -52,9 +54,13 @@ def gather() -> None:
         shutil.copytree(ROOT / folder, SOURCE / folder)
     for page in ("CHANGELOG.md", "CONTRIBUTING.md"):
         shutil.copy(ROOT / page, SOURCE)
-    generated = {f"docs/{name}": text for name, text in draw_reference.pages().items()}
+    generated = {f"docs/reference/{name}": text for name, text in ({"python": draw_python.drawn()} | draw_reference.pages()).items()}
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    added = {"index": readme + navigation(readme, list(generated)), "docs/architecture": toctree(["decisions/*"], ":glob:")}
+    added = {
+        "index": readme + navigation(readme, list(generated)),
+        "docs/architecture": toctree(["contributing/decisions/*"], ":glob:"),
+        "docs/reference/metrics": draw_metrics.drawn(),
+    }
     for name, text in (generated | added).items():
         with (SOURCE / f"{name}.md").open("a", encoding="utf-8") as page:
             page.write(text)

@@ -1,4 +1,4 @@
-"""Write docs/python.md from the SDK's docstrings: python docs/draw_python.py
+"""Builds the Python reference of the site from the SDK's docstrings. `build_site.py` writes it; it is not committed.
 
 The page has the exported names and every SDK class that their signatures lead to. It omits whatever is defined in an `earlier.py`.
 """
@@ -12,12 +12,10 @@ import sys
 import textwrap
 import typing
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from wheelsched.core.errors import WheelschedError
 
-PAGE = Path(__file__).with_name("python.md")
 MODULES = {
     "client": "Client",
     "worker": "Worker",
@@ -32,11 +30,11 @@ OMITTED = {"START_MS", "BY_CODE", "from_problem", "body", "Repeat", "Transport",
 OMITTED |= {"HandlerTypes", "RetryRules"}
 NOT_CONSTRUCTED = {"wheelsched.worker.task.Task", "wheelsched.worker.job.Job", "wheelsched.worker.function.Function"}
 HEAD = """\
-<!-- Generated from docstrings by docs/draw_python.py. Do not edit. -->
 # Python reference
 
-Every public class and function of the SDK. For examples, see [Jobs](jobs.md), [Workers](workers.md), [Schedules](schedules.md) and
-[Testing](testing.md). `Seconds` is a number of seconds or a `timedelta`. A timestamp argument is a `datetime` with a time zone, or an
+Every public class and function of the SDK. For examples, see [Jobs](../jobs.md), [Workers](../workers.md),
+[Schedules](../schedules.md) and [Testing](../testing.md).
+`Seconds` is a number of seconds or a `timedelta`. A timestamp argument is a `datetime` with a time zone, or an
 RFC 3339 string. `**options: SomeOptions` accepts the fields of that class as keyword arguments."""
 
 
@@ -193,7 +191,3 @@ def prose(doc: str, *more_fields: type) -> str:
 def wrapped(text: str) -> str:
     indent = "  " if text.startswith("- ") else ""
     return textwrap.fill(" ".join(text.split()), 140, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
-
-
-if __name__ == "__main__":
-    PAGE.write_text(drawn(), encoding="utf-8")

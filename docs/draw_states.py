@@ -6,7 +6,7 @@ from pathlib import Path
 
 from wheelsched.model.states import FINAL, MOVES, Status
 
-PAGE = Path(__file__).with_name("job-states.md")
+PAGE = Path(__file__).parent / "reference/job-states.md"
 BEGIN, END = "<!-- states:begin -->", "<!-- states:end -->"
 
 

@@ -4,7 +4,7 @@ Sketch: a next instant, or the last one, is two binary searches in a zone's cloc
 shifts of bit masks, so a few microseconds; the rarest walk 40 years of months, some tens. The peers step a datetime field by field.
 Counting is a date at either end and one at each clock change between: tens of microseconds a year, however many the runs; beside it
 the same runs counted one by one. Each figure is the mean over a chain of instants, each computed from the one before, in this
-thread's CPU time. The peers follow other rules in places (docs/decisions/0008-cron-of-our-own.md): `agrees` says whether the
+thread's CPU time. The peers follow other rules in places (docs/contributing/decisions/0008-cron-of-our-own.md): `agrees` says whether the
 answers are the same.
 """
 

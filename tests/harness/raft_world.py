@@ -309,7 +309,7 @@ def check_promise(node: Node, message: AnyMessage) -> None:
 
 
 class Invariants:
-    """Checks the group's invariants after each step (see `docs/correctness.md`). Its records survive the crashes of nodes."""
+    """Checks the group's invariants after each step (see `docs/contributing/correctness.md`). Its records survive the crashes of nodes."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -1,4 +1,7 @@
-"""Seeded simulations and chaos runs. docs/correctness.md describes them. Importing this package confines the process to loopback."""
+"""Seeded simulations and chaos runs. Importing this package confines the process to loopback.
+
+docs/contributing/correctness.md describes them.
+"""
 
 from tests.harness.isolation import isolate_network
 

@@ -1,6 +1,7 @@
-"""Deliberate bugs in the Raft core (docs/correctness.md), each a patch for as long as a `with` lasts; the product holds none of them.
+"""Deliberate bugs in the Raft core, each a patch for as long as a `with` lasts; the product holds none of them.
 
 A suite that misses a planted bug would miss a real one too: `tests/unit/raft/test_mutants.py` demands that each is caught.
+docs/contributing/correctness.md describes the suites.
 `python -m tests.sim.raft_mutants [NAME...]` says by what, and after how many schedules of the random walk.
 """
 

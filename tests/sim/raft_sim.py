@@ -454,7 +454,7 @@ class Simulation:
         return f"compact {node.node_id} {index}"
 
     def _change(self) -> str | None:
-        """One voter enters and one leaves at most (docs/raft.md, Raft rule 14)."""
+        """One voter enters and one leaves at most (docs/contributing/raft.md, Raft rule 14)."""
         node = self._leader()
         if node is None:
             return None

@@ -1,4 +1,4 @@
-"""The catalogue, `docs/errors.md`, has what the code can answer and warn of, and nothing else."""
+"""The catalogue, `docs/reference/errors.md`, has what the code can answer and warn of, and nothing else."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from wheelsched.core.errors import BY_CODE, WheelschedError
 
 ROOT = Path(__file__).resolve().parents[2]
-CODES, _, EVENTS = (ROOT / "docs/errors.md").read_text(encoding="utf-8").partition("\n## Log events\n")
+CODES, _, EVENTS = (ROOT / "docs/reference/errors.md").read_text(encoding="utf-8").partition("\n## Log events\n")
 
 
 def test_every_error_code_has_its_section() -> None:

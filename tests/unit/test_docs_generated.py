@@ -30,7 +30,7 @@ def draw_states() -> ModuleType:
 
 
 def test_diagram_of_states_is_what_the_table_draws(draw_states: ModuleType) -> None:
-    page = (ROOT / "docs/job-states.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/job-states.md").read_text(encoding="utf-8")
     assert page == draw_states.with_diagram(page), "run: python docs/draw_states.py"
 
 
@@ -60,11 +60,11 @@ def test_commands_in_pages_exist() -> None:
 
 def test_every_dependency_is_explained() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    text = (ROOT / "docs/dependencies.md").read_text(encoding="utf-8").lower()
+    text = (ROOT / "docs/contributing/dependencies.md").read_text(encoding="utf-8").lower()
     wanted = [*project["dependencies"], *(name for extra in project["optional-dependencies"].values() for name in extra)]
     for requirement in wanted:
         name = re.split(r"[<>=!~;\[ ]", requirement)[0].lower()
-        assert name in text, f"docs/dependencies.md does not say what {name} is for"
+        assert name in text, f"docs/contributing/dependencies.md does not say what {name} is for"
 
 
 @pytest.mark.parametrize("page", ["CHANGELOG.md", "docs/upgrading.md"])

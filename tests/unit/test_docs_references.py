@@ -91,7 +91,8 @@ def test_the_manual_names_every_benchmark_scenario() -> None:
 def test_the_readme_lists_every_page() -> None:
     """Its table is the navigation of the site."""
     table = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Documentation\n")[2]
-    assert not [page.name for page in (ROOT / "docs").glob("*.md") if f"(docs/{page.name})" not in table]
+    pages = [page.relative_to(ROOT) for pattern in ("docs/*.md", "docs/*/*.md") for page in ROOT.glob(pattern)]
+    assert not [page for page in pages if f"({page})" not in table]
 
 
 def test_pages_named_in_code_exist() -> None:

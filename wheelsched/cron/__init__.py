@@ -15,9 +15,9 @@ from any starting point.
 - `same_everywhere`: a result depends only on the arguments and the version of the zone data, never on the machine's zone files.
 - Finding a run that occurs once in forty years takes under a millisecond, and so does counting a decade of runs.
 
-`docs/decisions/0008-cron-of-our-own.md` explains why croniter is not used. A zone is stored as sorted tuples of transitions and offsets
-that cover one 400-year Gregorian cycle, which is a whole number of weeks. Later instants are shifted back by whole cycles, so there is no
-last year.
+`docs/contributing/decisions/0008-cron-of-our-own.md` explains why croniter is not used. A zone is stored as sorted tuples of
+transitions and offsets that cover one 400-year Gregorian cycle, which is a whole number of weeks. Later instants are shifted back by whole
+cycles, so there is no last year.
 
 Read `fire_times.py` first, then `run_counts.py` and `local_time_matching.py`. `expression.py` and `fields.py` have the grammar,
 `dialect_translation.py` other dialects, `zones.py` and `tzif.py` the zone data, and `intervals.py` intervals. `importers/` converts other

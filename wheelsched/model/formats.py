@@ -9,7 +9,7 @@ same entry. A rule or an encoder that differs between formats must ask the group
 2   Version 0.2.0, commit 489d8e74.
 3   Version 0.3.0. `docs/upgrading.md` lists what each format changes.
 
-The newest format can still change until it is released. `docs/formats.md` says how to tell.
+The newest format can still change until it is released. `docs/contributing/formats.md` says how to tell.
 """
 
 from typing import Final

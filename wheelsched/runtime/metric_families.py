@@ -1,6 +1,6 @@
-"""The metric families that a node exports. Both `/metrics` and `docs/metrics.md` are generated from this table.
+"""The metric families that a node exports. Both `/metrics` and the manual's list of metrics are generated from this table.
 
-To add a metric, add a row here and a source of its samples (`Metrics.sources`), then run `python docs/draw_metrics.py`.
+To add a metric, add a row here and a source of its samples (`Metrics.sources`).
 """
 
 from __future__ import annotations

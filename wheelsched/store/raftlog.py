@@ -15,7 +15,7 @@ the disk until the caller writes that batch. The caller must make no decision ab
 process.
 
 Every new group starts after a snapshot at index 10, term 1. A replica that joins later starts at index 0, which no log reaches back to, so
-it can only catch up by snapshot (rule 18 in docs/raft.md).
+it can only catch up by snapshot (rule 18 in docs/contributing/raft.md).
 """
 
 from __future__ import annotations

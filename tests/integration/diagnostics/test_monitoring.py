@@ -49,9 +49,14 @@ def names_in(expression: str) -> set[str]:
 # The files.
 
 
-@pytest.mark.parametrize(("tool", "file"), [("draw_metrics.py", ROOT / "docs/metrics.md"), ("draw_dashboard.py", DASHBOARD)])
-def test_what_is_made_from_a_table_is_up_to_date(tool: str, file: Path) -> None:
-    assert runpy.run_path(str(ROOT / "docs" / tool))["drawn"]() == file.read_text(encoding="utf-8"), f"run: python docs/{tool}"
+def test_the_dashboard_is_up_to_date() -> None:
+    drawn = runpy.run_path(str(ROOT / "docs/draw_dashboard.py"))["drawn"]()
+    assert drawn == DASHBOARD.read_text(encoding="utf-8"), "run: make generate"
+
+
+def test_the_reference_lists_every_metric() -> None:
+    tables = runpy.run_path(str(ROOT / "docs/draw_metrics.py"))["drawn"]()
+    assert set(re.findall(rf"^\| `{PREFIX}(\w+)` ", tables, re.MULTILINE)) == set(FAMILIES)
 
 
 def unknown_metrics(text: str) -> set[str]:
@@ -65,7 +70,7 @@ def test_every_metric_that_a_file_names_exists() -> None:
         assert not unknown_metrics(file.read_text(encoding="utf-8")), file
 
 
-@pytest.mark.parametrize("file", [ALERTS, DASHBOARD, ROOT / "docs/metrics.md"], ids=["alert", "panel", "page"])
+@pytest.mark.parametrize("file", [ALERTS, DASHBOARD], ids=["alert", "panel"])
 def test_a_planted_wrong_name_is_found(file: Path) -> None:
     for wrong in ("dispatch_lag", "dispatch_lag_seconds_bucket", "dispatch_lag_ms"):
         assert unknown_metrics(file.read_text(encoding="utf-8").replace("dispatch_lag_seconds", wrong)) == {wrong}
