@@ -1308,7 +1308,7 @@ def claimed_json(list jobs not None, words, others):
     """Render the response to a claim.
 
     `words(spec)` returns two pieces of JSON: what replaces the payload (empty to use the payload itself), and the fields from `timeout_s`
-    to the closing brace. The runs of schedules have more fields, so `others(job)` renders them.
+    to the closing brace. The runs of schedules and later attempts have more fields, so `others(job)` renders them.
     """
     cdef Out out = Out(64 + 1024 * len(jobs))
     cdef Py_ssize_t place
@@ -1327,7 +1327,8 @@ def claimed_json(list jobs not None, words, others):
             out.add(",", 1)
         job = jobs[place]
         state, spec = field(job, "state"), field(job, "spec")
-        if field(state, "run") is not None:
+        attempt = field(state, "attempt")
+        if attempt > 1 or field(state, "run") is not None:
             out.add_bytes(<bytes?>others(job))
             continue
         if spec is not last:
@@ -1336,7 +1337,7 @@ def claimed_json(list jobs not None, words, others):
         payload = <bytes?>field(job, "payload")
         job_id = <bytes?>field(state, "job_id")
         raw_id = PyBytes_AS_STRING(job_id)
-        attempt, fencing = field(state, "attempt"), field(state, "fencing")
+        fencing = field(state, "fencing")
         fire_at_ms, key_at_ms = field(state, "fire_at_ms"), field(state, "key_at_ms")
         out.add('{"job_id":"job_', 15)
         out.add_hex(raw_id, PyBytes_GET_SIZE(job_id))

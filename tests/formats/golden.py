@@ -110,6 +110,7 @@ class Writer:
             self._replace_and_keep()
             self._repair_flow()
             self._resend_pause()
+            self._acknowledge()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -122,6 +123,30 @@ class Writer:
         self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
         (job,) = [job for job in self._jobs(Status.RUNNING) if job.job_id == job_id]
         self.enter(DATA, c.Complete(job_id, job.attempt, job.fencing, outcome, 0, retry_after_ms=retry_after_ms))
+
+    def _start(self, job_id: bytes = b"") -> tuple[bytes, int, int]:
+        """Claim a job, which is a new one by default, and return the fields of its lease token."""
+        if not job_id:
+            job_id = self._rng.randbytes(16)
+            self.enter(DATA, c.Create(job_id, "a", "q", 1, -1, 0, 0, 0, encode_spec(JobSpec()), b"1"))
+        self.enter(DATA, c.Fire(self._now_ms), c.Claim([(job_id, 0)], 45_000, "w"))
+        (job,) = [job for job in self._jobs(Status.RUNNING) if job.job_id == job_id]
+        return job_id, job.attempt, job.fencing
+
+    def _acknowledge(self) -> None:
+        """End an acknowledged attempt in each way."""
+        for end in (
+            lambda lease: c.ExpireAttempt(*lease, Outcome.LEASE_EXPIRED, 0),
+            lambda lease: c.ExpireAttempt(*lease, Outcome.TIMED_OUT, 0),
+            lambda lease: c.ReleaseLease(*lease),
+            lambda lease: c.ReleaseLease(*lease, undelivered=True),
+            lambda lease: c.ReleaseLease(*lease, delay_ms=1_000),
+            lambda lease: c.Complete(*lease, Outcome.RETRYABLE_FAILURE, 0),
+            lambda lease: c.Complete(*lease, Outcome.SUCCEEDED, 0),
+        ):
+            lease = self._start()
+            self.enter(DATA, c.Acknowledge(*lease))
+            self.enter(DATA, c.Acknowledge(*lease), end(lease), c.Acknowledge(*lease))
 
     def _replace_and_keep(self) -> None:
         """Replace a job that is overdue and one that waits for a retry. Keep a job with a short-lived key, but not a cancelled one."""

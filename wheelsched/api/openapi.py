@@ -14,7 +14,7 @@ import msgspec
 from wheelsched.api.routes import ROUTES, Route, RouteParameter
 from wheelsched.core.errors import BY_CODE, WheelschedError
 from wheelsched.core.placed_keys import PLACE_HEADER, PLACE_PATTERN
-from wheelsched.core.schemas.attempts import BatchCompletion, BatchHeartbeat
+from wheelsched.core.schemas.attempts import BatchAcknowledgement, BatchCompletion, BatchHeartbeat
 from wheelsched.core.schemas.base import NAME_PATTERN
 from wheelsched.core.schemas.events import EVENT_DATA
 from wheelsched.core.schemas.flows import FlowTask
@@ -150,7 +150,7 @@ def _version() -> str:
 
 
 def _models() -> list[type]:
-    models: dict[type, None] = dict.fromkeys((BatchJob, BatchHeartbeat, BatchCompletion, FlowTask, Problem))
+    models: dict[type, None] = dict.fromkeys((BatchJob, BatchHeartbeat, BatchAcknowledgement, BatchCompletion, FlowTask, Problem))
     for route in ROUTES:
         for model in (route.body, *route.responses.values()):
             if model is not None and model is not bytes:

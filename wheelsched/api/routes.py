@@ -39,6 +39,9 @@ from wheelsched.core import limits
 from wheelsched.core.ids import group_of
 from wheelsched.core.placed_keys import KEY_PATTERN
 from wheelsched.core.schemas.attempts import (
+    AcknowledgementBatch,
+    AcknowledgementResults,
+    AttemptInfo,
     Attempts,
     Claimed,
     ClaimMany,
@@ -569,6 +572,12 @@ ROUTES: Final = (
           errors=(409, 413, 415),
           description="The new lease counts from now. If the response has `cancel_requested`, the worker should stop and complete the "
                       "attempt as `cancelled`." + _STALE_LEASE_NOTE),
+    Route(method="POST", path="/v1/attempts/{lease_token}:acknowledge", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
+          handler=attempts.acknowledge, tag="attempts", operation_id="attempts_acknowledge", lane=RequestCategory.COMPLETIONS, since=3,
+          summary="Keep a job from running again if its worker is lost.", body=Nothing, body_optional=True, responses={200: AttemptInfo},
+          errors=(409, 413, 415),
+          description="This is durable and safe to repeat. Afterwards an expired lease, a timeout or a release without `delay_s` makes the "
+                      "job DEAD with the error type `worker_lost`." + _STALE_LEASE_NOTE),
     Route(method="POST", path="/v1/attempts/{lease_token}:complete", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.complete, tag="attempts", operation_id="attempts_complete", lane=RequestCategory.COMPLETIONS,
           summary="Complete an attempt.", body=Completion, responses={200: CompletionInfo}, errors=(409, 413, 415),
@@ -585,6 +594,12 @@ ROUTES: Final = (
           summary="Extend up to 1,000 leases.", body=HeartbeatBatch, responses={200: HeartbeatResults},
           errors=(413, 415), body_bytes_max=limits.BATCH_BYTES_MAX, item=b'"token"',
           description="Each item acts as a single heartbeat. The response is 200 even if some fail, so check each result's `status`. "
+                      "Results are in request order."),
+    Route(method="POST", path="/v1/attempts:acknowledge", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
+          handler=attempts.acknowledge_batch, tag="attempts", operation_id="attempts_acknowledge_batch", lane=RequestCategory.COMPLETIONS,
+          summary="Acknowledge up to 1,000 attempts.", body=AcknowledgementBatch, responses={200: AcknowledgementResults}, since=3,
+          errors=(413, 415), item=b'"token"',
+          description="Each item acts as a single acknowledgement. The response is 200 even if some fail, so check each result's `status`. "
                       "Results are in request order."),
     Route(method="POST", path="/v1/attempts:complete", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.complete_batch, tag="attempts", operation_id="attempts_complete_batch", lane=RequestCategory.COMPLETIONS,

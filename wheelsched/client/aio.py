@@ -26,7 +26,7 @@ from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
-from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, ZonesReloaded
+from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, RunningAttempt, ZonesReloaded
 from wheelsched.client.workers import Workers
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX
@@ -104,6 +104,18 @@ class _Beaten(msgspec.Struct):
         if self.lease_expires_at is None:
             return item_error(self.status, self.problem)
         return Lease(lease_expires_at=self.lease_expires_at, cancel_requested=self.cancel_requested)
+
+
+class _AcknowledgementResult(msgspec.Struct):
+    status: int
+    job_id: str | None = None
+    cancel_requested: bool = False
+    problem: dict[str, Any] | None = None
+
+    def value(self) -> RunningAttempt | WheelschedError:
+        if self.job_id is None:
+            return item_error(self.status, self.problem)
+        return RunningAttempt(job_id=self.job_id, cancel_requested=self.cancel_requested)
 
 
 class _Ended(msgspec.Struct):
@@ -357,6 +369,22 @@ class AsyncClient(EarlierAsyncClient):
         """Send `heartbeats` in requests of up to 1,000. Return a `Lease` or an error for each, in order."""
         items = [encode_object(heartbeat.body()) for heartbeat in heartbeats]
         return await self._attempts_batch("heartbeat", "heartbeats", items, _Beaten)
+
+    async def acknowledge(self, token: str) -> RunningAttempt:
+        """Keep a job from running again if this worker is lost. Call this before work that must not be repeated, and only then start it.
+
+        Afterwards an expired lease, a timeout or a release without a delay makes the job DEAD with the error type `worker_lost`. The
+        attempt still needs heartbeats and an outcome. Raises `StaleLease` if the lease is lost.
+
+        Args:
+            token: The `lease_token` of the claimed job.
+        """
+        return await self._calls.ask("POST", _attempt_path(token) + ":acknowledge", RunningAttempt)
+
+    async def acknowledge_many(self, tokens: Iterable[str]) -> tuple[RunningAttempt | WheelschedError, ...]:
+        """Acknowledge the attempts with the lease `tokens`, in requests of up to 1,000. Return a result or an error for each, in order."""
+        items = [b'{"token":%b}' % _encode_token(token) for token in tokens]
+        return await self._attempts_batch("acknowledge", "acknowledgements", items, _AcknowledgementResult)
 
     async def complete(
         self,

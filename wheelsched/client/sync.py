@@ -204,6 +204,8 @@ class Client(EarlierClient[AsyncClient]):
     complete_and_claim = blocking(AsyncClient.complete_and_claim)
     heartbeat = blocking(AsyncClient.heartbeat)
     heartbeat_many = blocking(AsyncClient.heartbeat_many)
+    acknowledge = blocking(AsyncClient.acknowledge)
+    acknowledge_many = blocking(AsyncClient.acknowledge_many)
     complete = blocking(AsyncClient.complete)
     complete_many = blocking(AsyncClient.complete_many)
     release = blocking(AsyncClient.release)

@@ -255,6 +255,7 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
         lease_expires_at: When the lease expires, by the server's clock.
         idempotency_key: The same for every attempt of one run. Use it to avoid repeating side effects.
         fencing_token: Increases with every claim of the job.
+        redelivered: Whether the job was delivered before, in an attempt that counted or in one that was released.
     """
 
     job_id: str
@@ -280,11 +281,19 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     flow_task: str | None = None
     job_key: str | None = None
     traceparent: str | None = None
+    redelivered: bool = False
 
     @property
     def payload(self) -> Any:
         """The decoded payload. Raises LookupError if it is a blob that was not downloaded."""
         return _payload(self.payload_raw, self.payload_ref)
+
+
+class RunningAttempt(_Record, frozen=True, kw_only=True):
+    """The response to an acknowledgement or a checkpoint, which says whether the job has been asked to cancel."""
+
+    job_id: str
+    cancel_requested: bool = False
 
 
 class Lease(_Record, frozen=True, kw_only=True):

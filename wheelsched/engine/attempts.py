@@ -1,4 +1,4 @@
-"""Handlers for the commands that start and end attempts: claim, complete, extend, expire and release.
+"""Handlers for the commands that start and end attempts: claim, acknowledge, complete, extend, expire and release.
 
 A lease token is the pair (attempt, fencing). A command takes effect only while the job is leased under exactly that pair
 (`one_live_lease`). Job ids are not secret, so a caller from another tenant changes nothing and is treated as if the job did not exist.
@@ -13,14 +13,15 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
+from wheelsched.engine.attempt_data import mark_released
 from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
-from wheelsched.model.commands import Claim, Complete, ExpireAttempt, ExtendLease, ReleaseLease, Reply
+from wheelsched.model.commands import Acknowledge, Claim, Complete, ExpireAttempt, ExtendLease, ReleaseLease, Reply
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
 from wheelsched.model.rows import JobState, decode_attempt, decode_spec, split_job
-from wheelsched.model.states import Outcome, Status
+from wheelsched.model.states import ACKNOWLEDGED, Outcome, Status
 
 _O_RUNNING: Final = int(Outcome.RUNNING)
 _O_SUCCEEDED: Final = int(Outcome.SUCCEEDED)
@@ -100,6 +101,19 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int
     return after
 
 
+@rule(Acknowledge)
+def acknowledge(context: ApplyContext, command: Acknowledge) -> Reply:
+    """Mark the current attempt, so that the job becomes DEAD instead of running again if its worker is lost."""
+    before = _leased(context, command, command.tenant)
+    if before is None:
+        return _stale(command)
+    if before.outcome == ACKNOWLEDGED:
+        return Reply(state=before, replayed=True)
+    after = replace(before, outcome=ACKNOWLEDGED)
+    context.txn.put_state(after.job_id, after)  # nothing in the leader's memory depends on the mark
+    return Reply(state=after)
+
+
 @rule(Complete)
 def complete(context: ApplyContext, command: Complete) -> Reply:
     """End an attempt with the outcome that its worker reports. Reporting the same outcome again returns the same reply."""
@@ -175,12 +189,22 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
 
     A job that reached a worker has met its start deadline, so the deadline no longer applies. If the job did not start
     (`command.undelivered`), the deadline stays.
+
+    An acknowledged attempt has started, so releasing it makes the job DEAD. A snooze is allowed, because it asks for another run.
     """
     before = _leased(context, command, command.tenant)
     if before is None:
         return _stale(command)
+    is_acknowledged = before.outcome == ACKNOWLEDGED
+    if is_acknowledged and command.undelivered:
+        return Reply(state=before, replayed=True)  # the acknowledgement proves that the claim was delivered
     if before.status == CANCEL_REQUESTED:
         return Reply(state=_end_attempt(context, before, _O_RELEASED, 0, error=command.error))
+    if is_acknowledged and command.delay_ms <= 0:
+        error = _worker_lost("released", f"{_worker_of(before)} released attempt {before.attempt} before it had finished")
+        return Reply(state=_end_attempt(context, before, _O_RELEASED, 0, error=error))
+    if context.group_state.format >= 3 and not command.undelivered:
+        before = mark_released(context, before)
     if context.group_state.format >= 2:
         _drop_old_releases(context, before)
     if command.delay_ms > 0:
@@ -320,6 +344,8 @@ def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:
         return CANCELLED, "cancelled"
     if outcome == _O_FATAL:
         return DEAD, "fatal"
+    if before.outcome == ACKNOWLEDGED and outcome != _O_RETRYABLE:
+        return DEAD, "worker_lost"
     if before.attempt - before.attempt_base >= before.max_attempts:
         return DEAD, "exhausted"
     return RETRYING, "retry"
@@ -333,7 +359,7 @@ def _retry_delay_ms(before: JobState, jitter: int, retry_after_ms: int) -> int:
 
 
 def _expiry_error(before: JobState, outcome: int) -> bytes:
-    who = f"worker {before.worker}" if before.worker else "its worker"
+    who = _worker_of(before)
     if outcome == _O_TIMED_OUT:
         code = "timed_out"
         message = f"attempt {before.attempt} ran longer than timeout_s {_seconds(before.timeout_ms)}; raise timeout_s or split the work"
@@ -343,7 +369,18 @@ def _expiry_error(before: JobState, outcome: int) -> bytes:
             f"{who} neither completed nor extended attempt {before.attempt} within its lease of {_seconds(before.lease_ms)} s; "
             "it crashed, hangs, or has to heartbeat more often"
         )
+    if before.outcome == ACKNOWLEDGED and before.status == RUNNING:
+        return _worker_lost(code, message)
     return msgspec.json.encode({"code": code, "message": message})
+
+
+def _worker_lost(code: str, what_happened: str) -> bytes:
+    message = f"{what_happened}. The attempt was acknowledged, so the job runs again only if it is redriven"
+    return msgspec.json.encode({"type": "worker_lost", "code": code, "message": message})
+
+
+def _worker_of(job: JobState) -> str:
+    return f"worker {job.worker}" if job.worker else "its worker"
 
 
 def start_deadline_passed(context: ApplyContext, state: JobState) -> bool:

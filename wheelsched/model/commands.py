@@ -240,6 +240,16 @@ class ExtendLease(Command, frozen=True, tag="e"):
     tenant: str = ""
 
 
+@traits(RepeatSafety.SAFE, one_job=True, constant_work=True, since=3)
+class Acknowledge(Command, frozen=True, tag="ack"):
+    """Record that an attempt has started work that must not be repeated. From then on, only its worker can ask for a retry."""
+
+    job_id: bytes
+    attempt: int
+    fencing: int
+    tenant: str = ""
+
+
 @traits(RepeatSafety.SAFE, one_job=True, needs_lease=True)
 class ExpireAttempt(Command, frozen=True, tag="o"):
     """End an attempt whose lease expired or that timed out. `outcome` is LEASE_EXPIRED or TIMED_OUT.

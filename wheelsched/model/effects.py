@@ -8,11 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
+from typing import Final
 
 import msgspec
 
 from wheelsched.model.commands import Cancel
 from wheelsched.model.rows import JobState
+
+# The cause of a change to nothing but a job's `stored_bytes`.
+RESIZE: Final = "resize"
 
 
 class JobsChanged(msgspec.Struct, frozen=True, gc=False):

@@ -88,7 +88,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     started_at_ms: int = 0  # when the current or last attempt started
     finished_at_ms: int = 0
     key_at_ms: int = 0  # after a redrive, the original time in the idempotency key; 0 to use `fire_at_ms`
-    outcome: int = Outcome.NONE  # of the current or last attempt
+    outcome: int = Outcome.NONE  # of the current or last attempt; `ACKNOWLEDGED` is a variant of RUNNING
     worker: str = ""
     fingerprint: bytes = b""  # a hash of the request body, if the request had an Idempotency-Key
     keep_until_ms: int = 0  # the job is not purged before this time, whatever the queue's retention
@@ -112,6 +112,17 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return "" if run is None or run.flow_run else run.flow_task
 
 
+class AttemptData(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What a job's attempts have left for later attempts and for readers. Since format 3.
+
+    It is part of the job's spec, so it reaches the next worker with the claim, survives a redrive and is deleted with the job.
+    """
+
+    was_released: bool = False  # a worker has received the job and handed it back, which `JobState.attempt` does not count
+    checkpoint: bytes = b""  # JSON, empty: none
+    logs: tuple[int, ...] = ()  # the fencing tokens of the attempts whose logs are stored, oldest first
+
+
 class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A job's settings other than queue, priority, time and payload. Most jobs of a queue have the same spec."""
 
@@ -126,6 +137,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     traceparent: str = ""
     target: bytes = b""  # an HTTP target as JSON (`core/schemas/callbacks.py`); empty if a worker runs the job
     graph: bytes = b""  # a flow's encoded tasks (`model/flows.py`)
+    attempt_data: AttemptData = AttemptData()  # since format 3
 
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -375,12 +387,21 @@ def split_job(row: bytes) -> tuple[bytes, bytes]:
     return row[start : start + spec_size], row[start + spec_size :]
 
 
+def with_spec(row: bytes, spec: bytes) -> bytes:
+    """Return a job row with another encoded spec, and everything else unchanged."""
+    *header, tenant_size, queue_size, spec_size = _JOB_HEADER.unpack_from(row)
+    start = _JOB_HEADER_SIZE + tenant_size + queue_size
+    names, payload = row[_JOB_HEADER_SIZE:start], row[start + spec_size :]
+    return b"".join((_JOB_HEADER.pack(*header, tenant_size, queue_size, len(spec)), names, spec, payload))
+
+
 class _DecodedSpecCache(dict[bytes, JobSpec]):
     """A cache of decoded specs by their bytes, since many jobs share one spec. Large specs, such as those of flows, are not cached."""
 
     def __missing__(self, row: bytes) -> JobSpec:
         spec = _decode_spec(row)
-        if not spec.graph and len(spec.target) <= CACHED_TARGET_BYTES_MAX:
+        is_shared = not (spec.graph or spec.attempt_data.checkpoint or spec.attempt_data.logs)
+        if is_shared and len(spec.target) <= CACHED_TARGET_BYTES_MAX:
             if len(self) >= _SPECS_KEPT_MAX:
                 self.clear()
             self[row] = spec

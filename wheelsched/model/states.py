@@ -56,6 +56,9 @@ class Outcome(IntEnum):
     RELEASED = 8
 
 
+# Takes the place of `Outcome.RUNNING` in a job's state once the worker has acknowledged the attempt. Clients never see it. Since format 3.
+ACKNOWLEDGED: Final = -1
+
 LANES = (int(TimingLane.PRECISE), int(TimingLane.FLEXIBLE))  # in the order in which they are served
 LEASED: Final = frozenset({Status.RUNNING, Status.CANCEL_REQUESTED})
 FINAL: Final = frozenset({Status.SUCCEEDED, Status.DEAD, Status.CANCELLED, Status.SKIPPED})
@@ -75,6 +78,7 @@ MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     (Status.RUNNING, "retry", Status.RETRYING),
     (Status.RUNNING, "exhausted", Status.DEAD),
     (Status.RUNNING, "fatal", Status.DEAD),
+    (Status.RUNNING, "worker_lost", Status.DEAD),
     (Status.RUNNING, "release", Status.QUEUED),
     (Status.RUNNING, "release", Status.RETRYING),
     (Status.RUNNING, "cancel", Status.CANCEL_REQUESTED),

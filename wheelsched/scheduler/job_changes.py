@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from wheelsched.model import keys
-from wheelsched.model.effects import JobsChanged
+from wheelsched.model.effects import RESIZE, JobsChanged
 from wheelsched.model.rows import JobState, due_at_ms, job_key_of, place_of, ready_index_of, status_of
 from wheelsched.model.states import Status, TimingLane
 from wheelsched.model.tenants import SYSTEM
@@ -89,6 +89,9 @@ class JobChangeHandler:
         state = after or before
         assert state is not None
         queue = self._queues.ensure(state.tenant, state.queue)
+        if cause == RESIZE and before is not None:
+            queue.stored_bytes += state.stored_bytes - before.stored_bytes
+            return
         watermark_ms = self._watermark_ms(group)
         if state.run is not None and state.job_key:
             self._large_keys.on_change(state)

@@ -44,6 +44,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
     "POST /v1/queues/{queue}/dead-letters:redrive": ("d", {"all": True}),
     "POST /v1/queues/{queue}/dead-letters:discard": ("d", {"all": True}),
     "POST /v1/attempts/{lease_token}:complete": ("lease", {"outcome": "succeeded"}),
+    "POST /v1/attempts/{lease_token}:acknowledge": ("lease", None),
     "POST /v1/attempts/{lease_token}:release": ("lease", None),
     "POST /v1/schedules": ("", {"name": "new", **SCHEDULE}),
     "POST /v1/schedules:batch": ("", {"schedules": [{"name": "new", **SCHEDULE}]}),
@@ -62,7 +63,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
 }
 # Routes that are never forwarded, and that change no rows, report item by item, or need more than the simulated cluster has.
 NOT_SAMPLED = {
-    *("POST /v1/queues/{queue}:claim", "POST /v1/claims", "POST /v1/attempts:complete"),
+    *("POST /v1/queues/{queue}:claim", "POST /v1/claims", "POST /v1/attempts:complete", "POST /v1/attempts:acknowledge"),
     *("POST /v1/attempts/{lease_token}:heartbeat", "POST /v1/attempts:heartbeat"),
     *("POST /v1/schedules:preview", "POST /v1/time-zones:reload", "POST /v1/targets:reset", "POST /v1/clock:advance"),
     *("POST /v1/cluster/nodes", "DELETE /v1/cluster/nodes/{node}", "POST /v1/cluster/nodes/{node}:drain"),

@@ -119,7 +119,7 @@ class _StatusHistoryBuilder:
         self._attempt = row.attempt
         self._version = self._versions[index] - 1
         self._move(row.at_ms, self._seen, Status(row.after), actor=row.actor_shown, detail=row.detail_shown)
-        if row.outcome == Outcome.RELEASED and row.after != Status.CANCELLED:
+        if row.outcome == Outcome.RELEASED and row.after not in (Status.CANCELLED, Status.DEAD):
             self._attempt = row.attempt - 1
         if row.after == Status.RETRYING:
             self._due_ms = row.next_attempt_at_ms

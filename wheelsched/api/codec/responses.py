@@ -226,7 +226,11 @@ def claim_fragments(spec: JobSpec) -> tuple[bytes, bytes]:
 
 def _claim_fields(spec: JobSpec) -> dict[str, Any]:
     fields = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
-    return fields | {"traceparent": spec.traceparent} if spec.traceparent else fields
+    if spec.traceparent:
+        fields["traceparent"] = spec.traceparent
+    if spec.attempt_data.was_released:
+        fields["redelivered"] = True
+    return fields
 
 
 def claimed_job_json(item: ClaimedJob) -> bytes:
@@ -251,6 +255,7 @@ def claimed_fields(item: ClaimedJob) -> dict[str, Any]:
         **_content(spec, item.payload),
         **_claim_fields(spec),
         **_origin_fields(state),
+        **({"redelivered": True} if state.attempt > 1 else {}),
     }
 
 

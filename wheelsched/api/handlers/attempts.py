@@ -1,10 +1,10 @@
-"""Handlers for running attempts: heartbeats and completions, singly or in batches, and releases."""
+"""Handlers for running attempts: heartbeats, acknowledgements and completions, singly or in batches, and releases."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, Final, Literal, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType
 
@@ -17,6 +17,11 @@ from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.attempts import (
+    AcknowledgementBatch,
+    AcknowledgementResult,
+    AcknowledgementResults,
+    AttemptInfo,
+    BatchAcknowledgement,
     BatchCompletion,
     BatchHeartbeat,
     ClaimRequest,
@@ -32,10 +37,11 @@ from wheelsched.core.schemas.attempts import (
     ReleaseInfo,
     ReleaseRequest,
 )
-from wheelsched.core.schemas.base import check_item_count, ms_of
+from wheelsched.core.schemas.base import Nothing, check_item_count, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import ReleaseLease, Reply
+from wheelsched.model.commands import Acknowledge, ReleaseLease, Reply
+from wheelsched.model.rows import is_final
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
 from wheelsched.scheduler.leases import Beat, HeartbeatReply
@@ -54,7 +60,7 @@ _OUTCOME_NUMBERS: Final = (_OUTCOMES["succeeded"], _OUTCOMES["retryable_failure"
 _RETRYING: Final = int(Status.RETRYING)
 _ITEMS_AT_ONCE: Final = 100
 _QUOTED_BYTES_MAX: Final = 60
-_BATCH_OPAQUE: Final = frozenset({"heartbeats", "completions"})
+_BATCH_OPAQUE: Final = frozenset({"heartbeats", "acknowledgements", "completions"})
 
 
 def _token(text: str) -> Token:
@@ -115,6 +121,44 @@ def beat_result(reply: HeartbeatReply, request_id: str) -> HeartbeatResult:
     if reply.refusal:
         return error_result(HeartbeatResult, refusal(reply), request_id)
     return HeartbeatResult(status=200, lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested)
+
+
+# --- acknowledge ----------------------------------------------------------------------------------------------------------------
+
+
+async def acknowledge(node: Node, request: Request) -> Response:
+    token = _token(request.name)
+    strict_json.decode(Nothing, request.body)
+    return ok(_attempt_info(await node.propose(Acknowledge(*token, request.tenant))))
+
+
+async def acknowledge_batch(node: Node, request: Request) -> Response:
+    strict_json.check_utf8(request.body)
+    batch = await decode_envelope(AcknowledgementBatch, request.body, _BATCH_OPAQUE)
+    check_item_count(batch.acknowledgements, "acknowledgements")
+    results: dict[int, AcknowledgementResult] = {}
+    commands: dict[int, Acknowledge] = {}
+    async for index, body in enumerate_yielding(batch.acknowledgements, _ITEMS_AT_ONCE):
+        strict_json.check_depth(body, around=2)
+        try:
+            commands[index] = Acknowledge(*_token(strict_json.decode_part(BatchAcknowledgement, body).token), request.tenant)
+        except WheelschedError as error:
+            results[index] = error_result(AcknowledgementResult, error, request.request_id)
+    for index, reply in zip(commands, await node.propose_many([*commands.values()]) if commands else (), strict=True):
+        try:
+            info = _attempt_info(reply)
+            results[index] = AcknowledgementResult(status=200, job_id=info.job_id, cancel_requested=info.cancel_requested)
+        except WheelschedError as error:
+            results[index] = error_result(AcknowledgementResult, error, request.request_id)
+    return ok(AcknowledgementResults(results=[results[index] for index in range(len(results))]))
+
+
+def _attempt_info(reply: Reply) -> AttemptInfo:
+    """Render the reply to a command that leaves an attempt running, or raise the error if the command was rejected."""
+    if reply.refusal:
+        raise refusal(reply)
+    assert reply.state is not None
+    return AttemptInfo(job_id=ids.format_job_id(reply.state.job_id), cancel_requested=reply.state.status == Status.CANCEL_REQUESTED)
 
 
 # --- complete -------------------------------------------------------------------------------------------------------------------
@@ -285,5 +329,5 @@ def released(reply: Reply, *, is_snooze: bool = False) -> Response:
         due_at = format_instant(state.next_attempt_at_ms)
         return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status="RETRYING", next_attempt_at=due_at))
     # A released job was due when it was claimed, so it is due.
-    status: Literal["CANCELLED", "QUEUED"] = "CANCELLED" if state.status == Status.CANCELLED else "QUEUED"
+    status = responses.STATUS_NAMES[state.status if is_final(state) else Status.QUEUED]
     return ok(ReleaseInfo(job_id=ids.format_job_id(state.job_id), status=status))

@@ -93,6 +93,14 @@ class CompletionBatch(RequestModel, kw_only=True):
     completions: Annotated[_Completions, BATCH_LENGTH]
 
 
+class BatchAcknowledgement(RequestModel, kw_only=True):
+    token: str
+
+
+class AcknowledgementBatch(RequestModel, kw_only=True):
+    acknowledgements: Annotated[list[Annotated[Raw, batch_item("BatchAcknowledgement")]], BATCH_LENGTH]
+
+
 class Attempt(ResponseModel, kw_only=True):
     attempt: int
     worker: str | None
@@ -132,6 +140,7 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     flow_task: str | UnsetType = UNSET
     job_key: str | UnsetType = UNSET
     traceparent: str | UnsetType = UNSET
+    redelivered: Annotated[bool, Meta(description="True if the job was delivered before, and otherwise absent.")] | UnsetType = UNSET
 
 
 class Claimed(ResponseModel, kw_only=True):
@@ -142,6 +151,20 @@ class Claimed(ResponseModel, kw_only=True):
 class HeartbeatInfo(ResponseModel, kw_only=True):
     lease_expires_at: Instant
     cancel_requested: bool
+
+
+class AttemptInfo(ResponseModel, kw_only=True):
+    job_id: str
+    cancel_requested: bool
+
+
+class AcknowledgementResult(BatchItemResponse, kw_only=True):
+    job_id: str | UnsetType = UNSET
+    cancel_requested: bool | UnsetType = UNSET
+
+
+class AcknowledgementResults(ResponseModel, kw_only=True):
+    results: list[AcknowledgementResult]
 
 
 class CompletionInfo(ResponseModel, kw_only=True):

@@ -1,0 +1,126 @@
+"""An acknowledged attempt is never repeated unless its worker asks for that, and a claim says whether its job was delivered before."""
+
+from __future__ import annotations
+
+import pytest
+
+from wheelsched.core.errors import PayloadTooLarge, StaleLease, Unavailable
+from wheelsched.core.ids import parse_token
+from wheelsched.model.commands import Acknowledge, ReleaseLease
+from wheelsched.testing import open_test_node
+
+
+async def start(node, **options):
+    await node.client.jobs.create("q", **options)
+    (claimed,) = await node.client.claim("q", lease_s=10, worker="w1")
+    return claimed
+
+
+@pytest.mark.parametrize("options", [{}, {"job_key": "k"}], ids=["plain", "keyed"])
+@pytest.mark.parametrize("code", ["lease_expired", "timed_out", "released"])
+async def test_a_job_whose_worker_is_lost_is_dead_until_it_is_redriven(code, options):
+    async with open_test_node() as node:
+        client = node.client
+        claimed = await start(node, timeout_s=5 if code == "timed_out" else 60, **options)
+        for _ in range(2):
+            response = await client.acknowledge(claimed.lease_token)
+            assert (response.job_id, response.cancel_requested) == (claimed.job_id, False)
+        await node.crash_and_restart()
+        if code == "released":
+            assert b'"status":"DEAD"' in await client.request("POST", f"/v1/attempts/{claimed.lease_token}:release")
+        await node.advance(s=3600)
+        job = await client.jobs.get(claimed.job_id)
+        assert (job.status, job.attempt, job.last_error["type"], job.last_error["code"]) == ("DEAD", 1, "worker_lost", code)
+        assert [attempt.outcome for attempt in await client.jobs.attempts(job.job_id)] == [code]
+        assert not await client.claim("q")
+
+        await client.jobs.redrive(job.job_id)
+        (again,) = await client.claim("q", lease_s=1)
+        assert (again.attempt, again.redelivered) == (2, True)
+        await node.advance(s=3600)
+        assert (await client.jobs.get(job.job_id)).status == "QUEUED", "the acknowledgement applied to the first attempt only"
+
+
+@pytest.mark.parametrize(
+    ("outcome", "status"),
+    [
+        ("succeeded", "SUCCEEDED"),
+        ("retryable_failure", "RETRYING"),
+        ("fatal_failure", "DEAD"),
+        ("cancelled", "CANCELLED"),
+        (None, "RETRYING"),
+    ],
+)
+async def test_the_worker_still_decides_the_outcome(outcome, status):
+    async with open_test_node() as node:
+        claimed = await start(node)
+        await node.client.acknowledge(claimed.lease_token)
+        await node.client.heartbeat(claimed.lease_token, lease_s=100)
+        if outcome is None:
+            await node.client.release(claimed.lease_token, delay_s=5)
+        else:
+            await node.client.complete(claimed.lease_token, outcome, retry_after_s=5)
+        before = await node.client.jobs.get(claimed.job_id)
+        assert (before.status, before.last_error) == (status, None)
+        with pytest.raises(StaleLease):
+            await node.client.acknowledge(claimed.lease_token)
+        assert await node.client.jobs.get(claimed.job_id) == before
+
+
+async def test_a_job_that_is_being_cancelled_says_so_and_ends_as_cancelled():
+    async with open_test_node() as node:
+        claimed = await start(node)
+        await node.client.jobs.cancel(claimed.job_id)
+        assert (await node.client.acknowledge(claimed.lease_token)).cancel_requested
+        await node.advance(s=11)
+        assert (await node.client.jobs.get(claimed.job_id)).status == "CANCELLED"
+
+
+async def test_a_reset_connection_does_not_take_an_acknowledged_job_from_its_worker():
+    async with open_test_node() as node:
+        claimed = await start(node)
+        await node.client.acknowledge(claimed.lease_token)
+        await node.node.propose(ReleaseLease(*parse_token(claimed.lease_token), undelivered=True))
+        assert (await node.client.complete(claimed.lease_token)).status == "SUCCEEDED"
+
+
+async def test_a_batch_has_a_result_for_each_token_and_a_stale_or_foreign_one_changes_nothing():
+    async with open_test_node() as node:
+        client = node.client
+        stale = await start(node)
+        await client.release(stale.lease_token)
+        (current,) = await client.claim("q", lease_s=10)
+        other = await start(node)
+        assert (await node.node.propose(Acknowledge(*parse_token(current.lease_token), "other-tenant"))).refusal == "stale-lease"
+        results = await client.acknowledge_many([stale.lease_token, "nonsense", other.lease_token])
+        assert [type(result).__name__ for result in results] == ["StaleLease", "StaleLease", "RunningAttempt"]
+        await node.advance(s=3600)
+        assert [(await client.jobs.get(each.job_id)).status for each in (current, other)] == ["QUEUED", "DEAD"]
+        with pytest.raises(PayloadTooLarge, match=r"1,?000"):
+            await client.request("POST", "/v1/attempts:acknowledge", {"acknowledgements": [{"token": "t"}] * 1_001})
+
+
+@pytest.mark.parametrize("how", ["release", "snooze", "failure", "expiry", "undelivered"])
+async def test_a_claim_is_redelivered_only_if_a_worker_has_had_the_job(how):
+    async with open_test_node() as node:
+        first = await start(node, payload={"n": 1})
+        assert not first.redelivered
+        if how in ("release", "snooze"):
+            await node.client.release(first.lease_token, delay_s=1 if how == "snooze" else None)
+        elif how == "failure":
+            await node.client.complete(first.lease_token, "retryable_failure")
+        elif how == "undelivered":
+            await node.node.propose(ReleaseLease(*parse_token(first.lease_token), undelivered=True))
+        await node.advance(s=60)
+        (second,) = await node.client.claim("q")
+        assert (second.redelivered, second.payload) == (how != "undelivered", {"n": 1})
+        await node.client.release(second.lease_token)
+        await node.crash_and_restart()
+        assert (await node.client.claim("q"))[0].redelivered
+
+
+async def test_format_2_rejects_an_acknowledgement():
+    async with open_test_node(settings={"cluster": {"format_max": 2}}) as node:
+        claimed = await start(node)
+        with pytest.raises(Unavailable, match="format 3"):
+            await node.client.request("POST", f"/v1/attempts/{claimed.lease_token}:acknowledge")
