@@ -24,7 +24,7 @@ LAYERS = ("cli", "api", "node", "services", "scheduler", "cluster", "store runti
 SUBLAYERS = {
     "cli": ("demo importing", "."),
     "api": (".", "handlers", "codec", "context console"),
-    "services": ("backup diagnostics events", ". blobs callbacks format0 tenants"),
+    "services": ("backup diagnostics events", ". blobs broadcasts callbacks format0 tenants"),
     "scheduler": ("remote", ".", "structures"),
     "cluster": ("promotion", "membership", "routing", "replication transport"),
     "cron": ("importers", "."),

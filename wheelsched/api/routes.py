@@ -27,7 +27,6 @@ from wheelsched.api.handlers import (
     create_jobs,
     dead_letters,
     diagnostics,
-    events,
     jobs,
     queues,
     schedule_runs,
@@ -35,6 +34,7 @@ from wheelsched.api.handlers import (
     tenants,
     tokens,
 )
+from wheelsched.api.handlers.events import broadcasts, feed
 from wheelsched.core import limits
 from wheelsched.core.ids import group_of
 from wheelsched.core.placed_keys import KEY_PATTERN
@@ -58,6 +58,7 @@ from wheelsched.core.schemas.attempts import (
     ReleaseRequest,
 )
 from wheelsched.core.schemas.base import NAME_PATTERN, Nothing, RequestModel
+from wheelsched.core.schemas.broadcasts import BroadcastBatch, BroadcastList
 from wheelsched.core.schemas.callbacks import SigningRotated, SigningRotation, SigningSecrets, TargetInfo, TargetPage, TargetReset
 from wheelsched.core.schemas.cluster import (
     Alive,
@@ -339,6 +340,14 @@ _EVENTS: Final = (
         "type", {"type": "array", "items": {"enum": list(get_args(EventTypeName))}}, "Only events of these types.", repeats=True
     ),
     RouteParameter("queue", {"type": "array", "items": _NAME}, "Only events from these queues.", repeats=True),
+)
+_BROADCASTS: Final = (
+    RouteParameter("channel", {"type": "array", "items": _NAME}, "The channels to read, up to 100.", repeats=True, required=True),
+    RouteParameter("from", {"enum": ["oldest", "now"], "default": "oldest"}, "Where to start if there is no cursor."),
+    RouteParameter("wait_s", _EVENTS[1].schema, "How long to wait for the first message, in seconds."),
+)
+_BROADCAST_KEY: Final = RouteParameter(
+    "Idempotency-Key", {"type": "string", "pattern": KEY_PATTERN}, "Repeating a key publishes nothing while its messages are still kept."
 )
 _WAIT_FOR_END: Final = RouteParameter(
     "wait_s",
@@ -764,28 +773,39 @@ ROUTES: Final = (
           description="Callbacks are signed with both the old and the new secret for `overlap_s`. At most two are valid at once, so after"
                       " a 504, read the secrets before you rotate again."),
     Route(method="GET", path="/v1/events", scope=_READ,
-          handler=events.read, tag="events", operation_id="events_read", summary="Read job events as CloudEvents, starting from a cursor.",
+          handler=feed.read, tag="events", operation_id="events_read", summary="Read job events as CloudEvents, starting from a cursor.",
           responses={200: EventPage}, errors=(410,), query=(*_PAGING, *_EVENTS), is_poll=True,
           description="Pass each response's `next_cursor` to the next request, on any node. `wait_s` waits for an event if there is none "
                       "yet. If events after the cursor have expired, the request gets 410 `cursor-expired`."),
+    Route(method="POST", path="/v1/broadcasts", scope=_PRODUCE, lesser_scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
+          handler=broadcasts.publish, tag="broadcasts", operation_id="broadcasts_publish", summary="Publish messages to channels.",
+          body=BroadcastBatch, body_bytes_max=limits.BROADCAST_REQUEST_BYTES_MAX, responses={204: None}, errors=(413, 415),
+          headers=(_BROADCAST_KEY,), item=b'"channel"', since=3,
+          description="Publishes all of the messages in order, or none. They are kept in one node's memory for up to two minutes, and "
+                      "are never stored. A channel needs no declaration."),
+    Route(method="GET", path="/v1/broadcasts", scope=_PRODUCE, lesser_scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
+          handler=broadcasts.poll, tag="broadcasts", operation_id="broadcasts_poll", summary="Read the messages of channels.",
+          responses={200: BroadcastList}, query=(*_BROADCASTS, *_PAGING), is_poll=True, since=3,
+          description="Pass each response's `next_cursor` to the next request, on any node. `missed` is true if messages after the "
+                      "cursor may have been lost, because they expired or were displaced, or because a leader changed."),
     Route(method="GET", path="/v1/sinks", scope=_READ,
-          handler=events.list_sinks, tag="sinks", operation_id="sinks_list_sinks",
+          handler=feed.list_sinks, tag="sinks", operation_id="sinks_list_sinks",
           summary="List sinks by name.", responses={200: SinkPage}, query=_PAGING,
           group=_of_settings, is_long=True,
           description="A sink is an event webhook: the cluster pushes batches of the tenant's events to its URL."),
     Route(method="GET", path="/v1/sinks/{sink}", scope=_READ,
-          handler=events.get_sink, tag="sinks", operation_id="sinks_get",
+          handler=feed.get_sink, tag="sinks", operation_id="sinks_get",
           summary="Get a sink and its delivery lag.", responses={200: SinkInfo}, errors=(404,),
           group=_of_settings, is_long=True,
           description="`lag_s` says how far behind delivery is, and `last_error` why the current batch has not been delivered."),
     Route(method="PUT", path="/v1/sinks/{sink}", scope=_OPERATE,
-          handler=events.put_sink, tag="sinks", operation_id="sinks_put",
+          handler=feed.put_sink, tag="sinks", operation_id="sinks_put",
           summary="Create or replace a sink (event webhook); a replaced sink keeps its position.",
           body=SinkPut, responses={200: SinkInfo, 201: SinkInfo}, errors=(413, 415, 429), group=_of_settings, is_long=True,
           description="The cluster pushes batches of events to `url`, optionally only those of some `types` and `queues`. A new sink "
                       "receives the events from now on."),
     Route(method="DELETE", path="/v1/sinks/{sink}", scope=_OPERATE,
-          handler=events.delete_sink, tag="sinks", operation_id="sinks_delete",
+          handler=feed.delete_sink, tag="sinks", operation_id="sinks_delete",
           summary="Delete a sink.", responses={204: None}, errors=(404,), group=_of_settings,
           description="Delivery stops, and the sink's position is lost. The events remain in the feed."),
     Route(method="GET", path="/v1/clock", scope=_READ, level=_CLUSTER,

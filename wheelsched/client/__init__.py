@@ -22,6 +22,7 @@ retries, `access.py` handles authentication, `sync.py` is the blocking client, a
 """
 
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
+from wheelsched.client.broadcasts import Broadcast, BroadcastPage
 from wheelsched.client.calls import BatchFailed
 from wheelsched.client.cluster import PromotedGroup, Promotion
 from wheelsched.client.events import FeedEvent, Sink
@@ -71,6 +72,8 @@ __all__ = [
     "Backfilled",
     "Backoff",
     "BatchFailed",
+    "Broadcast",
+    "BroadcastPage",
     "BulkResult",
     "ClaimedJob",
     "Client",

@@ -13,6 +13,7 @@ from msgspec import UNSET
 
 from wheelsched.client import blobs
 from wheelsched.client.access import Access, AccessOptions
+from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.calls import Calls, Valued, batch_values, chunks, decoded, given, item_error
 from wheelsched.client.cluster import Promotion
@@ -152,7 +153,8 @@ class AsyncClient(EarlierAsyncClient):
     """An asyncio client for a wheelsched node or cluster. Use it in `async with`, or call `close` when you are done.
 
     Most methods are grouped by resource: `jobs`, `queues`, `schedules`, `dead_letters`, `events`, `sinks`, `targets`, `signing_secrets`,
-    `workers`, `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the same methods on `jobs`.
+    `broadcasts`, `workers`, `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the same methods on
+    `jobs`.
 
     Methods raise a subclass of `WheelschedError` if a request fails, and ValueError or TypeError for invalid arguments. A client belongs to
     the event loop of its first request, and raises RuntimeError in any other.
@@ -206,6 +208,7 @@ class AsyncClient(EarlierAsyncClient):
         self.jobs = Jobs(self._calls, None if batcher_of is None else batcher_of(self._calls))
         self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result
         self.events = Events(self._calls)
+        self.broadcasts = Broadcasts(self._calls)
         self.sinks = Sinks(self._calls)
         self.queues = Queues(self._calls)
         self.schedules = Schedules(self._calls)

@@ -9,6 +9,7 @@ from typing import Any, Self, Unpack
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
 from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.earlier import EarlierClient, EarlierClientOptions
@@ -50,6 +51,12 @@ class BlockingJobs(Blocking[Jobs]):
 class BlockingEvents(Blocking[Events]):
     list = blocking(Events.list)
     __call__ = blocking(Events.__call__)
+
+
+class BlockingBroadcasts(Blocking[Broadcasts]):
+    publish = blocking(Broadcasts.publish)
+    publish_many = blocking(Broadcasts.publish_many)
+    poll = blocking(Broadcasts.poll)
 
 
 class BlockingSinks(Blocking[Sinks]):
@@ -171,6 +178,7 @@ class Client(EarlierClient[AsyncClient]):
         # BEGIN GENERATED attributes: from `AsyncClient`.
         self.jobs = BlockingJobs(client.jobs)
         self.events = BlockingEvents(client.events)
+        self.broadcasts = BlockingBroadcasts(client.broadcasts)
         self.sinks = BlockingSinks(client.sinks)
         self.queues = BlockingQueues(client.queues)
         self.schedules = BlockingSchedules(client.schedules)

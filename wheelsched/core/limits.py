@@ -16,7 +16,7 @@ WINDOW_S_MAX = 86_400
 TIMEOUT_S_MIN, TIMEOUT_S_MAX = 0.1, 43_200
 LEASE_S_MIN, LEASE_S_MAX = 1, 43_200
 WAIT_S_MAX = 60
-# Requests that wait for a job's result on one node. Each may be a call to a peer, which accepts 10,000 at once.
+# Requests that wait for a job's result or a broadcast on one node. Each may be a call to a peer, which accepts 10,000 at once.
 RESULT_WAITS_MAX = 5_000
 RATE_PER_S_MIN = 0.0000115  # one per day, rounded down so that 0.0000115 and 0.0000116 are both accepted
 RATE_BURST_MAX = 1_000_000
@@ -55,6 +55,10 @@ PAYLOAD_PREVIEW_BYTES = 200
 FLOW_TASKS_MAX, FLOW_BYTES_MAX = 200, 256 * 1024
 ERROR_BYTES_MAX = 4 * 1024
 PROGRESS_BYTES_MAX = 4 * 1024
+# Broadcasts are held in memory. They are kept for longer than a long poll lasts, so that a subscriber's cursor is never too old.
+BROADCAST_BYTES_MAX, BROADCAST_REQUEST_BYTES_MAX = 1024 * 1024, 4 * 1024 * 1024
+BROADCAST_TENANT_BYTES_MAX, BROADCAST_NODE_BYTES_MAX = 16 * 1024 * 1024, 64 * 1024 * 1024
+BROADCAST_KEEP_S = 2 * WAIT_S_MAX
 
 # An entry is written as one WriteBatch, which holds the GIL for 1.2 to 2 µs per row operation. 500 operations take about 1 ms.
 ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX = 128, 512 * 1024

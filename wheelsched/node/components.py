@@ -34,6 +34,7 @@ from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
+from wheelsched.services.broadcasts.service import BroadcastService
 from wheelsched.services.bulk_selection import BulkJobSelector
 from wheelsched.services.callbacks.signing import SigningKeyService
 from wheelsched.services.callbacks.target_health import TargetHealthService
@@ -203,6 +204,7 @@ class NodeComponents:
         # Events.
         self.feed = EventFeedReader(store, replicas, leaders, clock)
         self.sinks = SinkService(store, self.feed, dispatcher, leaders, self.signing, rng, cluster=settings.cluster.name)
+        self.broadcasts = BroadcastService(store, leaders, clock, rng)
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
         feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
@@ -220,6 +222,7 @@ class NodeComponents:
             "time zones": self.zones.run,
             "blobs": self.blobs.run,
             "sinks": self.sinks.run,
+            "broadcasts": self.broadcasts.run,
             "files": self.files.run,
             "access": self.access.run,
             "quotas": self.quotas.run,
@@ -269,6 +272,7 @@ class NodeComponents:
                 self.queues.on_effects(effects)
                 self.upgrade.on_effects(effects)
                 self.workers.on_effects(effects)
+                self.broadcasts.on_effects(effects)
 
     def on_lead(self, group: int) -> None:
         self.metrics.elections += 1
@@ -285,6 +289,7 @@ class NodeComponents:
             self.zones.on_follow(group)
             self.sinks.on_follow(group)
             self.results.on_follow(group)
+            self.broadcasts.on_follow(group)
         self._on_leadership_changed()
 
     def _on_leadership_changed(self) -> None:

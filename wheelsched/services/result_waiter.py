@@ -21,7 +21,7 @@ WAIT_FOR_END: Final[Rpc[None]] = Rpc("wait_for_end", tuple[str, bytes, int], Non
 class ResultWaiter:
     """Lets a request on any node wait until a job has finished.
 
-    This class does not limit the number of waiting requests. The node that receives them does (`api/handlers/jobs.py`).
+    This class does not limit the number of waiting requests. The node that receives them does (`api/context/long_polls.py`).
     """
 
     def __init__(self, jobs: JobService, leaders: LeaderRouter) -> None:

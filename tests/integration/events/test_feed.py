@@ -12,7 +12,7 @@ import pytest
 from tests.harness.callers import Callers, open_callers
 from tests.support.backups import back_up, restored_node
 from tests.support.feeds import as_history, history_of
-from wheelsched.api.handlers import events as api_events
+from wheelsched.api.handlers.events import feed as api_events
 from wheelsched.core.instants import format_instant
 from wheelsched.model import keys
 from wheelsched.model.commands import Create

@@ -72,8 +72,10 @@ async def test_every_call_by_everybody(tmp_path: Path, capsys: pytest.CaptureFix
             for route in ROUTES:
                 body = None if route.body is None else b"[]"  # no call takes that, and none looks at it before the token
                 called = await callers.call(route.method, path_of(route), body, token=token)
+                either = {"work"} if route.tag == "broadcasts" else set()
                 is_let_in = route.scope is None or (
-                    scope_name(route.scope) in scopes and (is_cluster or route.level in (RouteAccessLevel.TENANT, RouteAccessLevel.EITHER))
+                    {scope_name(route.scope), *either} & scopes
+                    and (is_cluster or route.level in (RouteAccessLevel.TENANT, RouteAccessLevel.EITHER))
                 )
                 expected = 0 if is_let_in else 403 if scopes else 401
                 cells += 1

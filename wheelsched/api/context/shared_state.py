@@ -64,7 +64,7 @@ class SharedHttpHandlerState:
         self.rejections = RejectionMetrics()
         self.document = document
         self.draining = False
-        self.result_waits = Counter[str]()  # by tenant, the requests that wait for a job to finish
+        self.result_waits = Counter[str]()  # by tenant, the requests that wait for a job to finish or for a broadcast
         self._access = access
 
     def end_polls(self) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import math
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, get_args
 
 import msgspec
@@ -15,10 +14,10 @@ from msgspec.structs import replace
 from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_history, job_keys, preconditions, redaction, responses
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
+from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
 from wheelsched.api.context.request import Request, Response, ok
-from wheelsched.api.context.shared_state import SharedHttpHandlerState
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.core import ids, instants, limits
+from wheelsched.core import ids, instants
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, QuotaExceeded, Unavailable
 from wheelsched.core.json_lone_surrogates import decode_with_halves
 from wheelsched.core.schemas import jobs as job_schemas
@@ -41,10 +40,6 @@ from wheelsched.services.result_types import JobFilter, JobPage, JobRecord
 
 # The number of jobs to render before yielding to the event loop.
 _RENDERED_AT_ONCE: Final = 100
-# The pause before reading the job again if its leader could not wait for it, because the leader was lost or runs an older release.
-_WAIT_RETRY_S: Final = 0.25
-# The event loop may wake a timer this much too early.
-_TIMER_SLACK_S: Final = 0.002
 # A request is resent within 15 seconds of its first try. The rest is a margin for a node that was paused.
 _RESENT_WITHIN_MS: Final = 300_000
 
@@ -326,50 +321,6 @@ async def wait_for_result(node: Node, request: Request, read: Callable[[Request]
     while True:
         response = await read(request)
         left_s = until_s - loop.time()
-        if left_s < _TIMER_SLACK_S or request.shared.draining or decode_with_halves(_decode_status, response.body).status in FINAL:
+        if left_s < TIMER_SLACK_S or request.shared.draining or decode_with_halves(_decode_status, response.body).status in FINAL:
             return response
-        with _count_wait(request.shared, request.tenant):
-            await _wait_once(node, request, job_id, left_s)
-        node.access.check_valid(request.caller, request.tenant)
-
-
-async def _wait_once(node: Node, request: Request, job_id: bytes, wait_s: float) -> None:
-    """Wait up to `wait_s` for the job's leader to report that the job has finished.
-
-    `AccessControl.end_polls` ends the wait early if the caller's token is revoked, or if this node stops or loses contact with leaders.
-    """
-    polls = node.access.polls
-    with suppress(TimeoutError):
-        async with asyncio.timeout(None) as scope:
-            polls[scope] = request.caller
-            try:
-                # A timeout of its own: `end_polls` cannot reschedule one that is already expiring.
-                async with asyncio.timeout(wait_s):
-                    await node.results.wait(request.tenant, job_id, math.ceil(wait_s * 1_000))
-            except (Unavailable, OutcomeUnknown):
-                await asyncio.sleep(min(_WAIT_RETRY_S, wait_s))
-            finally:
-                polls.pop(scope, None)
-
-
-@contextmanager
-def _count_wait(shared: SharedHttpHandlerState, tenant: str) -> Iterator[None]:
-    """Count the request as waiting for a job's result while the block runs. A node allows at most `RESULT_WAITS_MAX` such requests.
-
-    Raise `Unavailable` if the tenant already has at least as many waiting requests as the node has room left for. One tenant can thus use
-    at most half of the limit.
-    """
-    counts = shared.result_waits
-    if counts[tenant] >= limits.RESULT_WAITS_MAX - counts.total():
-        raise Unavailable(
-            f"{counts[tenant]:,} requests of this tenant already wait for results on this node, which is the limit; retry shortly, "
-            "or follow the event feed instead",
-            retry_after_s=1,
-        )
-    counts[tenant] += 1
-    try:
-        yield
-    finally:
-        counts[tenant] -= 1
-        if not counts[tenant]:
-            del counts[tenant]
+        await wait_at_leader(node.access, request, partial(node.results.wait, request.tenant, job_id), left_s)

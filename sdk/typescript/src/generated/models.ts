@@ -171,6 +171,24 @@ export interface BlobInfo {
   size: number;
 }
 
+export interface BroadcastBatch {
+  messages: ReadonlyArray<NewBroadcast>;
+}
+
+export interface BroadcastInfo {
+  /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
+  channel: string;
+  /** Any JSON value. It is returned byte for byte. */
+  payload: unknown;
+}
+
+/** Messages in the order published. `missed` is true if messages after the request's cursor may have been lost. */
+export interface BroadcastList {
+  messages: Array<BroadcastInfo>;
+  nextCursor: string;
+  missed: boolean;
+}
+
 export interface BulkDiscard {
   jobIds?: ReadonlyArray<string> | undefined;
   filter?: BulkFilter | undefined;
@@ -1000,6 +1018,14 @@ export interface MissedRuns {
 export interface MissedRunsInfo {
   policy: "run_all" | "run_latest" | "skip";
   startingDeadlineS: number | null;
+}
+
+/** A message for every subscriber of `channel`. `payload` can have up to 1 MiB. */
+export interface NewBroadcast {
+  /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
+  channel: string;
+  /** Any JSON value. It is returned byte for byte. */
+  payload: unknown;
 }
 
 /** A node to add. Set `replace` if the node with this id has permanently lost its data; `http` and `peer` are then optional. */
