@@ -176,6 +176,7 @@ class SlowStore(MemoryStore):
         left = super().crash(keep_bytes_fraction)
         after = SlowStore(self._delay_ms)
         after._families, after._synced = left._families, left._synced
+        after.files.held = left.files.held
         return after
 
 

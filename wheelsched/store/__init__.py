@@ -6,7 +6,8 @@ A `Store` maps byte keys to byte values in several column families, which `model
 - A write is durable once a later `sync` has returned, and callers must not rely on it earlier.
 - A failed write or sync ends the process, because the contents of the disk are then unknown (`fail_stop.py`).
 
-Read the protocol below first, then `write_buffer.py` for when rows reach the database and `rocks.py` for how RocksDB is configured.
+Read the protocol below first, then `write_buffer.py` for when rows reach the database and `rocks.py` for how RocksDB is used.
+`views.py` and `sorted_files.py` move whole groups out of a store and into one.
 `raftlog.py` and `first_live_key_cache.py` work on any `Store`. `object_store.py` is independent of the rest: it wraps S3, GCS and Azure.
 """
 
@@ -17,6 +18,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
+from wheelsched.store.sorted_files import SortedFileArea
+from wheelsched.store.views import StoreView
 
 __all__ = ["DataDirectoryUnusable", "Rows", "Store", "StoreCorrupt", "StoreCursor", "StoreError", "StoreFailed", "StoreStatistics"]
 
@@ -109,6 +112,19 @@ class Store(Protocol):
 
     async def sync(self) -> None:
         """Return when everything written before the call is durable. Concurrent calls share one fsync."""
+        ...
+
+    async def prepare_view(self) -> None:
+        """Do the slow part of opening a view off the event loop. Call `open_view` straight afterwards."""
+        ...
+
+    def open_view(self) -> StoreView:
+        """Return a view of all rows as they are now. Raise `ViewFailed` if that is not possible."""
+        ...
+
+    @property
+    def files(self) -> SortedFileArea:
+        """The sorted files that are waiting to be added to this store."""
         ...
 
     @property

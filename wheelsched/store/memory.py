@@ -9,12 +9,15 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NoReturn
 
+from wheelsched.core.invariants import invariant
 from wheelsched.model.keys import FAMILIES, prefix_end
 from wheelsched.store import Rows, StoreStatistics
 from wheelsched.store.errors import StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
+from wheelsched.store.memory_files import MemoryFileArea, MemoryView
 from wheelsched.store.write_buffer import WriteBufferedStore
 
 CHUNK_ROWS = 512
@@ -35,6 +38,7 @@ class MemoryStore(WriteBufferedStore):
         self._sync_pending: asyncio.Future[None] | None = None
         self._closed = False
         self._sync_count = 0
+        self.files = MemoryFileArea(self._adopt, self.check_open)
         self.disk_free_bytes = 1 << 40
         self.writable = True
         self.must_stop = False
@@ -91,6 +95,24 @@ class MemoryStore(WriteBufferedStore):
     def sync_pending_ms(self) -> float:
         return 0.0
 
+    # ---- views and sorted files
+
+    async def prepare_view(self) -> None:
+        self.check_open()
+
+    def open_view(self) -> MemoryView:
+        self.check_open()
+        self.flush()
+        return MemoryView({family: partial(MemoryCursor, self, rows) for family, rows in self._image().items()})
+
+    def _adopt(self, family: str, rows: Rows) -> None:
+        """Add the rows of a sorted file. As in RocksDB, they are durable at once, even if earlier writes are not."""
+        if rows:
+            first, last = rows[0][0], rows[-1][0]
+            invariant(not self.scan(family, first, last + b"\0", 1), "file_fills_an_empty_range", family=family, first=first.hex())
+            for families in (self._families, self._synced):
+                _apply(families, ({family: dict(rows)}, ()))
+
     # ---- disk space, statistics and closing
 
     def check_disk(self) -> None:
@@ -129,6 +151,7 @@ class MemoryStore(WriteBufferedStore):
                 break
             _apply(after._families, batch)
         after._synced = after._image()
+        after.files.held = {group: dict(files) for group, files in self.files.held.items()}
         self._waiting.clear()
         self.close()
         return after

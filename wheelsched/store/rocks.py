@@ -17,10 +17,12 @@ This module works around four surprises in rocksdict 0.3.29, which `tests/unit/s
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -29,7 +31,7 @@ import msgspec
 import rocksdict
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, INDEX, JOBS, META, RAFT_LOG, RAFT_META, STATE
+from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, RAFT_META
 from wheelsched.store import Rows, StoreStatistics, wal_check
 from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
 from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
@@ -37,11 +39,14 @@ from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
+from wheelsched.store.rocks_files import RocksFileArea
+from wheelsched.store.rocks_options import MIB, below, database_options, family_options
+from wheelsched.store.rocks_views import RocksView
+from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
 from wheelsched.store.wal_sync_marker import WalSyncMarker
 from wheelsched.store.write_buffer import WriteBufferedStore
 
-MIB = 1024 * 1024
 # RocksDB has no open-ended ranges, so this key stands for the end. It sorts after every key that we write.
 BEYOND_ALL_KEYS = b"\xff" * 64
 # Keys that share this many bytes (for jobs: due within 256 ms) are probably adjacent, so `_find` steps instead of seeking. Between other
@@ -51,6 +56,8 @@ _NEAR_BYTES = 10
 _FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
 _CHECK_ROWS_PER_CLOCK_READ = 16
+# Each flush before a checkpoint only has to write what arrived during the previous one.
+_VIEW_FLUSHES = 3
 
 
 class RocksStore(WriteBufferedStore):
@@ -82,6 +89,7 @@ class RocksStore(WriteBufferedStore):
         self._cursors: weakref.WeakSet[RocksCursor] = weakref.WeakSet()
         self._columns: dict[str, Any] = _ClosedColumnFamilies()
         self._handles: dict[str, Any] = _ClosedColumnFamilies()
+        self._views: set[RocksView] = set()
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
         self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
@@ -100,6 +108,15 @@ class RocksStore(WriteBufferedStore):
         except BaseException:
             self._release()
             raise
+        self._scratch = ScratchSpace(self._directory.db_path)
+        self.files = RocksFileArea(
+            self._directory.db_path,
+            self._scratch,
+            self._failure,
+            column=lambda family: self._columns[family],
+            has_rows=lambda family, first, last: bool(self.scan(family, first, last + b"\0", 1)),
+            on_ingested=self._on_ingested,
+        )
         self._disk = DiskSpaceMonitor(self._directory.path, self._directory.db_path, settings, disk)
         self._disk.ensure_ballast()
         self._disk.check()
@@ -165,7 +182,7 @@ class RocksStore(WriteBufferedStore):
         if limit <= 0:
             return rows
         try:
-            iterator = column.iter(_below(end))
+            iterator = column.iter(below(end))
             iterator.seek(start)
             key_of, value_of, step = iterator.key, iterator.value, iterator.next
             while (key := key_of()) is not None:
@@ -189,7 +206,7 @@ class RocksStore(WriteBufferedStore):
         if limit <= 0:
             return rows
         try:
-            iterator = column.iter(_below(end))
+            iterator = column.iter(below(end))
             iterator.seek_to_last()
             while iterator.valid():
                 key = iterator.key()
@@ -217,7 +234,7 @@ class RocksStore(WriteBufferedStore):
         Return the key to continue from, or None at the end. Raise `StoreCorrupt` for a damaged block. Unlike other reads, that does not
         stop the store, because nothing depends on the rows. The blocks are not added to the cache.
         """
-        column, options = self._columns[family], _below(end or BEYOND_ALL_KEYS)
+        column, options = self._columns[family], below(end or BEYOND_ALL_KEYS)
         options.fill_cache(False)
         until_s = time.perf_counter() + budget_s
         try:
@@ -314,6 +331,37 @@ class RocksStore(WriteBufferedStore):
         """Return how long the current fsync has been running, or 0 if none is. A large value means a stalled disk."""
         return self._syncer.pending_ms()
 
+    # ---- views and sorted files
+
+    async def prepare_view(self) -> None:
+        """Flush the memtables on a thread, because `open_view` would otherwise do that while it holds the GIL."""
+        for _ in range(_VIEW_FLUSHES):
+            self.flush()
+            await asyncio.to_thread(self._flush_memtables)
+
+    def _flush_memtables(self) -> None:
+        for family in FAMILIES:
+            try:
+                self._columns[family].flush(wait=True)
+            except Exception as error:
+                if self._closed:
+                    raise StoreFailed("the store is closed") from error
+                raise self._failure.fail("flush of the store failed", error) from error
+
+    def open_view(self) -> RocksView:
+        """Return a view of all rows as they are now. Raise `ViewFailed` if no checkpoint can be created."""
+        self._failure.check()
+        if self._closed:
+            raise StoreFailed("the store is closed")
+        self.flush()
+        view = RocksView(self._db, self._scratch, self._views.discard)
+        self._views.add(view)
+        return view
+
+    def _on_ingested(self, family: str) -> None:
+        if family in self._empty_spans:
+            self._empty_spans[family] = DeletedKeyRanges()
+
     # ---- disk space, statistics and closing
 
     @property
@@ -358,6 +406,10 @@ class RocksStore(WriteBufferedStore):
         if self._closed:
             return
         self._closed = True
+        self.files.is_closed = True
+        for view in list(self._views):
+            view.close()
+        self._scratch.close()
         self._syncer.stop()
         try:
             if not self._failure.message:
@@ -409,8 +461,8 @@ class RocksStore(WriteBufferedStore):
         db.close()
 
     def _open(self, path: Path, settings: StoreSettings, *, create: bool) -> Any:
-        options = _database_options(settings, self._buffers, create=create)
-        families = {family: _family_options(family, settings, self._cache) for family in FAMILIES}
+        options = database_options(settings, self._buffers, create=create)
+        families = {family: family_options(family, settings, self._cache) for family in FAMILIES}
         try:
             return rocksdict.Rdict(str(path), options, families)
         except Exception as error:
@@ -424,7 +476,12 @@ class RocksStore(WriteBufferedStore):
         try:
             if hasattr(self, "_mark"):
                 self._mark.close()
-            if hasattr(self, "_db"):
+            if hasattr(self, "files") and self.files.compaction_count:
+                # That compaction could keep the process alive for minutes. Closing then fails to flush, which loses nothing.
+                self._db.cancel_all_background(True)
+                with suppress(Exception):
+                    self._db.close()
+            elif hasattr(self, "_db"):
                 self._db.close()
         finally:
             self._directory.release()
@@ -478,84 +535,6 @@ class _ClosedIterator:
 
 
 _CLOSED_ITERATOR = _ClosedIterator()
-
-
-def _below(end: bytes) -> Any:
-    """Return read options that stop an iterator before `end`, so that it does not step over the deleted rows beyond it."""
-    if not end:
-        return None
-    options = rocksdict.ReadOptions()
-    options.set_iterate_upper_bound(end)
-    return options
-
-
-def _database_options(settings: StoreSettings, buffers: Any, *, create: bool) -> Any:
-    """Return the options that apply to the whole database."""
-    options = rocksdict.Options(raw_mode=True)
-    options.create_if_missing(create)
-    # Create the families that a newer release has added. A family that was lost could not be detected here anyway.
-    options.create_missing_column_families(True)
-    # Recovery stops at the first damaged record, and `wal_sync_marker.py` then rejects the database if synced data was cut off. The mode
-    # `tolerate_corrupted_tail_records` would reject it without help, but it continues with the next WAL file after a torn one. A power cut
-    # could then leave a hole: an entry's rows missing, but a later applied index present (tests/e2e/test_power_cut.py). All this assumes
-    # that WAL files are not recycled, so leave recycling off.
-    options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
-    options.set_paranoid_checks(True)
-    options.set_write_buffer_manager(buffers)
-    # Rarely written families would otherwise keep old WAL files alive forever. A restart after a crash reads all of them, at about a second
-    # per 128 MiB, while precise jobs wait.
-    options.set_max_total_wal_size(settings.write_buffer_mib * MIB)
-    options.set_max_background_jobs(2)
-    options.set_bytes_per_sync(MIB)  # write back gradually, so that our fsync never waits behind one large burst
-    options.set_allow_concurrent_memtable_write(False)  # only one thread writes, and this is 6 % cheaper
-    options.set_avoid_unnecessary_blocking_io(True)
-    options.set_keep_log_file_num(4)
-    options.set_max_log_file_size(16 * MIB)
-    options.set_stats_dump_period_sec(3_600)
-    return options
-
-
-def _family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
-    """Return the options for one family, tuned to its use: range scans, lookups by id, or deletion from the front.
-
-    Every family keeps the default skip list as its memtable. A hash memtable would make puts to `state` twice as fast, but each scan of it,
-    as for snapshots and the consistency check, would first copy and sort the whole memtable.
-    """
-    table = rocksdict.BlockBasedOptions()
-    table.set_block_cache(cache)
-    # Indexes and filters are kept in the block cache too, so memory use stays bounded however large the database grows.
-    table.set_cache_index_and_filter_blocks(True)
-    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
-    # They are cut into blocks of 4 KiB. Otherwise each miss would load a whole file's filter again once they outgrow the cache.
-    table.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
-    table.set_partition_filters(True)
-    table.set_pin_top_level_index_and_filter(True)
-    table.set_format_version(5)
-    options = rocksdict.Options(raw_mode=True)
-    if family in (JOBS, DONE, ATTEMPTS, INDEX, RAFT_LOG):
-        table.set_block_size(16 * 1024)  # a scan takes 1.2 µs per row, against 1.6 µs with 4 KiB blocks
-    if family == STATE:
-        table.set_bloom_filter(10, False)
-        # Creating a job with a key looks up a row that usually does not exist, which a Bloom filter answers quickly.
-        options.set_memtable_prefix_bloom_ratio(0.02)
-        options.set_memtable_whole_key_filtering(True)
-        table.set_data_block_index_type(rocksdict.DataBlockIndexType.binary_and_hash())
-        table.set_data_block_hash_ratio(0.75)
-    options.set_block_based_table_factory(table)
-    compressed = family in (JOBS, DONE, ATTEMPTS, META, RAFT_LOG)
-    options.set_compression_type(rocksdict.DBCompressionType.lz4() if compressed else rocksdict.DBCompressionType.none())
-    if family in (JOBS, INDEX, RAFT_LOG):
-        # Files full of deleted rows are compacted without waiting for a level to fill: a seek over 1M of them took 200 ms.
-        options.add_compact_on_deletion_collector_factory(1_000, 500, 0.5)
-    # Each memtable gets a quarter of the budget, so jobs, state, raft_log and one more family can fill up before the buffer manager flushes
-    # the largest.
-    options.set_write_buffer_size(max(settings.write_buffer_mib // 4, 1) * MIB)
-    options.set_max_bytes_for_level_base(min(2 * settings.write_buffer_mib, 256) * MIB)  # RocksDB's default, or less on a small node
-    # A write that RocksDB throttles holds the GIL while it waits, so these limits put off throttling.
-    options.set_max_write_buffer_number(6)
-    options.set_level_zero_slowdown_writes_trigger(40)
-    options.set_level_zero_stop_writes_trigger(64)
-    return options
 
 
 def _open_error(path: Path, message: str) -> StoreError:

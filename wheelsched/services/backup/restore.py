@@ -19,6 +19,7 @@ from wheelsched.services.backup.format import BackupGroupReader, BackupManifest,
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter
 from wheelsched.store import Store
 from wheelsched.store.raftlog import FIRST_INDEX, FIRST_TERM, Puts, add_first_rows
+from wheelsched.store.sorted_loader import SortedLoader
 
 _HOLD_FORMAT: Final = b"\x01"
 # The clock skew to allow for, because each group's times come from its own leader's clock.
@@ -94,11 +95,14 @@ def fill_group(
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
     file = BackupGroupReader(folder, entry)
+    loader = SortedLoader(store)
     for chunk in file.chunks():
-        given = chunk.rows if splitter is None else splitter.split(chunk)
-        rows: dict[bytes, bytes | None] = {key: value for key, value in given if not _is_of_old_cluster(chunk.family, key)}
-        store.write({chunk.family: rows})
+        rows = chunk.rows if splitter is None else list(splitter.split(chunk))
+        if chunk.family == keys.META:
+            rows = [row for row in rows if not _is_of_old_cluster(chunk.family, row[0])]
+        loader.add(chunk.family, rows)
         on_rows(len(rows))
+    loader.finish()
     puts: Puts = {}
     if splitter is not None:
         puts[keys.COUNTS] = splitter.counts_rows()

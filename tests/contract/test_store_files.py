@@ -1,0 +1,151 @@
+"""What every `Store` promises about views and sorted files."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from zlib import crc32
+
+import pytest
+
+from tests.contract.test_store import SMALL, everything, make_store, store  # noqa: F401
+from wheelsched.core.invariants import InvariantBroken
+from wheelsched.model.keys import DONE, JOBS, STATE, group_prefix
+from wheelsched.store.rocks import RocksStore
+from wheelsched.store.sorted_loader import SortedLoader
+from wheelsched.store.views import ViewFailed
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.blocking_allowed
+
+
+def rows_of(group, count, value=b"value"):
+    return {group_prefix(group) + b"%06d" % number: value + b"%d" % number for number in range(count)}
+
+
+def read_rows(reader, family, start, end):
+    return dict(reader.rows(family, start, end))
+
+
+def write_file(reader, family, start, end, row_bytes_max):
+    return reader.write_file(family, start, end, row_bytes_max)
+
+
+def divide_by_zero(_reader):
+    return 1 / 0
+
+
+def die(_reader):
+    os._exit(1)
+
+
+async def send_group(source, target, family, group):
+    """Stage a group's rows at `target` in several files, and return their descriptions."""
+    view, files, start = source.open_view(), [], group_prefix(group)
+    while file := await view.call(write_file, family, start, group_prefix(group + 1), 5_000):
+        data = await view.read_file(0, file.size + 1)
+        assert (len(data), crc32(data)) == (file.size, file.crc)
+        await target.files.receive(group, str(len(files)), parts_of(data))
+        files.append(file)
+        start = file.last + b"\0"
+    view.close()
+    return files
+
+
+async def parts_of(data):
+    yield data[:100]
+    yield data[100:]
+
+
+async def test_a_view_shows_the_rows_of_its_moment_including_buffered_ones(store):
+    store.write({JOBS: rows_of(1, 10)})
+    await store.prepare_view()
+    store.write_behind(2, {JOBS: rows_of(2, 10)})
+    view = store.open_view()
+    store.write({JOBS: rows_of(3, 10)}, [(JOBS, b"", group_prefix(3))])
+
+    assert await view.call(read_rows, JOBS, b"", b"") == rows_of(1, 10) | rows_of(2, 10)
+    assert await view.call(read_rows, JOBS, group_prefix(1), group_prefix(2)) == rows_of(1, 10)
+    with pytest.raises(ZeroDivisionError):
+        await view.call(divide_by_zero)
+    view.close()
+    with pytest.raises(ViewFailed):
+        await view.call(read_rows, JOBS, b"", b"")
+
+
+async def test_files_replace_deleted_rows_and_leave_other_groups_alone(make_store):
+    source, target = make_store(), make_store()
+    source.write({DONE: rows_of(1, 50) | rows_of(2, 1_000) | rows_of(3, 50)})
+    neighbours = rows_of(1, 20, b"own") | rows_of(3, 20, b"own")
+    target.write({DONE: neighbours | rows_of(2, 2_000, b"old")})
+    files = await send_group(source, target, DONE, 2)
+    assert len(files) > 2 and target.files.groups() == [2]
+
+    with pytest.raises(InvariantBroken):
+        await target.files.ingest(2, "0", files[0])
+    target.write({}, [(DONE, group_prefix(2), group_prefix(3))])
+    await target.sync()
+    assert everything(target, DONE) == neighbours
+    for number, file in enumerate(files):
+        assert target.files.holds(2, str(number))
+        await target.files.ingest(2, str(number), file)
+        assert not target.files.holds(2, str(number))
+
+    assert everything(target, DONE) == neighbours | rows_of(2, 1_000)
+    target.files.discard(2)
+    assert target.files.groups() == []
+
+
+async def test_a_file_that_arrived_in_part_is_not_held(store):
+    async def broken():
+        yield b"half"
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        await store.files.receive(1, "a", broken())
+    assert not store.files.holds(1, "a")
+
+
+@pytest.mark.parametrize("file_row_bytes", [1_000, 1 << 20])
+def test_the_loader_accepts_groups_that_alternate(store, file_row_bytes):
+    loader = SortedLoader(store, file_row_bytes=file_row_bytes)
+    first, second = list(rows_of(1, 300).items()), list(rows_of(2, 300).items())
+    for family in (JOBS, STATE):
+        for start in range(0, 300, 100):
+            loader.add(family, [row for pair in zip(first[start : start + 100], second[start : start + 100], strict=True) for row in pair])
+    loader.finish()
+    assert everything(store, JOBS) == everything(store, STATE) == dict(first + second)
+
+
+async def test_a_database_that_is_killed_right_after_an_ingestion_opens_with_the_rows(tmp_path):
+    """An ingestion that used up a sequence number would look like a lost end of the write-ahead log."""
+    source, target = RocksStore(tmp_path / "source", SMALL), RocksStore(tmp_path / "target", SMALL)
+    try:
+        source.write({JOBS: rows_of(2, 100)})
+        target.write({JOBS: rows_of(2, 200, b"old")})
+        await target.prepare_view()
+        target.write({STATE: rows_of(1, 1)}, [(JOBS, group_prefix(2), group_prefix(3))])
+        await target.sync()
+        (file,) = await send_group(source, target, JOBS, 2)
+        sequence = target._db.latest_sequence_number()
+        await target.files.ingest(2, "0", file)
+        assert target._db.latest_sequence_number() == sequence
+        shutil.copytree(tmp_path / "target" / "db", tmp_path / "killed" / "db")
+    finally:
+        source.close()
+        target.close()
+    killed = RocksStore(tmp_path / "killed", SMALL)
+    assert (everything(killed, JOBS), everything(killed, STATE)) == (rows_of(2, 100), rows_of(1, 1))
+    killed.close()
+
+
+async def test_a_view_whose_process_dies_fails_alone_and_leaves_no_files(tmp_path):
+    store = RocksStore(tmp_path, SMALL)
+    view = store.open_view()
+    with pytest.raises(ViewFailed, match="process"):
+        await view.call(die)
+    store.write({JOBS: rows_of(1, 1)})
+    await store.sync()
+    store.close()
+    assert not (tmp_path / "db" / "scratch").exists()

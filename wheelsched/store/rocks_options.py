@@ -1,0 +1,100 @@
+"""How RocksDB is configured."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import rocksdict
+
+from wheelsched.model.keys import ATTEMPTS, DONE, INDEX, JOBS, META, RAFT_LOG, STATE
+
+if TYPE_CHECKING:
+    from wheelsched.core.settings import StoreSettings
+
+MIB: Final = 1024 * 1024
+# With this many files in a family's level 0, work that can wait adds no more.
+LEVEL_0_FILES_BUSY: Final = 16
+
+
+def below(end: bytes) -> Any:
+    """Return read options that stop an iterator before `end`, so that it does not step over the deleted rows beyond it."""
+    if not end:
+        return None
+    options = rocksdict.ReadOptions()
+    options.set_iterate_upper_bound(end)
+    return options
+
+
+def database_options(settings: StoreSettings, buffers: Any, *, create: bool) -> Any:
+    """Return the options that apply to the whole database."""
+    options = rocksdict.Options(raw_mode=True)
+    options.create_if_missing(create)
+    # Create the families that a newer release has added. A family that was lost could not be detected here anyway.
+    options.create_missing_column_families(True)
+    # Recovery stops at the first damaged record, and `wal_sync_marker.py` then rejects the database if synced data was cut off. The mode
+    # `tolerate_corrupted_tail_records` would reject it without help, but it continues with the next WAL file after a torn one. A power cut
+    # could then leave a hole: an entry's rows missing, but a later applied index present (tests/e2e/test_power_cut.py). All this assumes
+    # that WAL files are not recycled, so leave recycling off.
+    options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
+    options.set_paranoid_checks(True)
+    options.set_write_buffer_manager(buffers)
+    # Rarely written families would otherwise keep old WAL files alive forever. A restart after a crash reads all of them, at about a second
+    # per 128 MiB, while precise jobs wait.
+    options.set_max_total_wal_size(settings.write_buffer_mib * MIB)
+    options.set_max_background_jobs(2)
+    options.set_bytes_per_sync(MIB)  # write back gradually, so that our fsync never waits behind one large burst
+    options.set_allow_concurrent_memtable_write(False)  # only one thread writes, and this is 6 % cheaper
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_keep_log_file_num(4)
+    options.set_max_log_file_size(16 * MIB)
+    options.set_stats_dump_period_sec(3_600)
+    return options
+
+
+def table_options(family: str, cache: Any) -> Any:
+    """Return the options that shape a family's table files and memtables, tuned to its use: range scans or lookups by id.
+
+    Every family keeps the default skip list as its memtable. A hash memtable would make puts to `state` twice as fast, but each scan of it,
+    as for snapshots and the consistency check, would first copy and sort the whole memtable.
+    """
+    table = rocksdict.BlockBasedOptions()
+    table.set_block_cache(cache)
+    # Indexes and filters are kept in the block cache too, so memory use stays bounded however large the database grows.
+    table.set_cache_index_and_filter_blocks(True)
+    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    # They are cut into blocks of 4 KiB. Otherwise each miss would load a whole file's filter again once they outgrow the cache.
+    table.set_index_type(rocksdict.BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    table.set_pin_top_level_index_and_filter(True)
+    table.set_format_version(5)
+    options = rocksdict.Options(raw_mode=True)
+    if family in (JOBS, DONE, ATTEMPTS, INDEX, RAFT_LOG):
+        table.set_block_size(16 * 1024)  # a scan takes 1.2 µs per row, against 1.6 µs with 4 KiB blocks
+    if family == STATE:
+        table.set_bloom_filter(10, False)
+        # Creating a job with a key looks up a row that usually does not exist, which a Bloom filter answers quickly.
+        options.set_memtable_prefix_bloom_ratio(0.02)
+        options.set_memtable_whole_key_filtering(True)
+        table.set_data_block_index_type(rocksdict.DataBlockIndexType.binary_and_hash())
+        table.set_data_block_hash_ratio(0.75)
+    options.set_block_based_table_factory(table)
+    compressed = family in (JOBS, DONE, ATTEMPTS, META, RAFT_LOG)
+    options.set_compression_type(rocksdict.DBCompressionType.lz4() if compressed else rocksdict.DBCompressionType.none())
+    return options
+
+
+def family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
+    """Return all options for one family: those of its tables, and when they are flushed and compacted."""
+    options = table_options(family, cache)
+    if family in (JOBS, INDEX, RAFT_LOG):
+        # Files full of deleted rows are compacted without waiting for a level to fill: a seek over 1M of them took 200 ms.
+        options.add_compact_on_deletion_collector_factory(1_000, 500, 0.5)
+    # Each memtable gets a quarter of the budget, so jobs, state, raft_log and one more family can fill up before the buffer manager flushes
+    # the largest.
+    options.set_write_buffer_size(max(settings.write_buffer_mib // 4, 1) * MIB)
+    options.set_max_bytes_for_level_base(min(2 * settings.write_buffer_mib, 256) * MIB)  # RocksDB's default, or less on a small node
+    # A write that RocksDB throttles holds the GIL while it waits, so these limits put off throttling.
+    options.set_max_write_buffer_number(6)
+    options.set_level_zero_slowdown_writes_trigger(40)
+    options.set_level_zero_stop_writes_trigger(64)
+    return options
