@@ -88,6 +88,7 @@ from wheelsched.core.schemas.diagnostics import (
     HistoryInfo,
     JobMatches,
     Overview,
+    TaskPage,
     Waiting,
     WorkerPage,
 )
@@ -501,8 +502,8 @@ ROUTES: Final = (
           handler=diagnostics.dead_letter_groups, tag="queues", operation_id="queues_dead_letter_groups",
           summary="Group the newest 20,000 DEAD jobs by error; cached for up to 10 s.",
           responses={200: DeadLetterSummary}, query=_JOB_FILTER[:1], is_long=True,
-          description="Jobs are grouped by queue and by the first line of their error, ignoring numbers and ids. The largest group comes "
-                      "first. To redrive or discard a group, use its `error_group` in a bulk action's filter."),
+          description="Jobs are grouped by queue, task and the first line of their error, ignoring numbers and ids. The largest group "
+                      "comes first. To redrive or discard a group, use its `error_group` in a bulk action's filter."),
     Route(method="GET", path="/v1/overview", scope=_READ,
           handler=diagnostics.overview, tag="queues", operation_id="queues_overview",
           summary="Get current problems, job totals and the last hour's history; cached for up to 2 s.",
@@ -515,6 +516,12 @@ ROUTES: Final = (
           responses={200: WorkerPage}, query=_PAGING, is_long=True,
           description="Covers the workers that sent a `worker` name in a claim or that hold a lease, ordered by name. After a node "
                       "restarts, its idle workers reappear with their next claim."),
+    Route(method="GET", path="/v1/tasks", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
+          handler=diagnostics.list_tasks, tag="queues", operation_id="queues_list_tasks",
+          summary="List each queue's tasks with the last hour's successes, failures and durations.",
+          responses={200: TaskPage}, query=_JOB_FILTER[:1] + _PAGING, is_long=True,
+          description="A job's task is the value of its `task` label. Tasks are ordered by queue and name. Each node keeps its part of "
+                      "the figures in memory, so that part is missing while the node is down, and starts from zero when it restarts."),
     Route(method="GET", path="/v1/queues", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
           handler=queues.list_queues, tag="queues", operation_id="queues_list_queues", summary="List queues by name, or worst first.",
           responses={200: QueuePage}, query=(_PREFIX, _QUEUE_ORDER, *_PAGING), is_long=True,

@@ -48,7 +48,7 @@ def list_(session: CommandContext, queue: str, limit: int) -> None:
 @click.argument("queue", required=False)
 @remote_options
 def errors(session: CommandContext, queue: str | None) -> None:
-    """Group DEAD jobs by error, largest group first.
+    """Group DEAD jobs by task and error, largest group first.
 
     \b
     Example:
@@ -57,8 +57,8 @@ def errors(session: CommandContext, queue: str | None) -> None:
     """
     answer = session.remote.call_json(session.client.dead_letters.errors, queue)
     session.output.result(answer)
-    rows = ([group[name] for name in ("error_group", "queue", "jobs", "last_at", "error")] for group in answer["groups"])
-    session.output.table(("GROUP", "QUEUE", ">JOBS", "LAST", "~ERROR"), rows)
+    rows = ([group.get(name) for name in ("error_group", "queue", "task", "jobs", "last_at", "error")] for group in answer["groups"])
+    session.output.table(("GROUP", "QUEUE", "TASK", ">JOBS", "LAST", "~ERROR"), rows)
     if not answer["is_exact"]:
         session.output.say(f"only the newest {answer['jobs']:,} dead jobs were counted")
 

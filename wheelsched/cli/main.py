@@ -30,6 +30,7 @@ COMMANDS: Final = {
     "schedules": ("schedules", "schedules", "Manage recurring jobs."),
     "forecast": ("forecast", "forecast", "Show the upcoming minutes with the most jobs due."),
     "queues": ("queues", "queues", "Inspect, configure, pause and resume queues."),
+    "tasks": ("tasks", "tasks", "Show each task's successes, failures and durations."),
     "workers": ("workers", "workers", "List the workers that were seen recently."),
     "dead-letters": ("dead_letters", "dead_letters", "List, retry and discard jobs that failed permanently."),
     "targets": ("callbacks", "targets", "Inspect and reset callback circuit breakers."),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from wheelsched.cli.options import CommandContext, remote_options
@@ -18,5 +20,9 @@ def workers(session: CommandContext, limit: int) -> None:
       wheelsched workers
     """
     found = list(session.remote.listed(session.client.workers.list, key="workers", limit=limit))
-    rows = [(each["worker"], each["running"], each["last_seen_at"], ", ".join(each["queues"])) for each in found]
+    rows = [(each["worker"], _usage(each), each["last_seen_at"], ", ".join(each["queues"])) for each in found]
     session.output.listing("workers", found, ("WORKER", ">RUNNING", "LAST SEEN", "~QUEUES"), rows, limit=limit)
+
+
+def _usage(worker: dict[str, Any]) -> str:
+    return f"{worker['running']} of {worker['slots']}" if worker.get("slots") else str(worker["running"])

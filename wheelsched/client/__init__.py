@@ -30,6 +30,7 @@ from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSum
 from wheelsched.client.jobs import JobFailed, JobOptions, NewJob, RetryPolicy
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
+from wheelsched.client.tasks import TaskDuration, TaskSummary
 from wheelsched.client.transport import Backoff, Unreachable
 from wheelsched.client.types import (
     Attempt,
@@ -117,6 +118,8 @@ __all__ = [
     "Sink",
     "Skipped",
     "Target",
+    "TaskDuration",
+    "TaskSummary",
     "Tenant",
     "Token",
     "Trouble",

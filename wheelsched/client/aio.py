@@ -25,12 +25,13 @@ from wheelsched.client.insight import Overview
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
+from wheelsched.client.tasks import Tasks
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
 from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, RunningAttempt, ZonesReloaded
 from wheelsched.client.workers import Workers
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
-from wheelsched.core.limits import CLAIM_JOBS_MAX
+from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.schemas.enums import EventTypeName, OutcomeName
 
 if TYPE_CHECKING:
@@ -153,8 +154,8 @@ class AsyncClient(EarlierAsyncClient):
     """An asyncio client for a wheelsched node or cluster. Use it in `async with`, or call `close` when you are done.
 
     Most methods are grouped by resource: `jobs`, `queues`, `schedules`, `dead_letters`, `events`, `sinks`, `targets`, `signing_secrets`,
-    `broadcasts`, `workers`, `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the same methods on
-    `jobs`.
+    `broadcasts`, `tasks`, `workers`, `tokens`, `tenants` and `audit`. The shortcuts `create`, `clear` and `task_result` call the same
+    methods on `jobs`.
 
     Methods raise a subclass of `WheelschedError` if a request fails, and ValueError or TypeError for invalid arguments. A client belongs to
     the event loop of its first request, and raises RuntimeError in any other.
@@ -218,6 +219,7 @@ class AsyncClient(EarlierAsyncClient):
         self.tokens = Tokens(self._calls)
         self.tenants = Tenants(self._calls)
         self.audit = Audit(self._calls)
+        self.tasks = Tasks(self._calls)
         self.workers = Workers(self._calls)
 
     async def __aenter__(self) -> Self:
@@ -287,6 +289,7 @@ class AsyncClient(EarlierAsyncClient):
         wait_s: Seconds = 0.0,
         worker: str | None = None,
         fetch_blobs: bool = True,
+        slots: int | None = None,
     ) -> tuple[ClaimedJob, ...]:
         """Lease jobs that are due and return them, or an empty tuple if there are none.
 
@@ -300,8 +303,9 @@ class AsyncClient(EarlierAsyncClient):
             wait_s: How long to wait for the first job, up to 60 seconds.
             worker: The worker's name in job histories.
             fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
+            slots: The most jobs that the named worker runs at once, which the list of workers shows.
         """
-        answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker))
+        answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker))
         return await self._claimed(answer, fetch_blobs)
 
     async def complete_and_claim(
@@ -314,6 +318,7 @@ class AsyncClient(EarlierAsyncClient):
         wait_s: Seconds = 0.0,
         worker: str | None = None,
         fetch_blobs: bool = True,
+        slots: int | None = None,
     ) -> tuple[tuple[Completed | WheelschedError, ...], tuple[ClaimedJob, ...]]:
         """Report finished attempts and claim new jobs in one request. Return the results of `complete_many` and `claim` as a pair.
 
@@ -327,12 +332,15 @@ class AsyncClient(EarlierAsyncClient):
             wait_s: How long to wait for the first job, up to 60 seconds.
             worker: The worker's name in job histories.
             fetch_blobs: Also download payloads that are blobs. If a download fails, that job's `payload` raises LookupError.
+            slots: The most jobs that the named worker runs at once, which the list of workers shows.
         """
         ends = msgspec.Raw(b"[%b]" % b",".join(_encode_completions(completions)))
-        answer = await self._claim(queues, jobs_max, wait_s, given(lease_s=lease_s, worker=worker, completions=ends))
+        answer = await self._claim(queues, jobs_max, wait_s, slots, given(lease_s=lease_s, worker=worker, completions=ends))
         return tuple(batch_values(answer, _Ended, len(completions))), await self._claimed(answer, fetch_blobs)
 
-    async def _claim(self, queues: str | Sequence[str], jobs_max: int, wait_s: Seconds, members: dict[str, Any]) -> bytes:
+    async def _claim(
+        self, queues: str | Sequence[str], jobs_max: int, wait_s: Seconds, slots: int | None, members: dict[str, Any]
+    ) -> bytes:
         if not 1 <= jobs_max <= CLAIM_JOBS_MAX:
             raise ValueError(f"jobs_max {jobs_max} is not between 1 and {CLAIM_JOBS_MAX}; claim again to get more")
         body = {"max": jobs_max, "wait_s": wait_s, **members}
@@ -341,8 +349,9 @@ class AsyncClient(EarlierAsyncClient):
         else:
             path, body["queues"] = "/v1/claims", [*queues]
         timeout_s = seconds(wait_s) + self._transport.timeout_s
+        headers = None if slots is None else {WORKER_SLOTS_HEADER: str(slots)}
         answer = await self._transport.call(
-            "POST", path, body=encode_object(body), repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
+            "POST", path, body=encode_object(body), headers=headers, repeat=Repeat.REFUSED, timeout_s=timeout_s, is_claim=True
         )
         return answer.body
 

@@ -89,7 +89,7 @@ class Waiting(Struct, frozen=True, kw_only=True):
 
 
 class DeadLetterGroup(Struct, frozen=True, kw_only=True):
-    """A group of DEAD jobs in one queue that failed with similar errors.
+    """A group of DEAD jobs of one queue and task that failed with similar errors.
 
     `job_id` is one of those jobs. `error` is None if the queue is private and your token lacks the `operate` scope.
     """
@@ -101,6 +101,7 @@ class DeadLetterGroup(Struct, frozen=True, kw_only=True):
     first_at: datetime
     last_at: datetime
     job_id: str
+    task: str | None = None
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ from wheelsched.client.facade import Blocking, blocking, blocking_iterator
 from wheelsched.client.jobs import Jobs
 from wheelsched.client.queues import DeadLetters, Queues
 from wheelsched.client.schedules import Schedules
+from wheelsched.client.tasks import Tasks
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Transport, urls_of
 from wheelsched.client.workers import Workers
@@ -130,6 +131,10 @@ class BlockingAudit(Blocking[Audit]):
     list = blocking(Audit.list)
 
 
+class BlockingTasks(Blocking[Tasks]):
+    list = blocking(Tasks.list)
+
+
 class BlockingWorkers(Blocking[Workers]):
     list = blocking(Workers.list)
 
@@ -188,6 +193,7 @@ class Client(EarlierClient[AsyncClient]):
         self.tokens = BlockingTokens(client.tokens)
         self.tenants = BlockingTenants(client.tenants)
         self.audit = BlockingAudit(client.audit)
+        self.tasks = BlockingTasks(client.tasks)
         self.workers = BlockingWorkers(client.workers)
         # END GENERATED
         self.create, self.clear, self.task_result = self.jobs.create, self.jobs.clear, self.jobs.task_result

@@ -18,12 +18,14 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
         queues: The queues that it has claimed from.
         running: How many jobs are leased to it.
         last_seen_at: The time of its last claim or heartbeat.
+        slots: The most jobs that it runs at once, or None if its recent claims did not say.
     """
 
     worker: str
     queues: tuple[str, ...]
     running: int
     last_seen_at: datetime
+    slots: int | None = None
 
 
 class _WorkerPage(msgspec.Struct):

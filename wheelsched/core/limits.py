@@ -8,6 +8,8 @@ IDEMPOTENCY_KEY_LENGTH_MAX = 255
 JOB_KEY_LENGTH_MAX = 255
 # One command cancels all the jobs that it replaces, and every replica applies it in one piece.
 REPLACED_JOBS_MAX = 1_000
+# A claim gives the worker's capacity in a header, because a node of an earlier release would reject an unknown field.
+WORKER_SLOTS_HEADER = "Wheelsched-Worker-Slots"
 LABELS_MAX = 16
 LABEL_KEY_LENGTH_MAX = 63
 LABEL_VALUE_LENGTH_MAX = 255

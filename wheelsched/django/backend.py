@@ -28,6 +28,7 @@ from wheelsched.core.limits import LABEL_VALUE_LENGTH_MAX
 from wheelsched.django.conf import get_client
 from wheelsched.worker import App, Fatal, Job, ResultUnavailable, Retry, Snooze, Stopped
 from wheelsched.worker.outcomes import describe, lost_result_reason
+from wheelsched.worker.task import DJANGO_LABEL, NAME_LABEL
 
 # A project may keep using the package after it has moved to Django 6.
 _API: Final = "django_tasks" if django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS else "django.tasks"
@@ -40,7 +41,6 @@ _signals: Any = import_module(f"{_API}.signals")
 _BaseBackend: Any = import_module(f"{_API}.backends.base").BaseTaskBackend
 _normalize_json = import_module("django_tasks.utils" if _API == "django_tasks" else "django.utils.json").normalize_json
 
-TASK_LABEL: Final = "django.task"
 _OPTIONS: Final = ("retry", "timeout_s", "processes")
 _STATUSES: Final = {
     "SUCCEEDED": "SUCCESSFUL",
@@ -101,7 +101,7 @@ class Backend(_BaseBackend):
             payload,
             run_at=payload.get("run_after"),
             priority="critical" if task.priority > 0 else "bulk" if task.priority < 0 else "default",
-            labels={TASK_LABEL: task.module_path[-LABEL_VALUE_LENGTH_MAX:]},
+            labels=dict.fromkeys((NAME_LABEL, DJANGO_LABEL), task.module_path[-LABEL_VALUE_LENGTH_MAX:]),
             retry=self.options.get("retry"),
             timeout_s=self.options.get("timeout_s"),
         )
@@ -114,7 +114,7 @@ class Backend(_BaseBackend):
         jobs = get_client().jobs
         try:
             job = jobs.get(result_id)
-            if job.queue not in self.queues or TASK_LABEL not in job.labels:
+            if job.queue not in self.queues or DJANGO_LABEL not in job.labels:
                 raise NotFound(result_id)
             attempts = jobs.attempts(result_id) if job.attempt else ()
         except (NotFound, InvalidRequest, ValueError):

@@ -457,6 +457,11 @@ def run_instant_ms(state: JobState) -> int:
     return state.run.scheduled_for_ms if state.run.scheduled_for_ms >= 0 else state.created_at_ms
 
 
+def task_of(spec: JobSpec) -> str:
+    """Return the name of a job's task, which the SDKs put in its `task` label, or an empty string."""
+    return spec.labels.get("task", "")
+
+
 def is_final(state: JobState) -> bool:
     return Status.SUCCEEDED <= state.status <= Status.SKIPPED
 

@@ -43,6 +43,7 @@ from wheelsched.services.diagnostics.dead_letters import DeadLetterGrouper
 from wheelsched.services.diagnostics.job_search import JobSearchService
 from wheelsched.services.diagnostics.overview import OverviewService
 from wheelsched.services.diagnostics.recent_jobs import RecentJobLister
+from wheelsched.services.diagnostics.tasks import TaskLister
 from wheelsched.services.diagnostics.wait_reasons import WaitExplainer
 from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.services.events.maintenance import EventFeedMaintenance
@@ -163,6 +164,7 @@ class NodeComponents:
         self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
+        self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)
         self.forecasts = ForecastService(store, dispatcher.timetable, leaders)
         self.zones = TimeZoneUpdateService(store, dispatcher, leaders, self.read_zones, interval_s=settings.scheduler.zone_check_interval_s)
         attempts = AttemptService(replicas, dispatcher, queues, leaders, rng, metrics)

@@ -26,6 +26,7 @@ class MetricFamily:
 
 
 _QUEUE: Final = ("tenant", "queue")
+_TASK: Final = (*_QUEUE, "task")
 
 SECTIONS: Final = {
     "Lateness": (
@@ -52,6 +53,11 @@ SECTIONS: Final = {
         MetricFamily("gauge", "queue_waiting_workers", "Claim requests long-polling on this node.", *_QUEUE),
         MetricFamily("gauge", "queue_claim_age_seconds", "Time since this node's last poll (or startup); 0 during a long poll.", *_QUEUE),
         MetricFamily("gauge", "dead_letters", "DEAD jobs currently stored.", *_QUEUE),
+    ),
+    "Tasks": (
+        MetricFamily("counter", "task_attempts_total", "Attempts of jobs with a task label: succeeded or failed.", *_TASK, "outcome"),
+        MetricFamily("counter", "task_dead_total", "Failed attempts that made their job DEAD.", *_TASK),
+        MetricFamily("histogram", "task_duration_seconds", "Duration of attempts that succeeded or failed.", *_TASK),
     ),
     "Schedules": (
         MetricFamily("gauge", "schedules", "Schedules, by state (active or paused).", "state"),

@@ -264,7 +264,7 @@ def by_label(name: str, values: Iterable[tuple[str, float | Histogram]]) -> Samp
 
 
 def _lines(name: str, labels: tuple[str, ...], value: float | Histogram) -> str:
-    # Tenant, queue and node names cannot contain characters that need escaping.
+    # Tenant, queue and node names cannot contain characters that need escaping, and task names are escaped by their source.
     pairs = _LABEL_TEMPLATES[name] % labels
     braced = f"{{{pairs}}}" if pairs else ""
     if not isinstance(value, Histogram):

@@ -19,7 +19,7 @@ from wheelsched.core.errors import Unavailable
 from wheelsched.model.command_traits import may_be_due
 from wheelsched.model.commands import ClaimJobsOnCreate, Complete, Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
-from wheelsched.model.rows import TIMER, ClaimedJob, JobState, decode_spec
+from wheelsched.model.rows import TIMER, ClaimedJob, decode_spec
 from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.limits import UNLIMITED
 from wheelsched.scheduler.queue_registry import QueueRegistry
@@ -36,7 +36,7 @@ Inboxes = Iterable[tuple[int, Sequence[Proposal | BatchedProposal]]]  # the comm
 class ClaimOnCreate:
     """Leases new jobs to waiting workers in the same log entry that creates the jobs, if they are due at once.
 
-    It adds one `ClaimJobsOnCreate` command per worker to the entry. `on_started(queue, states)` is called with the jobs that were leased.
+    It adds one `ClaimJobsOnCreate` command per worker to the entry. `on_started(queue, jobs)` is called with the jobs that were leased.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class ClaimOnCreate:
         claims: ClaimBroker,
         queues: QueueRegistry,
         loader: TimerLoader,
-        on_started: Callable[[QueueState, list[JobState]], None],
+        on_started: Callable[[QueueState, list[ClaimedJob]], None],
     ) -> None:
         self._replicas = replicas
         self._claims = claims
@@ -109,7 +109,7 @@ class ClaimOnCreate:
         if future.exception() is None:
             states = future.result()[0].states
             jobs = [ClaimedJob(state, decode_spec(new.spec), new.payload) for state, new in zip(states, creates, strict=True) if state]
-            self._on_started(queue, [job.state for job in jobs])
+            self._on_started(queue, jobs)
             if len(jobs) > 1:
                 jobs.sort(key=lambda job: (job.state.priority, job.state.fire_at_ms, job.state.serial))
         if not self._claims.end_promise(waiter, jobs) and jobs:

@@ -131,7 +131,7 @@ class ClaimBroker:
         group_count: int,
         caps: ConcurrencyLimitRegistry,
         budget: FlexibleBudget,
-        on_started: Callable[[QueueState, list[JobState]], None],
+        on_started: Callable[[QueueState, list[ClaimedJob]], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._store = store
@@ -605,15 +605,16 @@ class ClaimBroker:
         self._end_reservations(parts)
         handed: list[ClaimedJob] = []
         order: list[tuple[int, int]] = []
-        started: dict[QueueState, list[JobState]] = {}
+        started: dict[QueueState, list[ClaimedJob]] = {}
         ranks = {queue: rank for rank, queue in enumerate(preference)} if preference else {}
         all_states = replies[0].states if len(replies) == 1 else tuple(chain.from_iterable([reply.states for reply in replies]))
         end = 0
         for part in parts:
             queue, of_group = part.queue, part.jobs
             states = all_states[end : (end := end + len(of_group))]
-            started.setdefault(queue, []).extend(filter(None, states))
+            first = len(handed)
             dropped = hand_over(of_group, states, ranks.get(queue, 0), decode_spec, ClaimedJob, handed, order)
+            started.setdefault(queue, []).extend(handed[first:])
             for _ in range(dropped):
                 queue.drop_reserved()  # the job changed between becoming ready and being claimed
             # Reservations end here and not in the claim's effect, because a node that loses leadership even briefly gets no effects. So for

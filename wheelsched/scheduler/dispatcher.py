@@ -34,6 +34,7 @@ from wheelsched.model.effects import (
     TenantChanged,
     WatermarkAdvanced,
 )
+from wheelsched.model.flows import decode_flow, flow_key
 from wheelsched.model.rate_limit_rows import last_start_key, latest_start_ms
 from wheelsched.model.rows import (
     QUEUE_NUMBER_MAX,
@@ -45,14 +46,18 @@ from wheelsched.model.rows import (
     decode_queue,
     decode_spec,
     decode_state,
+    job_key_of,
     ready_index_of,
     ready_index_of_flags,
+    split_job,
     status_of,
+    task_of,
 )
 from wheelsched.model.states import LANES, Status, TimingLane
 from wheelsched.model.tenants import SYSTEM, tenant_key
 from wheelsched.runtime.clock import VirtualClock
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.runtime.task_metrics import TaskMetrics
 from wheelsched.scheduler import claim_on_fire
 from wheelsched.scheduler.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import QueueWaitInspector
@@ -78,6 +83,7 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.ready_queue_refill import ReadyQueueRefiller, unpark_keys
 from wheelsched.scheduler.retention import JobPurger
 from wheelsched.scheduler.structures import split_by_queue
+from wheelsched.scheduler.task_stats import TaskStatistics
 from wheelsched.scheduler.timer_loader import TimerLoader
 from wheelsched.scheduler.timers import DueTimers, OverflowTimerRecord, Timers, pack
 from wheelsched.store import Store
@@ -148,7 +154,10 @@ class Dispatcher:
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
-        recorder = JobMetrics(metrics, self.queues)
+        task_metrics = TaskMetrics()
+        metrics.sources.append(task_metrics.samples)
+        self.tasks = TaskStatistics(task_metrics)
+        recorder = JobMetrics(metrics, self.queues, self.tasks, self.leases, self._has_dead_step)
         self.budget = FlexibleBudget(clock, weight_of, lambda: self.firing.wakeup.wake())
         self.claims = ClaimBroker(store, replicas, group_count, self.caps, self.budget, recorder.on_started)
         self.callbacks = self.claims.callback_hook = CallbackJobDispatcher(
@@ -169,6 +178,7 @@ class Dispatcher:
             on_rebuilt=self._on_rebuilt,
             on_timers=lambda: self.firing.wakeup.wake(),
             on_callback=self.callbacks.any_seen.set,
+            on_lease=self._on_lease_loaded,
             parks=self._large_keys.parks,
         )
         self.active_jobs = ActiveJobLister(self.leases, self.timers, self.loader, replicas.watermark_ms, group_count=group_count)
@@ -276,6 +286,7 @@ class Dispatcher:
         self.occurrences.end(group)
         self.purger.end(group)
         ended = self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
+        self.tasks.forget_jobs(lease.job_id for lease in ended)
         self._suspended.suspend(group, self._led_terms.pop(group), ended)
         self.caps.forget_parked(group)
         self._large_keys.forget(group)
@@ -426,6 +437,7 @@ class Dispatcher:
     def _forget_queue(self, tenant: str, name: str) -> None:
         self.queues.forget(tenant, name)
         self._metrics.forget_queue(tenant, name)
+        self.tasks.forget_queue(tenant, name)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
         """Apply a queue's new settings. If `max_concurrency_per_key` has changed, reconsider which jobs belong in its ready queues."""
@@ -553,6 +565,16 @@ class Dispatcher:
         self._ready(group, state.lane, pack(ready[state.lane]))
 
     # Statistics.
+
+    def _on_lease_loaded(self, group: int, state: JobState) -> None:
+        """Track the task of a job that was already running when this node began to lead its group."""
+        row = self._store.get(keys.JOBS, job_key_of(group, state))
+        if row is not None and (task := task_of(decode_spec(split_job(row)[0]))):
+            self.tasks.on_leased(state, task)
+
+    def _has_dead_step(self, flow: JobState) -> bool:
+        row = self._store.get(keys.SCHEDULES, flow_key(group_of(flow.job_id, self._group_count), flow.job_id))
+        return row is not None and any(step.status == Status.DEAD for step in decode_flow(row).tasks)
 
     def statistics(self) -> SchedulerSizeStatistics:
         ready = [ready for queue in self.queues for _, _, ready in queue.ready_queues()]

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from wheelsched.model.rows import JobState
+from wheelsched.model.flows import is_flow
+from wheelsched.model.rows import ClaimedJob, JobState, task_of
 from wheelsched.model.states import Outcome, Status
 from wheelsched.model.tenants import SYSTEM
 from wheelsched.runtime.metrics import Metrics
+from wheelsched.scheduler.leases import LeaseTracker
 from wheelsched.scheduler.queue_registry import QueueRegistry
 from wheelsched.scheduler.queues import QueueState
+from wheelsched.scheduler.task_stats import TaskStatistics
 
 T = TypeVar("T")
 
@@ -22,16 +25,35 @@ _FAILURES = frozenset({Outcome.RETRYABLE_FAILURE, Outcome.FATAL_FAILURE, Outcome
 
 
 class JobMetrics:
-    """Updates the node's metrics and the statistics of queues and tenants as jobs start and change state."""
+    """Updates the node's metrics and the statistics of queues and tenants as jobs start and change state.
 
-    def __init__(self, metrics: Metrics, queues: QueueRegistry) -> None:
+    `has_dead_step` says whether a flow has a step that died.
+    """
+
+    def __init__(
+        self,
+        metrics: Metrics,
+        queues: QueueRegistry,
+        tasks: TaskStatistics,
+        leases: LeaseTracker,
+        has_dead_step: Callable[[JobState], bool],
+    ) -> None:
         self._metrics = metrics
         self._queues = queues
+        self._tasks = tasks
+        self._leases = leases
+        self._has_dead_step = has_dead_step
 
-    def on_started(self, queue: QueueState, states: list[JobState]) -> None:
+    def on_started(self, queue: QueueState, jobs: list[ClaimedJob]) -> None:
         """Record attempts that were just handed out. Only a job's first attempt counts towards lateness."""
-        if not states:
+        if not jobs:
             return
+        states = []
+        for job in jobs:
+            states.append(job.state)
+            # The lease is gone if this node has lost the group since the claim.
+            if job.spec.labels and (task := task_of(job.spec)) and self._leases.get(job.state.job_id) is not None:
+                self._tasks.on_leased(job.state, task)
         if queue.limits.strict_burst:
             queue.limits.note_started(len(states))
         hour = self._queues.hours[queue.tenant]
@@ -53,11 +75,19 @@ class JobMetrics:
             queue.activity.lateness.add(started_at_ms, late_ms, count)
             hour.lateness[lane].add(started_at_ms, late_ms, count)
 
+    def on_succeeded(self, states: list[JobState]) -> None:
+        """Record a batch of successes in the statistics of their tasks."""
+        if self._tasks.running:
+            for state in states:
+                self._tasks.on_ended(state, has_failed=False)
+
     def on_change(self, before: JobState | None, after: JobState | None, queue: QueueState) -> None:
         """Record a job's creation, the end of an attempt, or the job's final status."""
         if before is None:
             self._metrics.jobs_created += 1
-        if after is None or before is None:
+            return
+        if after is None:
+            self._tasks.forget_jobs((before.job_id,))
             return
         if before.status in _LEASED and after.status not in _LEASED:
             outcome = after.outcome
@@ -68,13 +98,26 @@ class JobMetrics:
                 queue.activity.history.failed += 1
             if outcome == _LEASE_EXPIRED:
                 self._metrics.lease_expired += 1
+            if after.job_id in self._tasks.running:
+                self._end_task_attempt(after)
         if before.status <= _CANCEL_REQUESTED < after.status:
             if after.status == _DEAD:
-                self._queues.hours[queue.tenant].add("dead", after.updated_at_ms)
-                queue.activity.deaths.add(after.updated_at_ms)
-                queue.activity.history.dead += 1
-                queue.activity.last_dead_id = after.job_id
+                self._note_death(after, queue)
             self._metrics.jobs_finished.add(queue.tenant, queue.name, after.status)
+
+    def _end_task_attempt(self, job: JobState) -> None:
+        if job.outcome == Outcome.SUCCEEDED or job.outcome in _FAILURES:
+            self._tasks.on_ended(job, has_failed=job.outcome in _FAILURES, is_dead=job.status == _DEAD)
+        else:
+            self._tasks.forget_jobs((job.job_id,))
+
+    def _note_death(self, job: JobState, queue: QueueState) -> None:
+        """Record a dead job. A flow that died of a dead step is not a second problem, because the step has been counted as one."""
+        queue.activity.history.dead += 1
+        if not (is_flow(job) and self._has_dead_step(job)):
+            self._queues.hours[queue.tenant].add("dead", job.updated_at_ms)
+            queue.activity.deaths.add(job.updated_at_ms)
+            queue.activity.last_dead_id = job.job_id
 
 
 def counted(values: list[T]) -> Iterable[tuple[T, int]]:

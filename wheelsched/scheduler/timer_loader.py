@@ -62,6 +62,7 @@ class TimerLoader:
         on_rebuilt: Called with a group once all its due and running jobs, and so all its leases, are in memory.
         on_timers: Called after timers were added.
         on_callback: Called for each callback job that is read.
+        on_lease: Called with the group and the state of each running job whose lease is loaded.
         parks: Keeps a QUEUED job out of its ready queue if its job key has a large backlog, and returns whether it did.
     """
 
@@ -82,6 +83,7 @@ class TimerLoader:
         on_rebuilt: Callable[[int], None],
         on_timers: Callable[[], None],
         on_callback: Callable[[], None],
+        on_lease: Callable[[int, JobState], None],
         parks: Callable[[QueueState, JobState], bool],
     ) -> None:
         self._store = store
@@ -99,6 +101,7 @@ class TimerLoader:
         self._on_rebuilt = on_rebuilt
         self._on_timers = on_timers
         self._on_callback = on_callback  # called for each callback job that is read
+        self._on_lease = on_lease
         self._parks = parks  # a job that this parks gets no ready record
         self._lock = asyncio.Lock()
         self._behind: dict[tuple[int, int], Range] = {}  # by (lane, group): unread rows at or below the watermark
@@ -335,6 +338,7 @@ class TimerLoader:
                 self._on_callback()
             if state.status in LEASED:
                 self._leases.grant(state, is_claim=False)
+                self._on_lease(group, state)
             elif status_of(state, watermark) == Status.QUEUED:
                 if state.run is not None and self._parks(queue, state):
                     queue.make_ready(group, lane, ready_index_of(state), b"", 1)
@@ -360,6 +364,7 @@ class TimerLoader:
         if state is None or state.status not in LEASED or not self.will_read(group, state):
             return None
         self._leases.grant(state, is_claim=False)
+        self._on_lease(group, state)
         return self._leases.get(job_id)
 
     # Refilling spilled ready queues from the queue's index rows.

@@ -30,5 +30,7 @@ def error_pattern(error: bytes) -> str:
 
 
 @lru_cache(maxsize=1_024)
-def error_group(queue: str, pattern: str) -> str:
-    return hashlib.blake2b(f"{queue}\0{pattern}".encode(), digest_size=8).hexdigest()
+def error_group(queue: str, task: str, pattern: str) -> str:
+    """Return the id of a group of dead letters. Jobs without a task have the same id in every release."""
+    source = f"{queue} {task!a}" if task else queue
+    return hashlib.blake2b(f"{source}\0{pattern}".encode(), digest_size=8).hexdigest()

@@ -35,6 +35,7 @@ from wheelsched.model.rows import (
     place_of,
     split_job,
     status_of,
+    task_of,
 )
 from wheelsched.model.schedules import SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
@@ -326,9 +327,22 @@ class JobService:
             return None
         if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
             return None
-        if wanted.error_group and wanted.error_group != error_group(record.state.queue, error_pattern(record.error)):
+        if wanted.error_group and wanted.error_group != error_group(record.state.queue, *self.grouping_of(record)):
             return None
         return replace(record, payload=record.payload[: PAYLOAD_PREVIEW_BYTES + 1], result=b"", progress=b"") if wanted.is_basic else record
+
+    def grouping_of(self, record: JobRecord) -> tuple[str, str]:
+        """Return the task and the error pattern by which a dead job is grouped.
+
+        The task counts only from format 3, because a node of an earlier release would compute another id for the same group.
+        """
+        by_task = self._replicas.group_state(group_of(record.state.job_id, self._group_count)).format >= 3
+        return task_of(record.spec) if by_task else "", error_pattern(record.error)
+
+    def has_dead_step(self, flow: JobRecord, queue: str) -> bool:
+        """Return whether one of a flow's steps is a dead letter in `queue`, or in any queue if that is empty."""
+        steps = (self.state_here(flow.state.tenant, step.job_id) for step in self._tasks(flow) if step.status == Status.DEAD)
+        return any(step is not None and step.status == Status.DEAD and queue in ("", step.queue) for step in steps)
 
     def _at(self, wanted: JobFilter, place: bytes) -> JobRecord | None:
         """Return the job with this sort key, or None if its state does not match the filter.

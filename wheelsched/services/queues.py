@@ -18,7 +18,7 @@ from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.commands import AnyCommand, Create, CreateFlow, PauseQueue, PutQueue
 from wheelsched.model.effects import Effect, QueueChanged, QueueDropped
 from wheelsched.model.flows import decode_graph, is_flow, task_queues
-from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row
+from wheelsched.model.rows import JobSpec, QueueSettings, decode_queue, encode_row, task_of
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.scheduler.queue_stats import Quantiles
@@ -195,7 +195,7 @@ class QueueService:
         return load
 
     def _last_error(self, queue: QueueState) -> str:
-        """Return the error of the queue's most recent dead job, with numbers and ids masked. It is read on first use and then cached.
+        """Return the task and error of the queue's latest dead job, with numbers and ids masked. It is read on first use and cached.
 
         Return an empty string if that job is a flow, because a flow's error quotes the error of a task whose queue may be private.
         """
@@ -203,7 +203,8 @@ class QueueService:
         job_id, activity.last_dead_id = activity.last_dead_id, b""
         if group_of(job_id, self._group_count) in self._dispatcher.led:
             record = self._jobs.read_here(queue.tenant, job_id)
-            activity.last_error = "" if record is None or is_flow(record.state) else error_pattern(record.error)
+            parts = () if record is None or is_flow(record.state) else (task_of(record.spec), error_pattern(record.error))
+            activity.last_error = ": ".join(filter(None, parts))
         return activity.last_error
 
     async def _ask_all(self, call: Rpc[Result], *arguments: Any) -> list[Result]:

@@ -34,6 +34,7 @@ class SeenWorker(msgspec.Struct, array_like=True):
     queues: set[str] = set()
     running: int = 0
     last_seen_at_ms: int = 0
+    slots: tuple[int, int] = (0, 0)  # (the time of its latest claim, the capacity that it gave there or 0)
 
 
 LIST_WORKERS: Final[Rpc[list[SeenWorker]]] = Rpc(
@@ -49,20 +50,21 @@ class WorkerRegistry:
         self._leases = leases
         self._leaders = leaders
         self._clock = clock
-        self._claims: dict[str, OrderedDict[tuple[str, str], int]] = {}  # by tenant: (worker, queue) -> last claim, oldest first
+        # By tenant: (worker, queue) -> (the time of the last claim, the worker's slots), oldest first.
+        self._claims: dict[str, OrderedDict[tuple[str, str], tuple[int, int]]] = {}
         leaders.serve(LIST_WORKERS, self._page_here)
 
-    def note_claim(self, tenant: str, worker: str, queues: Sequence[str]) -> None:
-        """Record that a worker asks these queues for jobs."""
+    def note_claim(self, tenant: str, worker: str, queues: Sequence[str], slots: int) -> None:
+        """Record that a worker asks these queues for jobs. `slots` is the most jobs that it runs at once, or 0 if that is unknown."""
         claims, now_ms = self._claims.get(tenant), self._clock.wall_ms()
         if claims is None:
             claims = self._claims[tenant] = OrderedDict()
         count = len(claims)
         for queue in queues:
-            claims[worker, queue] = now_ms
+            claims[worker, queue] = now_ms, slots
             claims.move_to_end((worker, queue))
         if len(claims) > count:
-            while len(claims) > PAIRS_MAX or now_ms - next(iter(claims.values())) > SEEN_WITHIN_MS:
+            while len(claims) > PAIRS_MAX or now_ms - next(iter(claims.values()))[0] > SEEN_WITHIN_MS:
                 claims.popitem(last=False)
 
     def on_effects(self, effects: Sequence[Effect]) -> None:
@@ -81,16 +83,16 @@ class WorkerRegistry:
         workers: dict[str, SeenWorker] = {}
         for page in pages.values():
             for part in page:
-                _add(workers, part.name, part.queues, part.running, part.last_seen_at_ms)
+                _add(workers, part.name, part.queues, part.running, part.last_seen_at_ms, part.slots)
         return [workers[name] for name in sorted(workers)[:limit]], len(workers) > limit
 
     async def _page_here(self, tenant: str, queues: tuple[str, ...] | None, after: str, limit: int) -> list[SeenWorker]:
         workers: dict[str, SeenWorker] = {}
         now_ms, mono_ms = self._clock.wall_ms(), self._clock.mono_ms()
         async for claims in in_slices([*self._claims.get(tenant, OrderedDict()).items()], _ITEMS_AT_ONCE):
-            for (name, queue), at_ms in claims:
+            for (name, queue), (at_ms, slots) in claims:
                 if name > after and now_ms - at_ms <= SEEN_WITHIN_MS and covers(queues, queue):
-                    _add(workers, name, (queue,), 0, at_ms)
+                    _add(workers, name, (queue,), 0, at_ms, (at_ms, slots))
         # A worker whose slots are all busy does not claim. Each heartbeat restarts its lease, so the deadline tells when it was seen.
         async for leases in in_slices(self._leases.all(), _ITEMS_AT_ONCE):
             for lease in leases:
@@ -101,10 +103,13 @@ class WorkerRegistry:
         return [workers[name] for name in sorted(workers)[:limit]]
 
 
-def _add(workers: dict[str, SeenWorker], name: str, queues: Iterable[str], running: int, seen_at_ms: int) -> None:
+def _add(
+    workers: dict[str, SeenWorker], name: str, queues: Iterable[str], running: int, seen_at_ms: int, slots: tuple[int, int] = (0, 0)
+) -> None:
     worker = workers.get(name)
     if worker is None:
         worker = workers[name] = SeenWorker(name)
     worker.queues.update(queues)
     worker.running += running
+    worker.slots = max(worker.slots, slots)
     worker.last_seen_at_ms = max(worker.last_seen_at_ms, seen_at_ms)

@@ -158,6 +158,7 @@ class ClaimLoops:
         if settings.limits.max_jobs is not None:
             slots = min(slots, max(1, settings.limits.max_jobs - self.started_count))
         wanted: dict[str, Any] = {"jobs_max": slots, "lease_s": settings.lease_s, "worker": settings.worker, "fetch_blobs": False}
+        wanted["slots"] = settings.slots
         if reports:
             call = self._reporter.send_along(lambda ends: client.complete_and_claim(ends, claimer.queues, **wanted))
         else:

@@ -12,7 +12,7 @@ from wheelsched.client import ClaimedJob
 from wheelsched.client.encoding import decode
 from wheelsched.worker.arguments import FunctionTypes
 from wheelsched.worker.job import Job
-from wheelsched.worker.task import NAME_LABEL, Kind, Task
+from wheelsched.worker.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
 
 
 class UnknownTask(LookupError):
@@ -54,7 +54,8 @@ class Router(Task[Any]):
         return tuple(self._tasks.values())
 
     def _for_job(self, claimed: ClaimedJob) -> Task[Any]:
-        if (name := claimed.labels.get(NAME_LABEL)) is None and (named := self._named_in_payload(claimed)) is not None:
+        name = None if DJANGO_LABEL in claimed.labels else claimed.labels.get(NAME_LABEL)
+        if name is None and (named := self._named_in_payload(claimed)) is not None:
             return named
         return self._tasks.get(name, self)
 

@@ -44,6 +44,8 @@ __all__ = ["NAME_LABEL", "Kind", "Producer", "Task", "kind_of", "title_of"]
 
 # The label that chooses among the named handlers of a queue.
 NAME_LABEL: Final = "task"
+# Marks the jobs of Django's Tasks API. They share one handler without a name, although each has a `task` label.
+DJANGO_LABEL: Final = "django.task"
 _NO_PAYLOAD: Final[Any] = None
 # The timeout that the server gives to a job that was created without one.
 SERVER_TIMEOUT_S: Final = 3600

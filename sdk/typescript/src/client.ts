@@ -3,6 +3,7 @@ import { encode } from "./codec.js";
 import { type AnyPayloads, Jobs } from "./jobs.js";
 import { Queues } from "./queues.js";
 import { Schedules } from "./schedules.js";
+import { Tasks } from "./tasks.js";
 import { bodyOf, type CallOptions, type ClientOptions, Transport } from "./transport.js";
 
 export interface RequestOptions extends Pick<CallOptions, "query" | "timeoutS" | "signal"> {
@@ -23,6 +24,7 @@ export class Client<Payloads = AnyPayloads> {
   readonly jobs: Jobs<Payloads>;
   readonly schedules: Schedules;
   readonly queues: Queues;
+  readonly tasks: Tasks;
   readonly blobs: Blobs;
   readonly #creating = new Set<Promise<unknown>>();
 
@@ -32,6 +34,7 @@ export class Client<Payloads = AnyPayloads> {
     this.jobs = new Jobs(transport, this.#creating);
     this.schedules = new Schedules(transport);
     this.queues = new Queues(transport);
+    this.tasks = new Tasks(transport);
     this.blobs = new Blobs(transport);
   }
 

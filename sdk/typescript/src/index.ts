@@ -12,6 +12,7 @@ export type * as api from "./generated/models.js";
 export type { AnyPayloads, Job, JobFilter, JobOptions, JobRef, JobStatus, Jobs, NewJob, PageOptions, WaitOptions } from "./jobs.js";
 export type { Queues } from "./queues.js";
 export type { Schedules } from "./schedules.js";
+export type { Tasks } from "./tasks.js";
 export type { ClientOptions } from "./transport.js";
 export { type Callback, InvalidSignatureError, type RequestHeaders, signCallback, type VerifyOptions, verifyCallback } from "./webhooks.js";
 export { type ActiveJob, byName, type Handler, type Handlers } from "./worker/active-job.js";

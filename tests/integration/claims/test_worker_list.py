@@ -9,6 +9,7 @@ import pytest
 
 from tests.harness.callers import open_callers
 from tests.harness.cluster import open_test_cluster
+from wheelsched.core.errors import InvalidRequest
 from wheelsched.testing import open_test_node
 
 
@@ -49,6 +50,17 @@ async def test_an_idle_worker_is_forgotten_after_ten_minutes_and_a_busy_one_is_s
         assert seen == [("busy", 1, began + timedelta(seconds=600)), ("idle", 0, began)]
         await node.advance(s=1)
         assert [each.worker for each in (await client.workers.list()).items] == ["busy"]
+
+
+async def test_a_worker_has_the_slots_that_its_latest_claim_gave():
+    async with open_test_node() as node:
+        await node.client.claim("mail", worker="a", slots=8)
+        await node.advance(s=1)
+        await node.client.claim("sms", worker="a", slots=6)
+        await node.client.claim("sms", worker="b")
+        assert [each.slots for each in (await node.client.workers.list()).items] == [6, None]
+        with pytest.raises(InvalidRequest, match="Wheelsched-Worker-Slots must be a whole number"):
+            await node.client.claim("sms", worker="a", slots=-1)
 
 
 async def test_the_workers_that_were_seen_longest_ago_make_room(monkeypatch):

@@ -13,8 +13,8 @@ from wheelsched.api.codec import fast_path
 from wheelsched.api.context.fair_queue import FairQueueSlot, RequestCategory
 from wheelsched.api.context.request import Request, Response
 from wheelsched.api.handlers import attempts
-from wheelsched.core.errors import PayloadTooLarge, Unauthenticated
-from wheelsched.core.limits import REQUEST_BYTES_MAX
+from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unauthenticated
+from wheelsched.core.limits import REQUEST_BYTES_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.model.rows import ClaimedJob
@@ -50,7 +50,7 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     tenant, jobs_max, worker = request.tenant, given(model.max, 1), given(model.worker, "")
     if model.worker is not UNSET:
         check_name(worker, "/worker", "worker")
-        node.workers.note_claim(tenant, worker, queues)
+        node.workers.note_claim(tenant, worker, queues, _slots_of(request))
     lease_ms, wait_ms, completions = ms_of(model.lease_s, None), ms_of(model.wait_s, 0), None if model.completions is UNSET else ends
     wanted = WorkerClaim(tenant, queues, jobs_max, lease_ms, wait_ms, worker, completions, request.request_id, len(request.body))
     completed = None
@@ -69,6 +69,14 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
         jobs, jobs_json, results_json = await node.claims.claim(wanted, RENDERER, partial(_poll, node, request, slot), completed)
     _check_token(node, request, jobs)
     return Response(200, jobs_json if results_json is None else _joined(jobs_json, results_json), claimed_jobs=jobs or None)
+
+
+def _slots_of(request: Request) -> int:
+    """Return the most jobs that the worker says it runs at once, or 0 if it does not say."""
+    text = request.headers.get(WORKER_SLOTS_HEADER, "0")
+    if not (text.isascii() and text.isdigit() and len(text) <= 9):
+        raise InvalidRequest(f"the header {WORKER_SLOTS_HEADER} must be a whole number of at most 9 digits")
+    return int(text)
 
 
 def _joined(jobs_json: bytes, results_json: bytes) -> bytes:

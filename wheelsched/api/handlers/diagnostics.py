@@ -1,7 +1,7 @@
 """Handlers that help an operator investigate jobs and queues.
 
 They search for jobs, and return raw payloads and results, the reasons why a job is waiting, dead letters grouped by error, the overview,
-the forecast of due jobs, and the list of workers.
+the forecast of due jobs, and the lists of workers and tasks.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from wheelsched.node import Node
 from wheelsched.scheduler.queue_stats import STEP_MS
 from wheelsched.services.diagnostics.dead_letters import DeadLetterErrorGroup
 from wheelsched.services.diagnostics.job_search import JobSearchQuery
+from wheelsched.services.diagnostics.tasks import TaskActivity
 from wheelsched.services.error_summary import error_group
 from wheelsched.services.forecast import iterate_yielding
 from wheelsched.services.queue_problems import DetectedProblem, age_s
@@ -110,8 +111,9 @@ async def dead_letter_groups(node: Node, request: Request) -> Response:
 
 def _group(group: DeadLetterErrorGroup, sees_all: bool) -> diagnostics.DeadLetterGroup:
     return diagnostics.DeadLetterGroup(
-        error_group=error_group(group.queue, group.pattern),
+        error_group=error_group(group.queue, group.task, group.pattern),
         queue=group.queue,
+        task=group.task or None,
         error=group.pattern if sees_all or not group.is_private else None,
         jobs=group.jobs,
         first_at=format_instant(group.first_at_ms),
@@ -205,7 +207,46 @@ async def list_workers(node: Node, request: Request) -> Response:
     after = (cursors.position_of(request.query, codec) or b"").decode(errors="replace")
     found, has_more = await node.workers.page(request.tenant, request.caller.queues, after=after, limit=cursors.limit_of(request.query))
     workers = [
-        WorkerInfo(worker=each.name, queues=sorted(each.queues), running=each.running, last_seen_at=format_instant(each.last_seen_at_ms))
+        WorkerInfo(
+            worker=each.name,
+            queues=sorted(each.queues),
+            running=each.running,
+            slots=each.slots[1] or None,
+            last_seen_at=format_instant(each.last_seen_at_ms),
+        )
         for each in found
     ]
     return ok(WorkerPage(workers=workers, next_cursor=codec.cursor(found[-1].name.encode() if has_more else None)))
+
+
+async def list_tasks(node: Node, request: Request) -> Response:
+    if queue := name_in(request, "queue"):
+        request.check_queue(queue)
+    codec = cursors.CursorCodec(node.settings.cluster.name, "tasks", repr((request.tenant, queue)))
+    after_queue, _, after_task = (cursors.position_of(request.query, codec) or b"").decode(errors="replace").partition("\0")
+    queues, limit = (queue,) if queue else request.caller.queues, cursors.limit_of(request.query)
+    found, has_more = await node.task_lister.page(request.tenant, queues, after=(after_queue, after_task), limit=limit)
+    tasks = [_task(each) async for some in in_slices(found, 50) for each in some]
+    position = f"{found[-1].queue}\0{found[-1].task}".encode() if has_more else None
+    return ok(diagnostics.TaskPage(tasks=tasks, next_cursor=codec.cursor(position)))
+
+
+def _task(activity: TaskActivity) -> diagnostics.TaskSummary:
+    totals, duration = activity.totals, None
+    if ended := totals.succeeded + totals.failed:
+        duration = diagnostics.TaskDuration(
+            mean_s=round(totals.total_ms / ended) / 1000,
+            p50_s=totals.quantile_ms(0.5) / 1000,
+            p95_s=totals.quantile_ms(0.95) / 1000,
+            max_s=totals.longest_ms / 1000,
+        )
+    return diagnostics.TaskSummary(
+        queue=activity.queue,
+        task=activity.task or None,
+        running=activity.running,
+        succeeded=totals.succeeded,
+        failed=totals.failed,
+        dead=totals.dead,
+        duration=duration,
+        last_ended_at=format_instant(totals.last_at_ms) if ended else None,
+    )

@@ -29,11 +29,39 @@ class WorkerInfo(ResponseModel, kw_only=True):
     worker: str
     queues: Annotated[list[str], Meta(description="The queues that it has claimed from.")]
     running: Annotated[int, Meta(description="The number of jobs that are leased to it.")]
+    slots: Annotated[int, Meta(description="The most jobs that it runs at once, if its claims say so.")] | None
     last_seen_at: Instant
 
 
 class WorkerPage(ResponseModel, kw_only=True):
     workers: list[WorkerInfo]
+    next_cursor: str | None
+
+
+class TaskDuration(ResponseModel, kw_only=True):
+    """How long a task's attempts took, from claim to outcome. `p50_s` and `p95_s` are estimates within 10%."""
+
+    mean_s: float
+    p50_s: float
+    p95_s: float
+    max_s: float
+
+
+class TaskSummary(ResponseModel, kw_only=True):
+    """The last hour of one task in one queue. `task` is null for the sum of the queue's tasks that exceed the limit on tracked tasks."""
+
+    queue: str
+    task: str | None
+    running: Annotated[int, Meta(description="The number of its jobs that are running now.")]
+    succeeded: Annotated[int, Meta(description="The number of attempts that succeeded.")]
+    failed: Annotated[int, Meta(description="The number of attempts that failed, timed out or lost their lease.")]
+    dead: Annotated[int, Meta(description="The number of those failures that made their job DEAD.")]
+    duration: TaskDuration | None
+    last_ended_at: Instant | None
+
+
+class TaskPage(ResponseModel, kw_only=True):
+    tasks: list[TaskSummary]
     next_cursor: str | None
 
 
@@ -108,6 +136,7 @@ class DeadLetterGroup(ResponseModel, kw_only=True):
 
     error_group: str
     queue: str
+    task: Annotated[str, Meta(description="The value of the jobs' `task` label.")] | None
     error: str | None
     jobs: int
     first_at: Instant

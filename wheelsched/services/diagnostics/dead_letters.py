@@ -1,4 +1,4 @@
-"""Groups dead letters by queue and error pattern."""
+"""Groups dead letters by queue, task and error pattern."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from wheelsched.cluster.routing.router import LeaderRouter
 from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model.states import Status
 from wheelsched.scheduler.dispatcher import Dispatcher
-from wheelsched.services.error_summary import error_pattern
 from wheelsched.services.job_listing import SortKeyRange
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queues import QueueService
@@ -27,7 +26,7 @@ GROUPS_MAX: Final = 5_000
 
 
 class DeadLetterErrorGroup(msgspec.Struct, array_like=True, gc=False):
-    """The dead jobs of one queue whose errors are the same apart from numbers and ids.
+    """The dead jobs of one queue and task whose errors are the same apart from numbers and ids.
 
     `first_at_ms` and `last_at_ms` are when the first and the last of them died, and `job_id` is the job that died last.
     """
@@ -39,9 +38,10 @@ class DeadLetterErrorGroup(msgspec.Struct, array_like=True, gc=False):
     first_at_ms: int
     last_at_ms: int
     job_id: bytes
+    task: str = ""
 
 
-_Groups = dict[tuple[str, str], DeadLetterErrorGroup]
+_Groups = dict[tuple[str, str, str], DeadLetterErrorGroup]
 _Part = tuple[list[DeadLetterErrorGroup], int]  # (groups, number of jobs scanned)
 
 DEAD_COUNT: Final[Rpc[int]] = Rpc("dead_count", tuple[JobFilter], int, is_safe=True)
@@ -50,7 +50,7 @@ DEAD_GROUPS: Final[Rpc[_Part]] = Rpc("dead_groups", tuple[JobFilter, list[int], 
 
 
 class DeadLetterGrouper:
-    """Groups dead jobs by queue and error, ignoring numbers and ids in the error. It merges the results of all leaders."""
+    """Groups dead jobs by queue, task and error, ignoring numbers and ids in the error. It merges the results of all leaders."""
 
     def __init__(self, dispatcher: Dispatcher, jobs: JobService, queues: QueueService, leaders: LeaderRouter) -> None:
         self._dispatcher = dispatcher
@@ -62,9 +62,10 @@ class DeadLetterGrouper:
         leaders.serve(DEAD_GROUPS, self._groups_here)
 
     async def read(self, tenant: str, queue: str) -> tuple[list[DeadLetterErrorGroup], bool]:
-        """Group a tenant's dead jobs by queue and error. Return (the groups, largest first; whether they cover all dead jobs).
+        """Group a tenant's dead jobs by queue, task and error. Return (the groups, largest first; whether they cover all dead jobs).
 
-        Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues.
+        Only the `JOBS_MAX` jobs with the latest `fire_at` are examined. An empty `queue` means all queues. A flow is left out if its
+        dead step is listed, because both are the same failure, and redriving either continues the flow.
         """
         wanted = JobFilter(tenant, queue, frozenset({Status.DEAD}))
         span = SortKeyRange.of(wanted)
@@ -92,15 +93,16 @@ class DeadLetterGrouper:
     async def _groups_here(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange) -> _Part:
         found: _Groups = {}
         async for record in self._jobs.each(wanted, groups, span):
-            if record is not None:
+            if record is not None and not (record.spec.graph and self._jobs.has_dead_step(record, wanted.queue)):
                 state, at_ms = record.state, record.state.finished_at_ms
                 is_private = self._queues.is_private(state.tenant, state.queue, record.spec)
-                _add(found, DeadLetterErrorGroup(state.queue, error_pattern(record.error), is_private, 1, at_ms, at_ms, state.job_id))
+                task, pattern = self._jobs.grouping_of(record)
+                _add(found, DeadLetterErrorGroup(state.queue, pattern, is_private, 1, at_ms, at_ms, state.job_id, task))
         return _largest(found), sum(group.jobs for group in found.values())
 
 
 def _add(groups: _Groups, part: DeadLetterErrorGroup) -> None:
-    group = groups.setdefault((part.queue, part.pattern), part)
+    group = groups.setdefault((part.queue, part.task, part.pattern), part)
     if group is not part:
         group.jobs += part.jobs
         group.is_private |= part.is_private

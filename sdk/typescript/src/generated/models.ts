@@ -458,6 +458,8 @@ export interface CompletionResults {
 export interface DeadLetterGroup {
   errorGroup: string;
   queue: string;
+  /** The value of the jobs' `task` label. */
+  task: string | null;
   error: string | null;
   jobs: number;
   /** An RFC 3339 timestamp with an offset or Z. */
@@ -1584,6 +1586,36 @@ export interface TargetReset {
   target: string;
 }
 
+/** How long a task's attempts took, from claim to outcome. `p50S` and `p95S` are estimates within 10%. */
+export interface TaskDuration {
+  meanS: number;
+  p50S: number;
+  p95S: number;
+  maxS: number;
+}
+
+export interface TaskPage {
+  tasks: Array<TaskSummary>;
+  nextCursor: string | null;
+}
+
+/** The last hour of one task in one queue. `task` is null for the sum of the queue's tasks that exceed the limit on tracked tasks. */
+export interface TaskSummary {
+  queue: string;
+  task: string | null;
+  /** The number of its jobs that are running now. */
+  running: number;
+  /** The number of attempts that succeeded. */
+  succeeded: number;
+  /** The number of attempts that failed, timed out or lost their lease. */
+  failed: number;
+  /** The number of those failures that made their job DEAD. */
+  dead: number;
+  duration: TaskDuration | null;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  lastEndedAt: string | null;
+}
+
 /** A worker claims and runs the job. */
 export interface TaskTarget {
   type: "task";
@@ -1779,6 +1811,8 @@ export interface WorkerInfo {
   queues: Array<string>;
   /** The number of jobs that are leased to it. */
   running: number;
+  /** The most jobs that it runs at once, if its claims say so. */
+  slots: number | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   lastSeenAt: string;
 }

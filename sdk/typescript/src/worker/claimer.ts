@@ -29,6 +29,7 @@ export interface ClaimSettings {
   name: string;
   leaseS: number;
   waitS: number;
+  concurrency: number;
 }
 
 export interface ClaimOwner {
@@ -124,10 +125,11 @@ export class Claimer {
     const askedAtMs = nowMs();
     let jobs: ClaimedJobInfo[];
     try {
-      const options = { body, retries: 0, timeoutS: waitS + transport.timeoutS, signal: claim.abort.signal };
+      const headers = { "wheelsched-worker-slots": String(this.#settings.concurrency) };
+      const options = { body, headers, retries: 0, timeoutS: waitS + transport.timeoutS, signal: claim.abort.signal };
       const thread = claim.isLongPoll && !transport.isClosed ? this.#owner.longPolls() : undefined;
       if (thread) {
-        jobs = [...(await thread.poll(body, options.timeoutS, options.signal)).jobs];
+        jobs = [...(await thread.poll(body, headers, options.timeoutS, options.signal)).jobs];
       } else {
         const response = await transport.call("POST", "/v1/claims", options);
         const claimed = bodyOf<Claimed>(response);

@@ -9,7 +9,7 @@ import type { Claimed } from "../generated/models.js";
 import { bodyOf, Transport } from "../transport.js";
 import { type HeartbeatSettings, type Heartbeats, nowMs } from "./heartbeats.js";
 
-export type PollCommand = { type: "poll"; body: string; timeoutS: number } | { type: "end-poll" };
+export type PollCommand = { type: "poll"; body: string; headers: Record<string, string>; timeoutS: number } | { type: "end-poll" };
 
 /** An error loses its class between threads, so `failure` has only its fields. */
 export type PollNews =
@@ -32,14 +32,14 @@ export class LongPolls {
   }
 
   handle(command: PollCommand): void {
-    if (command.type === "poll") void this.#poll(command.body, command.timeoutS);
+    if (command.type === "poll") void this.#poll(command.body, command.headers, command.timeoutS);
     else this.#abort?.abort();
   }
 
-  async #poll(body: string, timeoutS: number): Promise<void> {
+  async #poll(body: string, headers: Record<string, string>, timeoutS: number): Promise<void> {
     this.#abort = new AbortController();
     try {
-      const options = { body, retries: 0, timeoutS, signal: this.#abort.signal };
+      const options = { body, headers, retries: 0, timeoutS, signal: this.#abort.signal };
       const claimed = bodyOf<Claimed>(await this.#transport.call("POST", "/v1/claims", options));
       const tokens = claimed.jobs.map((job) => job.leaseToken);
       if (tokens.length > 0) this.#heartbeats.handle({ type: "add", tokens, expiresAtMs: nowMs() + this.#leaseMs, isUrgent: false });
@@ -65,12 +65,12 @@ export class LongPollSender {
   }
 
   /** Returns the response to a claim. It may have jobs even after an abort, if the thread had already read them. */
-  async poll(body: string, timeoutS: number, signal: AbortSignal): Promise<Claimed> {
+  async poll(body: string, headers: Record<string, string>, timeoutS: number, signal: AbortSignal): Promise<Claimed> {
     if (this.#crash) throw this.#crash;
     signal.addEventListener("abort", () => this.#post({ type: "end-poll" }));
     const news = await new Promise<PollNews | Error>((resolve) => {
       this.#settle = resolve;
-      this.#post({ type: "poll", body, timeoutS });
+      this.#post({ type: "poll", body, headers, timeoutS });
     });
     if (news instanceof Error) throw news;
     if (news.type === "polled") return news.claimed;

@@ -53,7 +53,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
   readonly #client: Client<Payloads>;
   readonly #transport: Transport;
   readonly #handlers: ReadonlyMap<string, Handler>;
-  readonly #settings: ClaimSettings & { concurrency: number; graceS: number; handleSignals: boolean };
+  readonly #settings: ClaimSettings & { graceS: number; handleSignals: boolean };
   readonly #reporter: Reporter;
   readonly #claimer: Claimer;
   readonly #services: JobServices;
