@@ -111,6 +111,7 @@ class Writer:
             self._repair_flow()
             self._resend_pause()
             self._acknowledge()
+            self._checkpoint_and_log()
         for command in self._of_upkeep():
             self.enter(DATA, command)
         if self._format > 1:
@@ -147,6 +148,22 @@ class Writer:
             lease = self._start()
             self.enter(DATA, c.Acknowledge(*lease))
             self.enter(DATA, c.Acknowledge(*lease), end(lease), c.Acknowledge(*lease))
+
+    def _checkpoint_and_log(self) -> None:
+        """Store checkpoints and long logs in more runs than are kept. Add to the log after a timeout, then change and delete the job."""
+        from wheelsched.core.job_logs import NumberedLine
+
+        lines = [NumberedLine(number, self._now_ms, "info", "é" * 1_000) for number in (1, 1, 5, *[0] * 40)]
+        lease = self._start()
+        for number in range(12):
+            append = c.AppendLog(*lease, lines[: 3 + 40 * (number < 2)], dedup_id=7, is_over_quota=number == 3)
+            self.enter(DATA, c.SaveCheckpoint(*lease, b"%d" % number), append, append, c.ReleaseLease(*lease))
+            self.enter(DATA, c.SaveCheckpoint(*lease, b"0"), c.AppendLog(*lease, lines))
+            lease = self._start(lease[0])
+        job_id = lease[0]
+        self.enter(DATA, c.Acknowledge(*lease), c.ExpireAttempt(*lease, Outcome.TIMED_OUT, 0), c.AppendLog(*lease, lines[:1]))
+        self.enter(DATA, c.Redrive(job_id, "a", MINUTE_MS), c.UpdateJob(job_id, "a", payload=b"[2]"), c.AppendLog(*lease, lines[:3]))
+        self.enter(DATA, c.Cancel(job_id, "a"), c.DiscardJob(job_id, "a", finished=True))
 
     def _replace_and_keep(self) -> None:
         """Replace a job that is overdue and one that waits for a retry. Keep a job with a short-lived key, but not a cancelled one."""

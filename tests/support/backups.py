@@ -23,10 +23,16 @@ async def back_up(node: DirectNode, folder: Path) -> BackupManifest:
 
 @asynccontextmanager
 async def restored_node(
-    folder: Path, *, now_ms: int = START_MS, hold: bool = False, settle: bool = True, serve: bool = False
+    folder: Path,
+    *,
+    now_ms: int = START_MS,
+    hold: bool = False,
+    settle: bool = True,
+    serve: bool = False,
+    settings: dict[str, Any] | None = None,
 ) -> AsyncIterator[DirectNode]:
     """A node that is alone, made from a backup."""
-    node = DirectNode(seed=99, start_ms=now_ms, serve=serve)
+    node = DirectNode(seed=99, start_ms=now_ms, serve=serve, settings=settings)
     manifest = check_backup(folder, node.settings)
     fill_node(node.store, folder, manifest, node.settings, hold=hold)
     await node.store.sync()

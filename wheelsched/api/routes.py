@@ -27,6 +27,7 @@ from wheelsched.api.handlers import (
     create_jobs,
     dead_letters,
     diagnostics,
+    job_logs,
     jobs,
     queues,
     schedule_runs,
@@ -43,6 +44,7 @@ from wheelsched.core.schemas.attempts import (
     AcknowledgementResults,
     AttemptInfo,
     Attempts,
+    CheckpointRequest,
     Claimed,
     ClaimMany,
     ClaimRequest,
@@ -54,6 +56,7 @@ from wheelsched.core.schemas.attempts import (
     HeartbeatBatch,
     HeartbeatInfo,
     HeartbeatResults,
+    JobLogs,
     ReleaseInfo,
     ReleaseRequest,
 )
@@ -440,6 +443,11 @@ ROUTES: Final = (
           responses={200: Attempts}, errors=(404,), group=_of_job,
           description="Each attempt has its worker, its start and end, its outcome and any error. The outcome of an attempt in progress "
                       "is `running`."),
+    Route(method="GET", path="/v1/jobs/{job_id}/logs", scope=_READ, check_queue_scope=token_queue_scope.check_job,
+          handler=job_logs.get, tag="jobs", operation_id="jobs_logs", summary="Get the logs of a job's attempts.",
+          responses={200: JobLogs}, errors=(404,), group=_of_job, since=3,
+          description="Returns the newest 10 attempts that have a log, oldest first. Each keeps its first and last lines, up to 64 KiB. "
+                      "A job in a private queue needs the `operate` scope."),
     Route(method="GET", path="/v1/jobs/{job_id}/events", scope=_READ, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.events, tag="jobs", operation_id="jobs_events", summary="List a job's status transitions.",
           responses={200: Events}, errors=(404,), group=_of_job,
@@ -594,6 +602,12 @@ ROUTES: Final = (
           errors=(409, 413, 415),
           description="This is durable and safe to repeat. Afterwards an expired lease, a timeout or a release without `delay_s` makes the "
                       "job DEAD with the error type `worker_lost`." + _STALE_LEASE_NOTE),
+    Route(method="POST", path="/v1/attempts/{lease_token}:checkpoint", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
+          handler=attempts.checkpoint, tag="attempts", operation_id="attempts_checkpoint", lane=RequestCategory.COMPLETIONS, since=3,
+          summary="Store a value for the job's later attempts.", body=CheckpointRequest, responses={200: AttemptInfo},
+          errors=(409, 413, 415, 429),
+          description="The value is durable before the response, and replaces any earlier one. Later claims of the job have it as "
+                      "`checkpoint`, also after a redrive." + _STALE_LEASE_NOTE),
     Route(method="POST", path="/v1/attempts/{lease_token}:complete", scope=_WORK, check_queue_scope=token_queue_scope.by_lease,
           handler=attempts.complete, tag="attempts", operation_id="attempts_complete", lane=RequestCategory.COMPLETIONS,
           summary="Complete an attempt.", body=Completion, responses={200: CompletionInfo}, errors=(409, 413, 415),

@@ -9,7 +9,7 @@ from typing import IO, Any, Final, get_args
 
 import click
 
-from wheelsched.cli import flows
+from wheelsched.cli import flows, job_logs
 from wheelsched.cli.batch_requests import each, lines_of, once, report_lines, send
 from wheelsched.cli.bulk import change_many, choice_options, filter_options
 from wheelsched.cli.callback_options import callback_options
@@ -40,6 +40,7 @@ def jobs() -> None:
 
 
 jobs.add_command(flows.clear)
+jobs.add_command(job_logs.logs)
 
 
 def _job_options(command: Any) -> Any:

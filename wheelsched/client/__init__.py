@@ -34,6 +34,7 @@ from wheelsched.client.tasks import TaskDuration, TaskSummary
 from wheelsched.client.transport import Backoff, Unreachable
 from wheelsched.client.types import (
     Attempt,
+    AttemptLog,
     Backfilled,
     ClaimedJob,
     Completed,
@@ -45,6 +46,7 @@ from wheelsched.client.types import (
     LastRun,
     Lateness,
     Lease,
+    LogLine,
     MadeToken,
     MinuteForecast,
     Page,
@@ -70,6 +72,7 @@ from wheelsched.client.workers import WorkerStatus
 __all__ = [
     "AsyncClient",
     "Attempt",
+    "AttemptLog",
     "Backfilled",
     "Backoff",
     "BatchFailed",
@@ -96,6 +99,7 @@ __all__ = [
     "LastRun",
     "Lateness",
     "Lease",
+    "LogLine",
     "MadeToken",
     "MinuteForecast",
     "NewJob",

@@ -28,7 +28,7 @@ from wheelsched.client.schedules import Schedules
 from wheelsched.client.tasks import Tasks
 from wheelsched.client.tenancy import Audit, Tenants, Tokens
 from wheelsched.client.transport import Backoff, Repeat, Transport, urls_of
-from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, RunningAttempt, ZonesReloaded
+from wheelsched.client.types import ClaimedJob, Completed, Forecast, Lease, LogLine, RunningAttempt, ZonesReloaded
 from wheelsched.client.workers import Workers
 from wheelsched.core.errors import OutcomeUnknown, StaleLease, Unavailable, WheelschedError
 from wheelsched.core.limits import CLAIM_JOBS_MAX, WORKER_SLOTS_HEADER
@@ -48,15 +48,17 @@ class Heartbeat(msgspec.Struct, frozen=True):
         token: The `lease_token` of the claimed job.
         lease_s: The new length of the lease, from now. The default is the length that was claimed.
         progress: Any JSON value of up to 4 KiB. If omitted, the last reported progress is kept.
+        log: Lines to add to the attempt's log.
     """
 
     token: str
     lease_s: Seconds | None = None
     progress: Any = UNSET
+    log: Sequence[LogLine] = ()
 
     def body(self) -> dict[str, Any]:
         progress = {} if self.progress is UNSET else {"progress": msgspec.Raw(encode_json(self.progress))}
-        return given(token=self.token, lease_s=self.lease_s) | progress
+        return given(token=self.token, lease_s=self.lease_s, log=_encode_log(self.log)) | progress
 
 
 @also_dataclass
@@ -69,6 +71,7 @@ class Completion(msgspec.Struct, frozen=True):
         error: Text or a JSON object that describes a failure.
         result: Any JSON value to store as the job's result.
         retry_after_s: For a retryable failure, seconds until the next attempt. The default is the job's backoff.
+        log: Lines to add to the attempt's log.
     """
 
     token: str
@@ -76,6 +79,7 @@ class Completion(msgspec.Struct, frozen=True):
     error: str | Mapping[str, Any] | None = None
     result: Any = None
     retry_after_s: Seconds | None = None
+    log: Sequence[LogLine] = ()
 
     def body(self) -> dict[str, Any]:
         members: dict[str, Any] = {"token": self.token, "outcome": self.outcome}
@@ -85,7 +89,13 @@ class Completion(msgspec.Struct, frozen=True):
             members["error"] = msgspec.Raw(encode_json(self.error))
         if self.result is not None:
             members["result"] = msgspec.Raw(encode_json(self.result))
+        if self.log:
+            members["log"] = _encode_log(self.log)
         return members
+
+
+def _encode_log(log: Sequence[LogLine]) -> msgspec.Raw | None:
+    return msgspec.Raw(msgspec.json.encode(log)) if log else None
 
 
 class _Claimed(msgspec.Struct):
@@ -136,7 +146,7 @@ class _Ended(msgspec.Struct):
 def _encode_completions(completions: Iterable[Completion]) -> list[bytes]:
     return [
         b'{"token":%b,"outcome":"succeeded"}' % _encode_token(each.token)
-        if each.outcome == "succeeded" and each.result is None and each.error is None and each.retry_after_s is None
+        if each.outcome == "succeeded" and each.result is None and each.error is None and each.retry_after_s is None and not each.log
         else encode_object(each.body())
         for each in completions
     ]
@@ -365,15 +375,16 @@ class AsyncClient(EarlierAsyncClient):
         except WheelschedError:
             return job
 
-    async def heartbeat(self, token: str, *, lease_s: Seconds | None = None, progress: Any = UNSET) -> Lease:
+    async def heartbeat(self, token: str, *, lease_s: Seconds | None = None, progress: Any = UNSET, log: Sequence[LogLine] = ()) -> Lease:
         """Extend a lease. Raises `StaleLease` if it has been lost; stop working then, because another worker may have the job.
 
         Args:
             token: The `lease_token` of the claimed job.
             lease_s: The new length of the lease, from now. The default is the length that was claimed.
             progress: Any JSON value of up to 4 KiB. If omitted, the last reported progress is kept.
+            log: Lines to add to the attempt's log.
         """
-        body = Heartbeat(token, lease_s, progress).body()
+        body = Heartbeat(token, lease_s, progress, log).body()
         del body["token"]
         return await self._calls.ask("POST", _attempt_path(token) + ":heartbeat", Lease, body=encode_object(body))
 
@@ -398,6 +409,17 @@ class AsyncClient(EarlierAsyncClient):
         items = [b'{"token":%b}' % _encode_token(token) for token in tokens]
         return await self._attempts_batch("acknowledge", "acknowledgements", items, _AcknowledgementResult)
 
+    async def checkpoint(self, token: str, state: Any) -> RunningAttempt:
+        """Store a value that later claims of the job get as `checkpoint`. Raises `StaleLease`, and changes nothing, if the lease is lost.
+
+        Args:
+            token: The `lease_token` of the claimed job.
+            state: Any JSON value, up to the limit for a payload. It replaces the previous one, and None deletes that.
+        """
+        return await self._calls.ask(
+            "POST", _attempt_path(token) + ":checkpoint", RunningAttempt, body=b'{"state":%b}' % encode_json(state)
+        )
+
     async def complete(
         self,
         token: str,
@@ -406,6 +428,7 @@ class AsyncClient(EarlierAsyncClient):
         error: str | Mapping[str, Any] | None = None,
         result: Any = None,
         retry_after_s: Seconds | None = None,
+        log: Sequence[LogLine] = (),
     ) -> Completed:
         """Report the outcome of an attempt. Raises `StaleLease`, and changes nothing, if it is no longer the job's current attempt.
 
@@ -415,8 +438,9 @@ class AsyncClient(EarlierAsyncClient):
             error: Text or a JSON object that describes a failure.
             result: Any JSON value to store as the job's result.
             retry_after_s: For a retryable failure, seconds until the next attempt. The default is the job's backoff.
+            log: Lines to add to the attempt's log.
         """
-        body = Completion(token, outcome, error, result, retry_after_s).body()
+        body = Completion(token, outcome, error, result, retry_after_s, log).body()
         del body["token"]
         return await self._calls.ask("POST", _attempt_path(token) + ":complete", Completed, body=encode_object(body))
 
@@ -439,14 +463,15 @@ class AsyncClient(EarlierAsyncClient):
                 results += [error] * len(chunk)
         return tuple(results)
 
-    async def release(self, token: str, *, delay_s: Seconds | None = None) -> None:
+    async def release(self, token: str, *, delay_s: Seconds | None = None, log: Sequence[LogLine] = ()) -> None:
         """Return a job to its queue without using up an attempt. Raises `StaleLease` if the lease is lost.
 
         Args:
             token: The `lease_token` of the claimed job.
             delay_s: Snoozes the job: it is RETRYING for this many seconds, up to 366 days. By default it is due at once.
+            log: Lines to add to the attempt's log.
         """
-        body = encode_object({"delay_s": delay_s}) if delay_s else None
+        body = encode_object(given(delay_s=delay_s or None, log=_encode_log(log))) if delay_s or log else None
         await self._transport.call("POST", _attempt_path(token) + ":release", body=body, echo=StaleLease)
 
     # The node

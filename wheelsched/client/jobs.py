@@ -20,7 +20,7 @@ from wheelsched.client.durations import Seconds, in_seconds, seconds
 from wheelsched.client.encoding import encode_json, encode_object, encode_plain_object, format_instant, path_segment
 from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.transport import Repeat
-from wheelsched.client.types import Attempt, Event, Job, Page
+from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
 from wheelsched.core.error_line import error_line
 from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
@@ -291,6 +291,10 @@ class _JobPage(msgspec.Struct):
     next_cursor: str | None = None
 
 
+class _Logs(msgspec.Struct):
+    attempts: tuple[AttemptLog, ...]
+
+
 class _Attempts(msgspec.Struct):
     attempts: tuple[Attempt, ...]
 
@@ -559,6 +563,10 @@ class Jobs:
     async def attempts(self, job_id: str) -> tuple[Attempt, ...]:
         """Return the attempts of the job `job_id`, oldest first."""
         return (await self._calls.ask("GET", _path(job_id) + "/attempts", _Attempts)).attempts
+
+    async def logs(self, job_id: str) -> tuple[AttemptLog, ...]:
+        """Return the logs of the job `job_id`, oldest first. The newest 10 attempts that have a log are kept."""
+        return (await self._calls.ask("GET", _path(job_id) + "/logs", _Logs)).attempts
 
     async def events(self, job_id: str) -> tuple[Event, ...]:
         """Return the recorded status changes of the job `job_id`, oldest first."""

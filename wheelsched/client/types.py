@@ -100,6 +100,7 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     payload_preview: str | None = None
     result_raw: msgspec.Raw = field(name="result", default=_NULL)
     progress_raw: msgspec.Raw = field(name="progress", default=_NULL)
+    checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
     schedule: str | None = None
     scheduled_for: datetime | None = None
     data_interval: DataInterval | None = None
@@ -128,6 +129,11 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
         return decode_json(self.progress_raw)
 
     @property
+    def checkpoint(self) -> Any:
+        """The last checkpoint that an attempt stored, or None."""
+        return decode_json(self.checkpoint_raw)
+
+    @property
     def last_error(self) -> Any:
         """The error of the last failed attempt, or the reason why the job was skipped. None if there is neither."""
         return decode_json(self.last_error_raw)
@@ -154,6 +160,31 @@ class Attempt(_Record, frozen=True, kw_only=True):
     def error(self) -> Any:
         """The error that the attempt reported, or None."""
         return decode_json(self.error_raw)
+
+
+class LogLine(_Record, frozen=True, omit_defaults=True):
+    """One line of an attempt's log.
+
+    Attributes:
+        message: Up to 8 KiB of text.
+        level: `debug`, `info`, `warning`, `error` or `critical`.
+        at: When the line was written. If it is sent without a time, it gets the node's.
+        number: Its position in the attempt's log, from 1. With numbers, a line that is resent is stored only once.
+    """
+
+    message: str
+    level: str = "info"
+    at: datetime | None = None
+    number: int | None = None
+
+
+class AttemptLog(_Record, frozen=True, kw_only=True):
+    """The first and last lines of one attempt's log. `dropped` counts the lines that were not kept."""
+
+    attempt: int
+    started_at: datetime
+    lines: tuple[LogLine, ...] = ()
+    dropped: int = 0
 
 
 class Event(_Record, frozen=True, kw_only=True):
@@ -282,6 +313,12 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     job_key: str | None = None
     traceparent: str | None = None
     redelivered: bool = False
+    checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
+
+    @property
+    def checkpoint(self) -> Any:
+        """The last checkpoint that an attempt stored, or None."""
+        return decode_json(self.checkpoint_raw)
 
     @property
     def payload(self) -> Any:

@@ -57,6 +57,11 @@ PAYLOAD_PREVIEW_BYTES = 200
 FLOW_TASKS_MAX, FLOW_BYTES_MAX = 200, 256 * 1024
 ERROR_BYTES_MAX = 4 * 1024
 PROGRESS_BYTES_MAX = 4 * 1024
+# What is kept of an attempt's log. A line counts as its message plus the overhead, so that empty lines are bounded too.
+LOG_BYTES_MAX, LOG_MESSAGE_BYTES_MAX, LOG_LINE_OVERHEAD_BYTES = 64 * 1024, 8 * 1024, 80
+LOG_LINES_MAX, LOG_REQUEST_BYTES_MAX = 1_000, 256 * 1024  # in one heartbeat, completion or release
+# The attempts of a job whose logs are kept. Escaping can make JSON six times as large, and the response must fit between nodes.
+LOGGED_ATTEMPTS_MAX = 10
 # Broadcasts are held in memory. They are kept for longer than a long poll lasts, so that a subscriber's cursor is never too old.
 BROADCAST_BYTES_MAX, BROADCAST_REQUEST_BYTES_MAX = 1024 * 1024, 4 * 1024 * 1024
 BROADCAST_TENANT_BYTES_MAX, BROADCAST_NODE_BYTES_MAX = 16 * 1024 * 1024, 64 * 1024 * 1024
@@ -80,3 +85,4 @@ SETTING_MAX = 1 << 53  # for a limit without a natural maximum; every JSON parse
 assert PAYLOAD_BYTES_MAX * 2 <= COMMAND_BYTES_MAX, "a command holds a payload and a result"
 assert COMMAND_BYTES_MAX <= ENTRY_BYTES_MAX
 assert PAYLOAD_BYTES_DEFAULT <= PAYLOAD_BYTES_MAX < REQUEST_BYTES_MAX <= BATCH_BYTES_MAX
+assert LOG_BYTES_MAX // LOG_LINE_OVERHEAD_BYTES <= LOG_LINES_MAX, "a whole log fits into one request"

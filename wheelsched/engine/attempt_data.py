@@ -1,12 +1,16 @@
-"""Stores what attempts leave behind in their job's spec (`AttemptData`). None of this changes the job's version."""
+"""Stores what attempts leave behind in their job's spec (`AttemptData`), and their logs. None of this changes the job's version."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
+from wheelsched.core.job_logs import BoundedLog
+from wheelsched.core.limits import LOGGED_ATTEMPTS_MAX
 from wheelsched.engine.context import ApplyContext
 from wheelsched.model import keys
+from wheelsched.model.commands import AppendLog
 from wheelsched.model.effects import RESIZE
+from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, decode_attempt_log, encode_attempt_log
 from wheelsched.model.rows import (
     AttemptData,
     JobState,
@@ -45,3 +49,34 @@ def mark_released(context: ApplyContext, job: JobState) -> JobState:
     if job.attempt > 1 or (data := attempt_data_of(context, job)).was_released:
         return job
     return put_attempt_data(context, job, replace(data, was_released=True))
+
+
+def put_checkpoint(context: ApplyContext, job: JobState, checkpoint: bytes) -> JobState:
+    """Replace a job's checkpoint, and return the job's state."""
+    return put_attempt_data(context, job, replace(attempt_data_of(context, job), checkpoint=checkpoint))
+
+
+def put_log_lines(context: ApplyContext, job: JobState, command: AppendLog) -> None:
+    """Add the command's new lines to the log of the job's latest attempt. Delete the job's oldest log if it now has too many."""
+    txn, key = context.txn, attempt_log_key(context.group, job.job_id, job.fencing)
+    old_row = txn.get(keys.META, key) or b""
+    before = decode_attempt_log(old_row) if old_row else AttemptLogRow(job.attempt, job.started_at_ms)
+    if command.dedup_id and command.dedup_id == before.dedup_id:
+        return
+    log, line_count = BoundedLog(before.lines), before.line_count
+    for line in command.lines:
+        if not line.number or line.number > line_count:
+            line_count = line.number or line_count + 1
+            if not command.is_over_quota:
+                log.add(replace(line, number=line_count))
+    if line_count == before.line_count:
+        return
+    row = encode_attempt_log(replace(before, lines=log.lines(), line_count=line_count, dedup_id=command.dedup_id))
+    txn.put(keys.META, key, row)
+    data, growth_bytes = attempt_data_of(context, job), len(row) - len(old_row)
+    logs = data.logs if old_row else (*data.logs, job.fencing)
+    for fencing in logs[:-LOGGED_ATTEMPTS_MAX]:
+        oldest_key = attempt_log_key(context.group, job.job_id, fencing)
+        growth_bytes -= len(txn.get(keys.META, oldest_key) or b"")
+        txn.delete(keys.META, oldest_key)
+    put_attempt_data(context, job, replace(data, logs=logs[-LOGGED_ATTEMPTS_MAX:]), log_growth_bytes=growth_bytes)

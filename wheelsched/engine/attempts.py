@@ -13,12 +13,33 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
-from wheelsched.engine.attempt_data import mark_released
-from wheelsched.engine.context import CANCEL_REQUESTED, CANCELLED, DEAD, RETRYING, RUNNING, SCHEDULED, SKIPPED, SUCCEEDED, ApplyContext
+from wheelsched.engine.attempt_data import mark_released, put_checkpoint, put_log_lines
+from wheelsched.engine.context import (
+    CANCEL_REQUESTED,
+    CANCELLED,
+    DEAD,
+    DISCARDED,
+    RETRYING,
+    RUNNING,
+    SCHEDULED,
+    SKIPPED,
+    SUCCEEDED,
+    ApplyContext,
+)
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
-from wheelsched.model.commands import Acknowledge, Claim, Complete, ExpireAttempt, ExtendLease, ReleaseLease, Reply
+from wheelsched.model.commands import (
+    Acknowledge,
+    AppendLog,
+    Claim,
+    Complete,
+    ExpireAttempt,
+    ExtendLease,
+    ReleaseLease,
+    Reply,
+    SaveCheckpoint,
+)
 from wheelsched.model.rate_limit_rows import encode_last_start, last_start_key
 from wheelsched.model.rows import JobState, decode_attempt, decode_spec, split_job
 from wheelsched.model.states import ACKNOWLEDGED, Outcome, Status
@@ -112,6 +133,32 @@ def acknowledge(context: ApplyContext, command: Acknowledge) -> Reply:
     after = replace(before, outcome=ACKNOWLEDGED)
     context.txn.put_state(after.job_id, after)  # nothing in the leader's memory depends on the mark
     return Reply(state=after)
+
+
+@rule(SaveCheckpoint)
+def save_checkpoint(context: ApplyContext, command: SaveCheckpoint) -> Reply:
+    """Replace the job's checkpoint, provided that the attempt is the current one."""
+    before = _leased(context, command, command.tenant)
+    return _stale(command) if before is None else Reply(state=put_checkpoint(context, before, command.state))
+
+
+@rule(AppendLog)
+def append_log(context: ApplyContext, command: AppendLog) -> Reply:
+    """Add lines to the log of the job's current attempt, or of its latest attempt if that has expired or timed out.
+
+    A node notices a timeout just before the worker does, and the log of such an attempt is the one that people need most.
+    """
+    job = context.txn.state(command.job_id)
+    if (
+        job is None
+        or job.status == DISCARDED
+        or (job.attempt, job.fencing) != (command.attempt, command.fencing)
+        or command.tenant not in ("", job.tenant)
+        or (job.status not in (RUNNING, CANCEL_REQUESTED) and job.outcome not in (_O_EXPIRED, _O_TIMED_OUT))
+    ):
+        return _stale(command)
+    put_log_lines(context, job, command)
+    return Reply()
 
 
 @rule(Complete)

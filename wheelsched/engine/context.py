@@ -19,6 +19,7 @@ from wheelsched.model.commands import Create, Reply
 from wheelsched.model.effects import Effect, JobsChanged
 from wheelsched.model.flows import flow_key, is_flow
 from wheelsched.model.idempotency import is_extended, is_same_request
+from wheelsched.model.job_logs import attempt_log_key
 from wheelsched.model.rows import (
     AttemptRow,
     FinishedJobRow,
@@ -210,7 +211,7 @@ class ApplyContext:
     def forget(self, cause: str, before: JobState, job_row: bytes, *, actor: str = "") -> None:
         """Delete a job's state row, update its queue's counts and emit a `JobsChanged` effect.
 
-        Also delete the job's references to blobs, its entry in its schedule's list of runs and, for a flow, the progress of its tasks.
+        Also delete the job's logs, its references to blobs, its entry in its schedule's list of runs and a flow's progress.
         `job_row` is the job's encoded spec and payload, which is read to find the blobs.
         """
         if cause != "purge":
@@ -219,7 +220,10 @@ class ApplyContext:
         self.txn.put_state(before.job_id, None)
         if before.run is not None and before.job_key:
             self.key_index().on_change(before, None)
-        free_blobs(self.txn, before.job_id, split_job(job_row)[0])
+        spec = split_job(job_row)[0]
+        free_blobs(self.txn, before.job_id, spec)
+        for fencing in decode_spec(spec).attempt_data.logs:
+            self.txn.delete(keys.META, attempt_log_key(self.group, before.job_id, fencing))
         self.drop_run(before)
         if is_flow(before):
             self.txn.delete(keys.SCHEDULES, flow_key(self.group, before.job_id))

@@ -158,8 +158,9 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
             return Reply(schedules.OUTDATED, state=before)
         after = replace(after, held=True, run=run)
     free_blobs(context.txn, before.job_id, spec_bytes)
+    log_bytes = before.stored_bytes - len(spec_bytes) - len(payload) if spec.attempt_data.logs else 0
     spec_bytes = encode_spec(new_spec)
-    stored_bytes = len(spec_bytes) + len(new_payload)
+    stored_bytes = len(spec_bytes) + len(new_payload) + log_bytes
     after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms, change=command.dedup_id, stored_bytes=stored_bytes)
     context.drop_job(before)
     context.put_job(after, spec_bytes, new_payload)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
+from wheelsched.core.job_logs import NumberedLine
 from wheelsched.model.audit import NOBODY, AuditAuthor
 from wheelsched.model.cluster import GroupPlacementRow, MemberRow
 from wheelsched.model.events import QueueTroubleRow, SinkCursorRow, SinkRow
@@ -248,6 +249,30 @@ class Acknowledge(Command, frozen=True, tag="ack"):
     attempt: int
     fencing: int
     tenant: str = ""
+
+
+@traits(RepeatSafety.SAFE, one_job=True, since=3)
+class SaveCheckpoint(Command, frozen=True, tag="checkpoint"):
+    """Store `state`, which is JSON, for a running job's later attempts. If it is empty, delete the job's checkpoint."""
+
+    job_id: bytes
+    attempt: int
+    fencing: int
+    state: bytes
+    tenant: str = ""
+
+
+@traits(RepeatSafety.SAFE, one_job=True, since=3)
+class AppendLog(Command, frozen=True, tag="log"):
+    """Add lines to an attempt's log. A line whose `number` is 0 gets the next one."""
+
+    job_id: bytes
+    attempt: int
+    fencing: int
+    lines: list[NumberedLine]
+    tenant: str = ""
+    dedup_id: int = 0  # a random id that the log stores, so that a resent command adds its lines only once
+    is_over_quota: bool = False  # the tenant's storage is full, so the lines are only counted
 
 
 @traits(RepeatSafety.SAFE, one_job=True, needs_lease=True)

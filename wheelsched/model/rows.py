@@ -103,7 +103,7 @@ class JobState(msgspec.Struct, array_like=True, frozen=True, gc=False):
     run: Run | None = None  # set for a schedule's run, a flow, a flow's task or a job with a key
     change: int = 0  # the `dedup_id` of the last `UpdateJob`, `RunNow`, `Redrive` or `ClearTasks`
     callback: bool = False  # the spec has an HTTP target, which the cluster calls
-    stored_bytes: int = 0  # the size of spec and payload, plus result and error once finished
+    stored_bytes: int = 0  # the size of spec, payload and logs, plus result and error once finished
 
     @property
     def job_key(self) -> str:

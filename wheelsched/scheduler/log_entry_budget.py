@@ -49,6 +49,8 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.CreateToken: lambda _: _SCAN,
     c.RotateToken: lambda _: _SCAN,
     c.PutSink: lambda _: _SCAN,
+    c.SaveCheckpoint: lambda _: 2,  # it rewrites the job's payload too
+    c.AppendLog: lambda _: _SCAN,  # it rewrites a log of up to 800 lines
 }
 _ENDS: Final = (c.Complete, c.ExpireAttempt, c.ReleaseLease)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK

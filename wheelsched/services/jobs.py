@@ -21,6 +21,7 @@ from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Fire, Reply, RunNow, UpdateJob
 from wheelsched.model.flows import STARTED, FlowTaskProgressRecord, decode_graph, flow_key, flow_row
+from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, decode_attempt_log
 from wheelsched.model.rows import (
     AttemptRow,
     FinishedJobRow,
@@ -150,6 +151,12 @@ class JobService:
         prefix = keys.state_key(group_of(job_id, self._group_count), job_id)
         rows = reversed(self._store.scan_back(keys.ATTEMPTS, prefix, keys.prefix_end(prefix), TRANSITIONS_MAX))
         return [(keys.attempt_version(key), decode_attempt(row)) for key, row in rows]
+
+    def logs_here(self, record: JobRecord) -> list[AttemptLogRow]:
+        """Return the stored logs of a job's attempts, oldest first. Call this straight after reading `record`, without awaiting."""
+        job, group = record.state, group_of(record.state.job_id, self._group_count)
+        log_keys = [attempt_log_key(group, job.job_id, fencing) for fencing in record.spec.attempt_data.logs]
+        return [decode_attempt_log(self._row(keys.META, key, job)) for key in log_keys]
 
     def record_of(self, state: JobState) -> JobRecord | None:
         """Load the rest of a job (spec, payload, error, result) for its state row. Return None if the job was discarded."""

@@ -1,4 +1,4 @@
-"""Hides the content of private queues (payload, callback body, result, progress and errors) from callers without the `operate` scope.
+"""Hides the content of private queues (payloads, callback bodies, and all that workers report) from callers without the `operate` scope.
 
 A worker still gets the payload of a job that it claims, and the response to a create still echoes what was sent.
 """
@@ -80,7 +80,7 @@ def job(node: Node, request: Request, record: JobRecord, *, view: str = "full") 
     rendered = responses.job(record)
     is_hidden = hides(node, request, record.state.queue, record.spec)
     if is_hidden or view != "full":
-        rendered.payload = rendered.result = rendered.progress = rendered.last_error = UNSET
+        rendered.payload = rendered.result = rendered.progress = rendered.checkpoint = rendered.last_error = UNSET
         if record.spec.target:
             rendered.target = responses.target_of(record.spec, has_content=False)
         if is_hidden:

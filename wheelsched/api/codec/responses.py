@@ -68,6 +68,8 @@ def job(record: JobRecord) -> Job:
         rendered.result = Raw(record.result)
     if record.progress:
         rendered.progress = Raw(record.progress)
+    if checkpoint := record.spec.attempt_data.checkpoint:
+        rendered.checkpoint = Raw(checkpoint)
     if record.tasks:
         rendered.tasks = tasks(record.spec, record.tasks)
     return rendered
@@ -228,6 +230,8 @@ def _claim_fields(spec: JobSpec) -> dict[str, Any]:
     fields = {"timeout_s": to_seconds(spec.timeout_ms), "max_attempts": spec.max_attempts, "labels": spec.labels}
     if spec.traceparent:
         fields["traceparent"] = spec.traceparent
+    if spec.attempt_data.checkpoint:
+        fields["checkpoint"] = Raw(spec.attempt_data.checkpoint)
     if spec.attempt_data.was_released:
         fields["redelivered"] = True
     return fields

@@ -1,4 +1,4 @@
-"""Handlers for running attempts: heartbeats, acknowledgements and completions, singly or in batches, and releases."""
+"""Handlers for running attempts: heartbeats, acknowledgements and completions, singly or in batches; checkpoints and releases."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from wheelsched.api.codec import fast_path, responses
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding, error_result
 from wheelsched.api.codec.job_spec import too_large
 from wheelsched.api.context.request import Request, Response, ok
+from wheelsched.api.handlers import job_logs
 from wheelsched.core import ids, limits
 from wheelsched.core.errors import StaleLease, WheelschedError
 from wheelsched.core.instants import format_instant
@@ -24,6 +25,7 @@ from wheelsched.core.schemas.attempts import (
     BatchAcknowledgement,
     BatchCompletion,
     BatchHeartbeat,
+    CheckpointRequest,
     ClaimRequest,
     Completion,
     CompletionBatch,
@@ -40,7 +42,7 @@ from wheelsched.core.schemas.attempts import (
 from wheelsched.core.schemas.base import Nothing, check_item_count, ms_of
 from wheelsched.core.schemas.problem import invalid, refusal
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Acknowledge, ReleaseLease, Reply
+from wheelsched.model.commands import Acknowledge, AppendLog, ReleaseLease, Reply, SaveCheckpoint
 from wheelsched.model.rows import is_final
 from wheelsched.model.states import Outcome, Status
 from wheelsched.node import Node
@@ -60,6 +62,7 @@ _OUTCOME_NUMBERS: Final = (_OUTCOMES["succeeded"], _OUTCOMES["retryable_failure"
 _RETRYING: Final = int(Status.RETRYING)
 _ITEMS_AT_ONCE: Final = 100
 _QUOTED_BYTES_MAX: Final = 60
+_CHECKPOINT_OPAQUE: Final = frozenset({"state"})
 _BATCH_OPAQUE: Final = frozenset({"heartbeats", "acknowledgements", "completions"})
 
 
@@ -77,8 +80,10 @@ async def heartbeat(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
     model = strict_json.decode(Heartbeat, request.body)
     lease_ms, progress = _heartbeat(model)
+    log = job_logs.parse(node, (job_id, attempt, fencing), model.log)
     (reply,) = await node.heartbeat_many([(job_id, attempt, fencing, lease_ms, progress)], tenant=request.tenant)
     reply.check_known()
+    await job_logs.store(node, request.tenant, log)
     if reply.refusal:
         raise refusal(reply)
     return ok(HeartbeatInfo(lease_expires_at=format_instant(reply.lease_expires_at_ms), cancel_requested=reply.cancel_requested))
@@ -102,17 +107,25 @@ async def heartbeat_batch(node: Node, request: Request) -> Response:
     results: dict[int, HeartbeatResult] = {}
     indexes: list[int] = []
     beats: list[Beat] = []
+    logs: dict[int, AppendLog] = {}
     async for index, body in enumerate_yielding(batch.heartbeats, _ITEMS_AT_ONCE):
         strict_json.check_depth(body, around=2)
         try:
             model = strict_json.decode_part(BatchHeartbeat, body)
             token = _token(model.token)
-            beats.append((*token, *_heartbeat(model)))
+            beat = (*token, *_heartbeat(model))
+            if log := job_logs.parse(node, token, model.log):
+                logs[index] = log
+            beats.append(beat)
             indexes.append(index)
         except WheelschedError as error:
             results[index] = error_result(HeartbeatResult, error, request.request_id)
     for index, reply in zip(indexes, await node.heartbeat_many(beats, tenant=request.tenant), strict=True):
         results[index] = beat_result(reply, request.request_id)
+    # The leases are renewed first, because the logs have to wait for the disk. A group without a leader is not waited for twice.
+    if logs := {index: log for index, log in logs.items() if results[index].status < 500}:
+        for index, failure in (await job_logs.store_many(node, request.tenant, logs)).items():
+            results[index] = error_result(HeartbeatResult, failure, request.request_id)
     return ok(HeartbeatResults(results=[results[index] for index in range(len(results))]))
 
 
@@ -161,13 +174,32 @@ def _attempt_info(reply: Reply) -> AttemptInfo:
     return AttemptInfo(job_id=ids.format_job_id(reply.state.job_id), cancel_requested=reply.state.status == Status.CANCEL_REQUESTED)
 
 
+# --- checkpoint -----------------------------------------------------------------------------------------------------------------
+
+
+async def checkpoint(node: Node, request: Request) -> Response:
+    token = _token(request.name)
+    strict_json.check_utf8(request.body)
+    strict_json.check_depth(request.body)
+    state = bytes(strict_json.decode_part(CheckpointRequest, request.body, _CHECKPOINT_OPAQUE).state)
+    if len(state) > (most := node.settings.limits.payload_bytes):
+        raise too_large("state", len(state), most)
+    if state == b"null":
+        state = b""
+    else:
+        await node.quotas.check_stored(request.tenant)
+    return ok(_attempt_info(await node.propose(SaveCheckpoint(*token, state, request.tenant))))
+
+
 # --- complete -------------------------------------------------------------------------------------------------------------------
 
 
 async def complete(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
     model = strict_json.decode(Completion, request.body)
-    (reply,) = await node.complete_many([(job_id, attempt, fencing, *_completion(node, model))], tenant=request.tenant)
+    completion = (job_id, attempt, fencing, *_completion(node, model))
+    await job_logs.store(node, request.tenant, job_logs.parse(node, (job_id, attempt, fencing), model.log))
+    (reply,) = await node.complete_many([completion], tenant=request.tenant)
     if reply.refusal:
         raise refusal(reply)
     return ok(_ended(reply))
@@ -199,7 +231,9 @@ def _ended(reply: Reply) -> CompletionInfo:
 
 
 async def complete_batch(node: Node, request: Request) -> Response:
-    _, ends = await read_ends(node, request.body, CompletionBatch)
+    _, ends, logs = await read_ends(node, request.body, CompletionBatch)
+    if logs:
+        await store_logs(node, request.tenant, ends, logs)
     return Response(200, ended_json(await complete_all(node.complete_many, request.tenant, ends), request.request_id))
 
 
@@ -220,10 +254,16 @@ def end_result(reply: Reply, request_id: str) -> CompletionResult:
     return CompletionResult(status=200, job_id=ended.job_id, job_status=ended.status, next_attempt_at=ended.next_attempt_at)
 
 
-async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End]]:
+async def store_logs(node: Node, tenant: str, ends: list[End], logs: dict[int, AppendLog]) -> None:
+    """Store the logs that came with completions. If one fails, replace its completion with the error, so that the worker resends both."""
+    for index, error in (await job_logs.store_many(node, tenant, logs)).items():
+        ends[index] = error
+
+
+async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Envelope, list[End], dict[int, AppendLog]]:
     """Decode a claim request or a batch of completions as the type `kind`.
 
-    Return the decoded request, and a list with each of its `completions` parsed, or an error in place of an invalid one.
+    Return the decoded request, its parsed `completions` with an error in place of each invalid one, and their logs by index.
     """
     strict_json.check_utf8(body)
     scanned = fast_path.scan_completions(body, node.settings.limits.payload_bytes, limits.ERROR_BYTES_MAX, _OUTCOME_NUMBERS)
@@ -237,19 +277,23 @@ async def read_ends(node: Node, body: bytes, kind: type[Envelope]) -> tuple[Enve
         model = await decode_envelope(kind, body, _BATCH_OPAQUE)
         items = [*(model.completions or ())]
         check_item_count(items, "completions")
+    logs: dict[int, AppendLog] = {}
     if unparsed := [index for index, item in enumerate(items) if type(item) is not tuple]:
         async for number, item in enumerate_yielding([items[index] for index in unparsed], _ITEMS_AT_ONCE):
-            items[unparsed[number]] = _item(node, item)
-    return cast(Envelope, model), items
+            items[unparsed[number]], log = _item(node, item)
+            if log is not None:
+                logs[unparsed[number]] = log
+    return cast(Envelope, model), items, logs
 
 
-def _item(node: Node, body: bytes) -> End:
+def _item(node: Node, body: bytes) -> tuple[End, AppendLog | None]:
     strict_json.check_depth(body, around=2)
     try:
         model = strict_json.decode_part(BatchCompletion, body)
-        return (*_token(model.token), *_completion(node, model))
+        token = _token(model.token)
+        return (*token, *_completion(node, model)), job_logs.parse(node, token, model.log)
     except WheelschedError as error:
-        return error
+        return error, None
 
 
 def _cut_error(raw: bytes) -> bytes:
@@ -309,9 +353,11 @@ def _cut_text(text: str, bytes_max: int) -> str:
 
 async def release(node: Node, request: Request) -> Response:
     job_id, attempt, fencing = _token(request.name)
-    delay_ms = ms_of(strict_json.decode(ReleaseRequest, request.body).delay_s, 0)
+    model = strict_json.decode(ReleaseRequest, request.body)
+    delay_ms = ms_of(model.delay_s, 0)
     if delay_ms:
         node.upgrade.require(2, "a release with delay_s")
+    await job_logs.store(node, request.tenant, job_logs.parse(node, (job_id, attempt, fencing), model.log))
     reply = await node.propose(ReleaseLease(job_id, attempt, fencing, tenant=request.tenant, delay_ms=delay_ms))
     return released(reply, is_snooze=delay_ms > 0)
 

@@ -17,6 +17,7 @@ from wheelsched.core.errors import InvalidRequest, PayloadTooLarge, Unauthentica
 from wheelsched.core.limits import REQUEST_BYTES_MAX, WORKER_SLOTS_HEADER
 from wheelsched.core.schemas.attempts import ClaimMany, ClaimRequest
 from wheelsched.core.schemas.base import check_name, given, ms_of
+from wheelsched.model.commands import AppendLog
 from wheelsched.model.rows import ClaimedJob
 from wheelsched.node import Node
 from wheelsched.services.attempts import End
@@ -27,20 +28,22 @@ RENDERER: Final = ClaimRenderer(lambda jobs: fast_path.claimed_json(jobs) if job
 
 async def claim_queue(node: Node, request: Request) -> Response:
     check_name(request.name, "", "queue")
-    model, ends = await attempts.read_ends(node, request.body, ClaimRequest)
-    return await _claim(node, request, (request.name,), model, ends)
+    model, ends, logs = await attempts.read_ends(node, request.body, ClaimRequest)
+    return await _claim(node, request, (request.name,), model, ends, logs)
 
 
 async def claim_queues(node: Node, request: Request) -> Response:
-    model, ends = await attempts.read_ends(node, request.body, ClaimMany)
+    model, ends, logs = await attempts.read_ends(node, request.body, ClaimMany)
     for index, queue in enumerate(model.queues):
         check_name(queue, f"/queues/{index}", "queue")
         request.check_queue(queue)
     # A queue that is listed twice keeps its first position in the order of preference.
-    return await _claim(node, request, tuple(dict.fromkeys(model.queues)), model, ends)
+    return await _claim(node, request, tuple(dict.fromkeys(model.queues)), model, ends, logs)
 
 
-async def _claim(node: Node, request: Request, queues: Sequence[str], model: ClaimRequest, ends: list[End]) -> Response:
+async def _claim(
+    node: Node, request: Request, queues: Sequence[str], model: ClaimRequest, ends: list[End], logs: dict[int, AppendLog]
+) -> Response:
     """Apply the request's completions, then claim jobs, waiting for up to `wait_s` if none is ready."""
     if not ends and len(request.body) > REQUEST_BYTES_MAX:
         raise PayloadTooLarge(
@@ -51,6 +54,8 @@ async def _claim(node: Node, request: Request, queues: Sequence[str], model: Cla
     if model.worker is not UNSET:
         check_name(worker, "/worker", "worker")
         node.workers.note_claim(tenant, worker, queues, _slots_of(request))
+    if logs:
+        await attempts.store_logs(node, tenant, ends, logs)
     lease_ms, wait_ms, completions = ms_of(model.lease_s, None), ms_of(model.wait_s, 0), None if model.completions is UNSET else ends
     wanted = WorkerClaim(tenant, queues, jobs_max, lease_ms, wait_ms, worker, completions, request.request_id, len(request.body))
     completed = None

@@ -12,7 +12,18 @@ import msgspec
 from wheelsched.core.errors import OutcomeUnknown, Unavailable
 from wheelsched.core.limits import ENTRY_BYTES_MAX
 from wheelsched.model.command_traits import may_be_due
-from wheelsched.model.commands import AnyCommand, Complete, Create, Fire, PutSchedule, Reply, StartManualRun, UpdateJob
+from wheelsched.model.commands import (
+    AnyCommand,
+    AppendLog,
+    Complete,
+    Create,
+    Fire,
+    PutSchedule,
+    Reply,
+    SaveCheckpoint,
+    StartManualRun,
+    UpdateJob,
+)
 
 # With at least this many commands, it is cheaper to queue each group's share as one `BatchedProposal`.
 RUN_COMMANDS_MIN = 4
@@ -245,6 +256,10 @@ def command_bytes(command: AnyCommand) -> int:
         return 128 + len(command.definition)
     if isinstance(command, StartManualRun):
         return 128 + len(command.payload or b"")
+    if isinstance(command, SaveCheckpoint):
+        return 96 + len(command.state)
+    if isinstance(command, AppendLog):
+        return 96 + sum(line.size_bytes for line in command.lines)
     return 96
 
 

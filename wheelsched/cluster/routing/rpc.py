@@ -117,7 +117,7 @@ encode: Final = msgspec.msgpack.Encoder().encode
 # An allowance for everything in a job besides its payload: state, labels and options.
 JOB_BYTES: Final = 8 * 1024
 
-# A full claim fits into one response at the default payload limit. With a higher limit, `split_to_fit` divides it.
+# A full claim fits into one response at the default payload limit. With checkpoints or a higher limit, `split_to_fit` divides it.
 assert CLAIM_JOBS_MAX * (PAYLOAD_BYTES_DEFAULT + JOB_BYTES) <= ANSWER_BYTES_MAX
 
 
@@ -125,7 +125,7 @@ def split_to_fit(jobs: list[ClaimedJob]) -> tuple[list[ClaimedJob], list[Claimed
     """Split the jobs, in order, into those that fit into one RPC response (always at least one) and the rest."""
     size = 0
     for position, job in enumerate(jobs):
-        size += JOB_BYTES + len(job.payload) + len(job.spec.target)
+        size += JOB_BYTES + len(job.payload) + len(job.spec.target) + len(job.spec.attempt_data.checkpoint)
         if size > ANSWER_BYTES_MAX and position:
             return jobs[:position], jobs[position:]
     return jobs, []

@@ -18,7 +18,7 @@ from wheelsched.core.schemas.base import (
     ResponseModel,
     batch_item,
 )
-from wheelsched.core.schemas.enums import OutcomeName, OutcomeShown, StatusName, TriggerName
+from wheelsched.core.schemas.enums import LogLevelName, OutcomeName, OutcomeShown, StatusName, TriggerName
 from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
 
 _Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
@@ -56,9 +56,33 @@ class ClaimMany(ClaimRequest, kw_only=True):
     ]
 
 
+_LineNumber = Annotated[
+    int,
+    Meta(
+        ge=1,
+        le=limits.SETTING_MAX,
+        description="The line's position in the attempt's log. A line that is sent again is ignored, and a gap counts as dropped lines.",
+    ),
+]
+
+
+class LogLine(RequestModel, kw_only=True):
+    message: Annotated[str, Meta(description="Up to 8 KiB of text.")]
+    at: Instant | UnsetType = UNSET
+    level: LogLevelName | UnsetType = UNSET
+    number: _LineNumber | UnsetType = UNSET
+
+
+_Log = Annotated[
+    list[LogLine],
+    Meta(description="Lines to add to the attempt's log, up to 256 KiB.", extra_json_schema={"maxItems": limits.LOG_LINES_MAX}),
+]
+
+
 class Heartbeat(RequestModel, kw_only=True):
     lease_s: LeaseS | UnsetType = UNSET
     progress: Json | UnsetType = UNSET
+    log: _Log | UnsetType = UNSET
 
 
 class BatchHeartbeat(Heartbeat, kw_only=True):
@@ -75,10 +99,16 @@ class Completion(RequestModel, kw_only=True):
     error: _ErrorJson | UnsetType = UNSET
     result: Json | UnsetType = UNSET
     retry_after_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
+    log: _Log | UnsetType = UNSET
 
 
 class ReleaseRequest(RequestModel, kw_only=True):
     delay_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX, description="Snooze the job for this many seconds.")] | UnsetType = UNSET
+    log: _Log | UnsetType = UNSET
+
+
+class CheckpointRequest(RequestModel, kw_only=True):
+    state: Annotated[Raw, Meta(description="Any JSON value, up to the limit for a payload. Null deletes the checkpoint.")]
 
 
 class BatchCompletion(Completion, kw_only=True):
@@ -116,6 +146,25 @@ class Attempts(ResponseModel, kw_only=True):
     attempts: list[Attempt]
 
 
+class LogLineInfo(ResponseModel, kw_only=True):
+    number: int
+    at: Instant
+    level: str
+    message: str
+
+
+class AttemptLog(ResponseModel, kw_only=True):
+    attempt: int
+    started_at: Instant
+    lines: list[LogLineInfo]
+    dropped: Annotated[int, Meta(description="How many lines were not kept. The gaps in the lines' numbers show where.")]
+
+
+class JobLogs(ResponseModel, kw_only=True):
+    status: StatusName
+    attempts: list[AttemptLog]
+
+
 class ClaimedJobInfo(ResponseModel, kw_only=True):
     job_id: str
     queue: str
@@ -140,6 +189,7 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     flow_task: str | UnsetType = UNSET
     job_key: str | UnsetType = UNSET
     traceparent: str | UnsetType = UNSET
+    checkpoint: Json | UnsetType = UNSET
     redelivered: Annotated[bool, Meta(description="True if the job was delivered before, and otherwise absent.")] | UnsetType = UNSET
 
 

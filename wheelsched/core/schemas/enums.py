@@ -16,6 +16,8 @@ WhenName = Literal["succeeded", "ended", "failed"]
 OutcomeName = Literal["succeeded", "retryable_failure", "fatal_failure", "cancelled"]
 OutcomeShown = Literal["running", "succeeded", "retryable_failure", "fatal_failure", "cancelled", "lease_expired", "timed_out", "released"]
 
+LogLevelName = Literal["debug", "info", "warning", "error", "critical"]
+
 # The methods of an HTTP target. DELETE and GET send no body.
 MethodName = Literal["POST", "PUT", "PATCH", "DELETE", "GET"]
 

@@ -249,6 +249,7 @@ class Job(ResponseModel, kw_only=True):
     error_summary: Annotated[str, Meta(description="With `view=basic`: the first line of `last_error`.")] | UnsetType = UNSET
     result: Json | UnsetType = UNSET
     progress: Json | UnsetType = UNSET
+    checkpoint: Json | UnsetType = UNSET
     schedule: str | UnsetType = UNSET
     scheduled_for: Annotated[Instant, Meta(description="The occurrence's scheduled time. Absent for a manual run.")] | UnsetType = UNSET
     data_interval: IntervalInfo | UnsetType = UNSET

@@ -460,6 +460,7 @@ _CHOICES: Final[dict[str, Sequence[object]]] = {
     "on_conflict": get_args(enums.OnConflictName),
     "type": ("task", "http"),
     "method": get_args(enums.MethodName),
+    "level": get_args(enums.LogLevelName),
     "policy": get_args(enums.MissedPolicy),
     "overlap": get_args(enums.OverlapPolicy),
     "scopes": get_args(enums.ScopeName),

@@ -187,7 +187,7 @@ class TenantSettings(ResponseModel, kw_only=True):
 
 class TenantUsage(ResponseModel, kw_only=True):
     """A tenant's current usage. `pending` counts unfinished jobs, including running ones and each schedule's next occurrence.
-    `stored_bytes` counts job definitions, payloads, results and errors until their retention ends."""
+    `stored_bytes` counts job definitions, payloads, checkpoints, logs, results and errors until their retention ends."""
 
     running: int
     creates_per_s: int

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.core.ids import ID_BYTES, PARTITION_COUNT, partition_of, schedule_partition
 from wheelsched.model import events, keys
+from wheelsched.model.job_logs import LOG_LETTER
 from wheelsched.model.promotion import PROMOTION_LETTER
 from wheelsched.model.rate_limit_rows import LAST_START
 from wheelsched.model.rows import QueueCounts, decode_state, encode_row
@@ -45,6 +46,7 @@ _PARTITION_OF: Final[Mapping[tuple[str, bytes], Callable[[bytes], int]]] = {
     **{(keys.SCHEDULES, letter): _first_two_names for letter in (b"d", b"c")},
     **{(keys.SCHEDULES, letter): _id_at(3) for letter in (b"r", b"k", b"g", b"f", b"x", b"i", b"j", b"l")},
     (keys.META, b"b"): _id_at_end,
+    (keys.META, LOG_LETTER): _id_at(3),
     (keys.META, events.TROUBLE): _first_two_names,
 }
 # These rows hold a position in the feed or a time, which is equally true of each part of the group.

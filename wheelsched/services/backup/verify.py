@@ -16,6 +16,7 @@ from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.model import audit, cluster, events, keys, tenants
 from wheelsched.model.flows import decode_flow
 from wheelsched.model.job_keys import decode_key_row, decode_links
+from wheelsched.model.job_logs import LOG_LETTER, decode_attempt_log
 from wheelsched.model.rows import (
     FORMAT,
     decode_attempt,
@@ -61,6 +62,7 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
         b"v": cluster.decode_cluster,
         b"m": cluster.decode_member,
         b"g": cluster.decode_group_row,
+        LOG_LETTER: decode_attempt_log,
         events.EVENTS: events.decode,
         events.SINKS: events.decode_sink,
         events.PROGRESS: events.decode_progress,

@@ -2,12 +2,14 @@
 
 /** Fields that hold arbitrary JSON. */
 export const VERBATIM_FIELDS: ReadonlySet<string> = new Set([
+  "checkpoint",
   "error",
   "lastError",
   "last_error",
   "payload",
   "progress",
   "result",
+  "state",
 ]);
 
 /** Fields that hold an object whose keys are data. */

@@ -39,6 +39,15 @@ export interface AttemptInfo {
   cancelRequested: boolean;
 }
 
+export interface AttemptLog {
+  attempt: number;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  startedAt: string;
+  lines: Array<LogLineInfo>;
+  /** How many lines were not kept. The gaps in the lines' numbers show where. */
+  dropped: number;
+}
+
 export interface Attempts {
   attempts: Array<Attempt>;
 }
@@ -123,6 +132,8 @@ export interface BatchCompletion {
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown | undefined;
   retryAfterS?: number | undefined;
+  /** Lines to add to the attempt's log, up to 256 KiB. */
+  log?: ReadonlyArray<LogLine> | undefined;
   token: string;
 }
 
@@ -131,6 +142,8 @@ export interface BatchHeartbeat {
   leaseS?: number | undefined;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown | undefined;
+  /** Lines to add to the attempt's log, up to 256 KiB. */
+  log?: ReadonlyArray<LogLine> | undefined;
   token: string;
 }
 
@@ -258,6 +271,11 @@ export interface BulkResult {
   nextCursor: string | null;
 }
 
+export interface CheckpointRequest {
+  /** Any JSON value, up to the limit for a payload. Null deletes the checkpoint. */
+  state: unknown;
+}
+
 export interface ClaimMany {
   max?: number | undefined;
   /** Length of the lease in seconds. */
@@ -319,6 +337,8 @@ export interface ClaimedJobInfo {
   flowTask?: string;
   jobKey?: string;
   traceparent?: string;
+  /** Any JSON value. It is returned byte for byte. */
+  checkpoint?: unknown;
   /** True if the job was delivered before, and otherwise absent. */
   redelivered?: boolean;
 }
@@ -425,6 +445,8 @@ export interface Completion {
   /** Any JSON value. It is returned byte for byte. */
   result?: unknown | undefined;
   retryAfterS?: number | undefined;
+  /** Lines to add to the attempt's log, up to 256 KiB. */
+  log?: ReadonlyArray<LogLine> | undefined;
 }
 
 export interface CompletionBatch {
@@ -670,6 +692,8 @@ export interface Heartbeat {
   leaseS?: number | undefined;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown | undefined;
+  /** Lines to add to the attempt's log, up to 256 KiB. */
+  log?: ReadonlyArray<LogLine> | undefined;
 }
 
 export interface HeartbeatBatch {
@@ -802,6 +826,8 @@ export interface Job {
   result?: unknown;
   /** Any JSON value. It is returned byte for byte. */
   progress?: unknown;
+  /** Any JSON value. It is returned byte for byte. */
+  checkpoint?: unknown;
   schedule?: string;
   /** The occurrence's scheduled time. Absent for a manual run. */
   scheduledFor?: string;
@@ -881,6 +907,11 @@ export interface JobEventData {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   flowTask?: string;
   jobKey?: string;
+}
+
+export interface JobLogs {
+  status: "CANCELLED" | "CANCEL_REQUESTED" | "DEAD" | "QUEUED" | "RETRYING" | "RUNNING" | "SCHEDULED" | "SKIPPED" | "SUCCEEDED";
+  attempts: Array<AttemptLog>;
 }
 
 /** The result of a search for jobs. `isExact` is false if a search by job key was cut short, so that more jobs may have the key. */
@@ -992,6 +1023,24 @@ export interface LatenessByTiming {
 export interface LatenessInfo {
   p50S: number | null;
   p99S: number | null;
+}
+
+export interface LogLine {
+  /** Up to 8 KiB of text. */
+  message: string;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  at?: Date | string | undefined;
+  level?: "critical" | "debug" | "error" | "info" | "warning" | undefined;
+  /** The line's position in the attempt's log. A line that is sent again is ignored, and a gap counts as dropped lines. */
+  number?: number | undefined;
+}
+
+export interface LogLineInfo {
+  number: number;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  at: string;
+  level: string;
+  message: string;
 }
 
 export interface Login {
@@ -1231,6 +1280,8 @@ export interface ReleaseInfo {
 export interface ReleaseRequest {
   /** Snooze the job for this many seconds. */
   delayS?: number | undefined;
+  /** Lines to add to the attempt's log, up to 256 KiB. */
+  log?: ReadonlyArray<LogLine> | undefined;
 }
 
 /** The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1)). */
@@ -1670,7 +1721,7 @@ export interface TenantSettings {
 
 /**
  * A tenant's current usage. `pending` counts unfinished jobs, including running ones and each schedule's next occurrence.
- * `storedBytes` counts job definitions, payloads, results and errors until their retention ends.
+ * `storedBytes` counts job definitions, payloads, checkpoints, logs, results and errors until their retention ends.
  */
 export interface TenantUsage {
   running: number;
