@@ -110,6 +110,10 @@ class Writer:
             self._replace_and_keep()
             self._repair_flow()
             self._resend_pause()
+            self._debounce()
+            self._pace_a_key()
+            self._pause_for_a_time()
+            self._retry_for_a_period()
             self._acknowledge()
             self._checkpoint_and_log()
         for command in self._of_upkeep():
@@ -197,6 +201,49 @@ class Writer:
         self.enter(DATA, c.PurgeFinishedJobs("a", "refund", Status.CANCELLED, self._now_ms + 1))
         self._run(ship, Outcome.SUCCEEDED)
         self.enter(DATA, c.PurgeFinishedJobs("a", "refund", Status.CANCELLED, self._now_ms + 1))
+
+    def _create_with_key(self, job_key: str, delay_ms: int = 0, **options: int) -> bytes:
+        job_id, spec = self._rng.randbytes(16), encode_spec(JobSpec(start_deadline_ms=60_000))
+        self.enter(DATA, c.CreateWithKey(job_id, "a", "keys", 1, -1, delay_ms, 0, 0, spec, b"1", job_key=job_key, **options))
+        return job_id
+
+    def _debounce(self) -> None:
+        """Replace a job until its longest delay has passed, and then one that waits for a retry."""
+        for _ in range(5):
+            self._now_ms += 8_000
+            job_id = self._create_with_key("debounced", 10_000, on_conflict=2, max_delay_ms=25_000)
+        self._run(job_id, Outcome.RETRYABLE_FAILURE, 50_000)
+        self._create_with_key("debounced", 10_000, on_conflict=2, max_delay_ms=25_000)
+
+    def _pace_a_key(self) -> None:
+        """Record a key's start, take it back, record it again, and purge its job too early and then in time."""
+        job_id = self._create_with_key("paced")
+        claim = c.Claim([(job_id, 0)], 45_000, "w", key_interval_ms=MINUTE_MS)
+        self.enter(DATA, c.Fire(self._now_ms), claim)
+        self.enter(DATA, c.ReleaseLease(job_id, 1, self.replica.states[DATA].fencing, undelivered=True))
+        self.enter(DATA, claim)
+        self.enter(DATA, c.Complete(job_id, 1, self.replica.states[DATA].fencing, Outcome.SUCCEEDED, 0))
+        for _ in range(2):
+            self.enter(DATA, c.PurgeFinishedJobs("a", "keys", Status.SUCCEEDED, self._now_ms + 1))
+            self._now_ms += MINUTE_MS
+
+    def _pause_for_a_time(self) -> None:
+        for for_ms in (2_000, 1_000, 3_000, 0, 1_000):
+            self.enter(META, c.PauseQueue("a", "timed", True, self._author(), for_ms=for_ms), c.EndTimedPause("a", "timed"))
+        self.enter(META, c.PauseQueue("a", "timed", False), c.PauseQueue("a", "timed", True, for_ms=1_000))
+        self.enter(META, c.PutQueue("a", "timed", encode_row(QueueSettings(rate_per_key_per_s=0.5))))
+        self._now_ms += 1_000
+        self.enter(META, c.EndTimedPause("a", "timed"))
+
+    def _retry_for_a_period(self) -> None:
+        """Fail more often than a job's history keeps, until the period ends, and once more after a redrive."""
+        job_id, spec = self._rng.randbytes(16), encode_spec(JobSpec(max_attempts=1_000_000, retry_for_ms=104_000))
+        self.enter(DATA, c.Create(job_id, "a", "period", 1, -1, 0, 0, 0, spec, b"1"))
+        for _ in range(105):
+            self._now_ms += 1_000
+            self._run(job_id, Outcome.RETRYABLE_FAILURE)
+        self.enter(DATA, c.Redrive(job_id, "a", 0, self._author()))
+        self._run(job_id, Outcome.RETRYABLE_FAILURE)
 
     def _resend_pause(self) -> None:
         """Apply a pause again after another operator's resume."""

@@ -17,10 +17,16 @@ KEY_LETTERS = (b"i", b"j", b"l")
 def check_key_index(states: Iterable[JobState], rows: Mapping[bytes, bytes], group_count: int) -> None:
     """Raise AssertionError unless the index in `rows`, the family `schedules`, has exactly the unfinished jobs that have a key."""
     by_digest: dict[bytes, dict[bytes, JobState]] = defaultdict(dict)
+    states = list(states)
     for state in states:
         if state.job_key and state.status <= Status.CANCEL_REQUESTED:
             by_digest[key_digest(state.tenant, state.queue, state.job_key)][state.job_id] = state
     wanted = set()
+    for state in states:  # a key without unfinished jobs keeps its row for as long as the job of its last start exists
+        if state.job_key and state.status != Status.DISCARDED:
+            key = job_keys.key_row_key(group_of(state.job_id, group_count), key_digest(state.tenant, state.queue, state.job_key))
+            if (last_start := job_keys.decode_key_row(rows.get(key)).last_start) and last_start[0] == state.job_id:
+                wanted.add(key)
     for digest, jobs in by_digest.items():
         assert {partition_of(job_id) for job_id in jobs} == {partition_of(digest)}
         group = group_of(digest, group_count)

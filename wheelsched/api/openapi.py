@@ -69,6 +69,7 @@ _EXAMPLES: Final[dict[str, Any]] = {
     "JobTemplate": {"queue": "billing", "payload": {"kind": "invoice"}},
     "RunCreate": {"payload": {"kind": "invoice", "month": "2026-01"}},
     "PauseRequest": {"note": "the target is moving"},
+    "QueuePauseRequest": {"note": "the partner asked us to wait", "for_s": 120},
     "BackfillRequest": {"from": "2026-01-01T00:00:00Z", "to": "2026-02-01T00:00:00Z"},
     "NodeAdd": {"id": "n4", "http": "10.0.0.4:8080", "peer": "10.0.0.4:7080"},
     "GroupTransfer": {"to": "n2"},

@@ -99,7 +99,17 @@ from wheelsched.core.schemas.enums import EventTypeName, StatusName, TargetState
 from wheelsched.core.schemas.events import EventPage, SinkInfo, SinkPage, SinkPut
 from wheelsched.core.schemas.flows import FlowClear
 from wheelsched.core.schemas.jobs import BlobInfo, Events, Job, JobBatch, JobCreate, JobPage, JobPatch, JobResults
-from wheelsched.core.schemas.queues import DeadRedrive, DeadSelection, Discarded, PauseRequest, Queue, QueuePage, QueuePut, Redriven
+from wheelsched.core.schemas.queues import (
+    DeadRedrive,
+    DeadSelection,
+    Discarded,
+    PauseRequest,
+    Queue,
+    QueuePage,
+    QueuePauseRequest,
+    QueuePut,
+    Redriven,
+)
 from wheelsched.core.schemas.schedules import (
     BackfillInfo,
     BackfillRequest,
@@ -556,8 +566,9 @@ ROUTES: Final = (
                       "restarts."),
     Route(method="POST", path="/v1/queues/{queue}:pause", scope=_OPERATE, check_queue_scope=token_queue_scope.check_queue_in_path,
           handler=queues.pause, tag="queues", operation_id="queues_pause", summary="Pause a queue.",
-          body=PauseRequest, body_optional=True, responses={200: Queue}, errors=(413, 415, 429), group=_of_settings,
-          description="Claims stop on every node within a second. Running jobs continue, and jobs can still be created and become due."),
+          body=QueuePauseRequest, body_optional=True, responses={200: Queue}, errors=(413, 415, 429), group=_of_settings,
+          description="Claims stop on every node within a second. Running jobs continue, and jobs can still be created and become due. "
+                      "With `for_s`, the queue resumes by itself. If it is already paused, the pause that lasts longer stays."),
     Route(method="POST", path="/v1/queues/{queue}:resume", scope=_OPERATE, check_queue_scope=token_queue_scope.check_queue_in_path,
           handler=queues.resume, tag="queues", operation_id="queues_resume", summary="Resume a queue.",
           body=Nothing, body_optional=True, responses={200: Queue}, errors=(415, 429), group=_of_settings,

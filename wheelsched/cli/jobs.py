@@ -58,6 +58,7 @@ def _job_options(command: Any) -> Any:
 @click.option("--start-deadline", "start_deadline_s", type=DURATION, help="Skip the job if it has not started this long after it is due.")
 @click.option("--job-key", help="Names what the job is about, such as invoice-7. Several jobs may share it.")
 @click.option("--on-conflict", type=click.Choice(get_args(OnConflictName)), help="What to do if an unfinished job has the same --job-key.")
+@click.option("--max-delay", "max_delay_s", type=DURATION, help="With --on-conflict replace, the longest wait since the first request.")
 @click.option("--idempotency-key", "--key", "key", type=KEY, help="Identifies this request, so that repeating it creates no second job.")
 @click.option(
     "--from",

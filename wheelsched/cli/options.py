@@ -170,7 +170,7 @@ def remote_options(command: F) -> F:
 
 
 PRIORITIES: Final = get_args(PriorityName)
-_RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s")
+_RETRY: Final = ("max_attempts", "initial_backoff_s", "max_backoff_s", "for_s")
 
 
 def work_options(command: F) -> F:
@@ -182,6 +182,7 @@ def work_options(command: F) -> F:
             click.option("--window", "window_s", type=DURATION, help="Let the job start at any time within this window."),
             click.option("--priority", type=click.Choice(PRIORITIES), help="The job's priority within its queue."),
             click.option("--max-attempts", type=click.IntRange(1, 100), help="The number of attempts before the job becomes DEAD."),
+            click.option("--retry-for", "for_s", type=DURATION, help="Retry for this long, instead of up to --max-attempts."),
             click.option("--backoff", "initial_backoff_s", type=DURATION, help="The longest wait before the first retry. It then doubles."),
             click.option("--max-backoff", "max_backoff_s", type=DURATION, help="The longest wait before any retry."),
             click.option("--timeout", "timeout_s", type=DURATION, help="How long one attempt may run."),

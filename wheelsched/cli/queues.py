@@ -166,15 +166,14 @@ def _retry(ctx: click.Context, param: click.Parameter, value: str | None) -> dic
     if len(backoffs) > 2:
         raise click.BadParameter(f"{value!r} has more than three parts; write attempts, first backoff and longest backoff, as in 10,1s,5m")
     durations = [DURATION.convert(text, param, ctx) for text in backoffs]
-    return {
-        "max_attempts": _Cap(int).convert(attempts, param, ctx),
-        **dict(zip(("initial_backoff_s", "max_backoff_s"), durations, strict=False)),
-    }
+    is_period = attempts.strip()[-1:].isalpha() and attempts.strip()[:1].isdigit()
+    limit = {"for_s": DURATION.convert(attempts, param, ctx)} if is_period else {"max_attempts": _Cap(int).convert(attempts, param, ctx)}
+    return {**limit, **dict(zip(("initial_backoff_s", "max_backoff_s"), durations, strict=False))}
 
 
 _OWN_SYNTAX: Final[dict[str, dict[str, Any]]] = {
     "weights": {"callback": _weights, "metavar": "C,D,B"},
-    "retry": {"callback": _retry, "metavar": "N[,FIRST[,MAX]]|none", "help": "Give attempts and backoffs, such as 10,1s,5m."},
+    "retry": {"callback": _retry, "metavar": "N[,FIRST[,MAX]]|none", "help": "Give attempts or a period, then backoffs: 10,1s,5m or 24h."},
 }
 
 
@@ -226,15 +225,17 @@ def _told(value: Any) -> str:
 @queues.command()
 @click.argument("queue")
 @click.option("--note", help="The reason for the pause, shown with the queue.")
+@click.option("--for", "for_s", type=DURATION, help="Resume the queue after this long, such as 90 or 10m.")
 @remote_options
-def pause(session: CommandContext, queue: str, note: str | None) -> None:
+def pause(session: CommandContext, queue: str, note: str | None, for_s: float | None) -> None:
     """Pause a queue, so that workers get none of its jobs.
 
     \b
     Example:
       wheelsched queues pause mail --note "the relay is moving"
+      wheelsched queues pause mail --for 10m
     """
-    _switch(session, queue, partial(session.client.queues.pause, note=note), "paused")
+    _switch(session, queue, partial(session.client.queues.pause, note=note, for_s=for_s), "paused")
 
 
 @queues.command()
@@ -266,4 +267,5 @@ def delete(session: CommandContext, queue: str) -> None:
 
 def _switch(session: CommandContext, queue: str, call: Callable[[str], object], message: str) -> None:
     answer = session.remote.call_json(call, queue)
-    session.output.result(answer, f"{queue}: {message}")
+    until = (answer.get("pause") or {}).get("until")
+    session.output.result(answer, f"{queue}: {message}" + (f" until {until}" if until else ""))

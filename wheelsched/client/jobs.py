@@ -37,11 +37,13 @@ class RetryPolicy(msgspec.Struct, frozen=True, kw_only=True):
         max_attempts: The total number of attempts, including the first. The default is 6.
         initial_backoff_s: The longest wait before the first retry. The limit doubles with each retry. The default is 10.
         max_backoff_s: The longest wait before any retry. The default is 600.
+        for_s: Retry for this long after the first attempt starts, however many attempts that takes. It replaces `max_attempts`.
     """
 
     max_attempts: int | None = None
     initial_backoff_s: Seconds | None = None
     max_backoff_s: Seconds | None = None
+    for_s: Seconds | None = None
 
 
 class JobFailed(WheelschedError):
@@ -100,6 +102,7 @@ class JobOptions(WorkOptions, total=False):
         job_key: Your name for what the job is about, such as `invoice-7`. It is scoped to the queue.
         on_conflict: What to do if an unfinished job has this `job_key`. `allow` (the default) adds another job, `keep` returns the existing
             one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
+        max_delay_s: With `on_conflict="replace"`, the job is due at most this long after the first request that it replaces.
     """
 
     run_at: datetime | str | None
@@ -107,6 +110,7 @@ class JobOptions(WorkOptions, total=False):
     idempotency_key: str | None
     job_key: str | None
     on_conflict: OnConflictName | None
+    max_delay_s: Seconds | None
 
 
 class JobChanges(TypedDict, total=False):
@@ -199,6 +203,7 @@ class _TimedWork(Work, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     job_key: str | None = None
     on_conflict: OnConflictName | None = None
+    max_delay_s: Seconds | None = None
 
 
 class NewJob(_TimedWork, frozen=True):
@@ -229,8 +234,8 @@ class NewJob(_TimedWork, frozen=True):
         members = {"queue": self.queue}
         if self.run_at is not None or self.delay_s is not None:
             members |= time_of(self.run_at, self.delay_s)
-        if self.job_key is not None or self.on_conflict is not None:
-            members |= given(job_key=self.job_key, on_conflict=self.on_conflict)
+        if self.job_key is not None or self.on_conflict is not None or self.max_delay_s is not None:
+            members |= given(job_key=self.job_key, on_conflict=self.on_conflict, max_delay_s=self.max_delay_s)
         if (work := _work_values(self)) != _NO_WORK:
             members |= work_of({name: value for name, value in zip(WORK, work, strict=True) if value is not None})
         return members

@@ -26,6 +26,8 @@ class QueueOptions(TypedDict, total=False):
         max_concurrency: How many jobs may run at once, across all workers.
         max_concurrency_per_key: How many jobs with the same `job_key` may run at once, across all workers.
         rate_per_s: How many jobs may start per second, across all workers. The lowest rate is one a day.
+        rate_per_key_per_s: How many jobs with the same `job_key` may start per second. Their starts are evenly spaced, and other keys are
+            not delayed.
         rate_burst: How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced. The default is
             one second's worth.
         lease_s: The length of a lease if the claim does not specify one. The default is 45.
@@ -39,6 +41,7 @@ class QueueOptions(TypedDict, total=False):
     max_concurrency: int | None
     max_concurrency_per_key: int | None
     rate_per_s: float | None
+    rate_per_key_per_s: float | None
     rate_burst: int | None
     lease_s: Seconds | None
     retention_s: Seconds | None
@@ -122,9 +125,16 @@ class Queues(CallableQueues):
             current = {}
         return await self.put(queue, **{**current, **changes})
 
-    async def pause(self, queue: str, *, note: str | None = None) -> Queue:
-        """Stop handing out jobs from `queue`. Jobs still become due. `note` records the reason for other operators."""
-        return await self._calls.ask("POST", _path(queue) + ":pause", Queue, body=encode_object({"note": note}) if note else None)
+    async def pause(self, queue: str, *, note: str | None = None, for_s: Seconds | None = None) -> Queue:
+        """Stop handing out jobs from `queue`. Jobs still become due. If it is already paused, the pause that lasts longer stays.
+
+        Args:
+            queue: The queue's name.
+            note: The reason, for other operators.
+            for_s: Resume the queue after this long. By default it stays paused until `resume` is called.
+        """
+        body = given(note=note or None, for_s=for_s)
+        return await self._calls.ask("POST", _path(queue) + ":pause", Queue, body=encode_object(body) if body else None)
 
     async def resume(self, queue: str) -> Queue:
         """Start handing out jobs from `queue` again."""

@@ -155,7 +155,11 @@ class _Current(msgspec.Struct):
                 del kept["timing"]
             fresh = work_of({name: value for name, value in named.items() if name != "payload"})
             if "retry" in fresh:
-                fresh["retry"] = _raw({**decoded(self.job_template.get("retry", b"{}"), dict[str, msgspec.Raw]), **fresh["retry"]})
+                policy = decoded(self.job_template.get("retry", b"{}"), dict[str, msgspec.Raw])
+                if fresh["retry"].keys() & {"max_attempts", "for_s"}:  # either takes the place of the other
+                    policy.pop("max_attempts", None)
+                    policy.pop("for_s", None)
+                fresh["retry"] = _raw({**policy, **fresh["retry"]})
             if "payload" in named:
                 fresh["payload"] = msgspec.Raw(encode_json(named["payload"]))
             body["job_template"] = _raw({**kept, **fresh})

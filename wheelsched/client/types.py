@@ -214,6 +214,7 @@ class QueueSettings(_Record, frozen=True, kw_only=True):
     max_concurrency: int | None = None
     max_concurrency_per_key: int | None = None
     rate_per_s: float | None = None
+    rate_per_key_per_s: float | None = None
     rate_burst: int | None = None
     lease_s: float | None = None
     retention_s: float | None = None
@@ -368,11 +369,12 @@ class RecentRun(_Record, frozen=True, kw_only=True):
 
 
 class Pause(_Record, frozen=True, kw_only=True):
-    """When a queue or schedule was paused, by which token, and why."""
+    """When a queue or schedule was paused, by which token, and why. `until` is when a queue's timed pause ends."""
 
     at: datetime
     by: str | None = None
     note: str | None = None
+    until: datetime | None = None
 
 
 class Schedule(_Record, frozen=True, kw_only=True):

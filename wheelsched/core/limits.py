@@ -22,8 +22,11 @@ WAIT_S_MAX = 60
 RESULT_WAITS_MAX = 5_000
 RATE_PER_S_MIN = 0.0000115  # one per day, rounded down so that 0.0000115 and 0.0000116 are both accepted
 RATE_BURST_MAX = 1_000_000
+RATE_PER_KEY_PER_S_MAX = 1_000  # a key's starts are at least a millisecond apart
 CLAIM_JOBS_MAX = 100
 ATTEMPTS_MAX = 100
+# The `max_attempts` of a job that retries for a period. It stops a job without a backoff, and marks such a job in its state row.
+RETRY_PERIOD_ATTEMPTS = 1_000_000
 BACKOFF_S_MAX = 31_622_400
 PAGE_DEFAULT, PAGE_MAX = 100, 1_000
 EVERY_S_MIN = 1

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from wheelsched.core.ids import format_job_id
+from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.engine.attempt_data import mark_released, put_checkpoint, put_log_lines
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -83,18 +84,18 @@ def claim(context: ApplyContext, command: Claim) -> Reply:
 
     The reply's `states` has one item per job: its new state, or None if another claim, a cancellation or the start deadline came first.
     """
-    jobs, lease_ms, worker = command.jobs, command.lease_ms, command.worker
+    jobs = command.jobs
     states: list[JobState | None] = []
     while len(states) < len(jobs):
         states += claim_batch(context, command, len(states))
         if len(states) < len(jobs):
-            states.append(_claim_one(context, *jobs[len(states)], lease_ms, worker))
+            states.append(_claim_one(context, *jobs[len(states)], command))
     if command.is_paced and (job := next(filter(None, states), None)) is not None:
         context.txn.put(keys.META, last_start_key(context.group, job.tenant, job.queue), encode_last_start(context.time_ms))
     return Reply(states=tuple(states))
 
 
-def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int, worker: str) -> JobState | None:
+def _claim_one(context: ApplyContext, job_id: bytes, version: int, command: Claim) -> JobState | None:
     before = context.txn.state(job_id)
     if before is None or (version and version != before.version) or context.visible_status(before) is not Status.QUEUED:
         return None
@@ -109,15 +110,17 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, lease_ms: int
         version=before.version + 1,
         attempt=before.attempt + 1,
         fencing=group_state.fencing,
-        lease_ms=lease_ms,
-        lease_expires_at_ms=context.stamp_ms + lease_ms,
+        lease_ms=command.lease_ms,
+        lease_expires_at_ms=context.stamp_ms + command.lease_ms,
         next_attempt_at_ms=0,
         started_at_ms=now_ms,
         first_started_at_ms=before.first_started_at_ms or now_ms,
         outcome=_O_RUNNING,
-        worker=worker,
+        worker=command.worker,
         updated_at_ms=now_ms,
     )
+    if command.key_interval_ms and after.job_key:
+        after = context.key_index().note_start(after, context.stamp_ms, command.key_interval_ms)
     context.change("claim", before, after)
     return after
 
@@ -252,8 +255,10 @@ def release(context: ApplyContext, command: ReleaseLease) -> Reply:
         return Reply(state=_end_attempt(context, before, _O_RELEASED, 0, error=error))
     if context.group_state.format >= 3 and not command.undelivered:
         before = mark_released(context, before)
+    if command.undelivered and before.job_key:
+        context.key_index().forget_start(before)
     if context.group_state.format >= 2:
-        _drop_old_releases(context, before)
+        _drop_old_history(context, before)
     if command.delay_ms > 0:
         return Reply(state=_snooze(context, before, command.delay_ms))
     attempt, now_ms = before.attempt - 1, context.time_ms
@@ -302,20 +307,20 @@ def _snooze(context: ApplyContext, before: JobState, delay_ms: int) -> JobState:
     return after
 
 
-def _drop_old_releases(context: ApplyContext, job: JobState) -> None:
-    """Delete a job's old history rows that record a release (a worker handing the job back).
+def _drop_old_history(context: ApplyContext, job: JobState) -> None:
+    """Delete a job's old history rows of the kinds that `max_attempts` does not limit: releases, and retries during a period.
 
-    A release does not count as an attempt, so `max_attempts` does not limit the number of these rows. A row is old once the job has
-    advanced 200 versions past it (`_RELEASE_VERSIONS_KEPT`).
+    A row is old once the job has advanced 200 versions past it (`_RELEASE_VERSIONS_KEPT`).
 
-    This runs on each release, and checks only the few versions that have just become old. Counted attempts and manual changes advance the
+    This runs for each such row, and checks only the few versions that have just become old. Other attempts and manual changes advance the
     version without such a check, so each of them may leave one old row undeleted.
     """
+    causes = ("release", "retry") if job.max_attempts == RETRY_PERIOD_ATTEMPTS else ("release",)
     newest = job.version + 1 - _RELEASE_VERSIONS_KEPT
     for version in range(max(newest - _RELEASE_VERSIONS_CHECKED, 1) + 1, newest + 1):
         key = keys.attempt_key(context.group, job.job_id, version)
         row = context.txn.get(keys.ATTEMPTS, key)
-        if row is not None and decode_attempt(row).cause == "release":
+        if row is not None and decode_attempt(row).cause in causes:
             context.txn.delete(keys.ATTEMPTS, key)
 
 
@@ -358,9 +363,14 @@ def _end_attempt(
     If cancellation was requested, any outcome other than success makes the job CANCELLED.
     """
     status, cause = _after_attempt(before, outcome)
+    period_left_ms = _period_left_ms(context, before) if status == RETRYING else None
+    if period_left_ms is not None:
+        _drop_old_history(context, before)
+        if period_left_ms <= 0:
+            status, cause = DEAD, "exhausted"
     changes = {"version": before.version + 1, "outcome": outcome, "updated_at_ms": context.time_ms}
     if status == RETRYING:
-        due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms))
+        due_at_ms, held = context.settle_due(context.stamp_ms + _retry_delay_ms(before, jitter, retry_after_ms, period_left_ms))
         after = replace(before, status=RETRYING, next_attempt_at_ms=due_at_ms, held=held, **changes)
         context.mark_held(before, after)
         context.wants_fire |= retry_after_ms == 0  # so that the claim which reported this result can get the job again at once
@@ -398,11 +408,20 @@ def _after_attempt(before: JobState, outcome: int) -> tuple[int, str]:
     return RETRYING, "retry"
 
 
-def _retry_delay_ms(before: JobState, jitter: int, retry_after_ms: int) -> int:
+def _period_left_ms(context: ApplyContext, job: JobState) -> int | None:
+    """Return how much is left of a job's `retry.for_s`, or None if its policy counts attempts instead."""
+    if job.max_attempts != RETRY_PERIOD_ATTEMPTS:
+        return None
+    return job.first_started_at_ms + decode_spec(split_job(context.job_row(job))[0]).retry_for_ms - context.time_ms
+
+
+def _retry_delay_ms(before: JobState, jitter: int, retry_after_ms: int, period_left_ms: int | None) -> int:
+    """Return the delay before a retry. A backoff ends with the retry period, but a delay that was asked for is never shortened by it."""
     if retry_after_ms >= 0:
         # A worker is the user's own code and is trusted. A callback's receiver is not: a delay of a year would in effect lose the job.
         return min(retry_after_ms, _BACKOFFS_ASKED_MAX * before.max_backoff_ms) if before.callback else retry_after_ms
-    return backoff_ms(attempt=before.attempt, initial_ms=before.initial_backoff_ms, max_ms=before.max_backoff_ms, jitter=jitter)
+    delay_ms = backoff_ms(attempt=before.attempt, initial_ms=before.initial_backoff_ms, max_ms=before.max_backoff_ms, jitter=jitter)
+    return delay_ms if period_left_ms is None else min(delay_ms, period_left_ms)
 
 
 def _expiry_error(before: JobState, outcome: int) -> bytes:

@@ -335,7 +335,8 @@ class ApplyContext:
     def waiting_again(self, before: JobState, due_at_ms: int) -> JobState:
         """Return the new state of a finished job that is to run again at `due_at_ms`, without storing it.
 
-        The job gets a new `fire_at` and a fresh allowance of `max_attempts`, and keeps the idempotency key of its first run.
+        The job gets a new `fire_at` and a fresh allowance of attempts or a fresh retry period, and keeps the idempotency key of its first
+        run.
         """
         fire_at_ms, held = self.settle_due(due_at_ms)
         return replace(
@@ -348,6 +349,7 @@ class ApplyContext:
             finished_at_ms=0,
             next_attempt_at_ms=0,
             attempt_base=before.attempt,
+            first_started_at_ms=0 if before.max_attempts == limits.RETRY_PERIOD_ATTEMPTS else before.first_started_at_ms,
             key_at_ms=idempotency_instant_ms(before),
         )
 

@@ -8,6 +8,7 @@ from typing import Final
 from wheelsched.core.ids import key_digest
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import job_keys, keys
+from wheelsched.model.idempotency import kept_at_least_until
 from wheelsched.model.job_keys import UNFINISHED, JobKeyLinkedListNode, JobKeySummary, entries_of
 from wheelsched.model.rows import JobState
 from wheelsched.model.states import LEASED
@@ -48,6 +49,8 @@ class JobKeyIndexUpdater:
     def on_change(self, before: JobState | None, after: JobState | None) -> None:
         """Record the change of a job that has a key. `before` is None for a new job, and `after` for a deleted one."""
         old, new = entries_of(before), entries_of(after)
+        if after is None and before is not None and before.keep_until_ms:  # `note_start` sets that on every job that it records
+            self.forget_start(before)
         if not old and not new:
             return
         state = after or before
@@ -67,6 +70,29 @@ class JobKeyIndexUpdater:
             if old.get(section) != position:
                 self._add(digest, section, position)
 
+    def note_debounce(self, job: JobState, first_request_ms: int) -> None:
+        """Record when the first of the requests was made that a new, debounced job stands for."""
+        self._row_to_change(job).debounce = job.job_id, first_request_ms
+
+    def note_start(self, job: JobState, at_ms: int, interval_ms: int) -> JobState:
+        """Record that a job starts under a rate per key, and return its state.
+
+        The record is deleted with the job, so the returned state keeps the job until the key may start another.
+        """
+        self._row_to_change(job).last_start = job.job_id, at_ms
+        return kept_at_least_until(job, at_ms + interval_ms)
+
+    def forget_start(self, job: JobState) -> None:
+        """Clear the record of the last start of a job's key, if it is this job's."""
+        last_start = self.row(key_digest(job.tenant, job.queue, job.job_key)).last_start
+        if last_start is not None and last_start[0] == job.job_id:
+            self._row_to_change(job).last_start = None
+
+    def _row_to_change(self, job: JobState) -> JobKeySummary:
+        digest = key_digest(job.tenant, job.queue, job.job_key)
+        self._changed[digest] = None
+        return self.row(digest)
+
     def finish(self) -> None:
         """Write the summary rows of the job keys that changed. Call this once, at the end of the log entry."""
         txn = self._txn
@@ -77,7 +103,8 @@ class JobKeyIndexUpdater:
                 row.firsts[section] = key[len(prefix) :]
         for digest in self._changed:
             row = self._rows[digest]
-            txn.put(keys.SCHEDULES, job_keys.key_row_key(txn.group, digest), job_keys.encode(row) if row.job_count else None)
+            is_needed = row.job_count or row.last_start
+            txn.put(keys.SCHEDULES, job_keys.key_row_key(txn.group, digest), job_keys.encode(row) if is_needed else None)
 
     def _add(self, digest: bytes, section: int, position: bytes) -> None:
         row = self._rows[digest]

@@ -20,7 +20,7 @@ from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
-from wheelsched.model.job_keys import OnConflict
+from wheelsched.model.job_keys import JobKeySummary, OnConflict
 from wheelsched.model.rows import JobState
 from wheelsched.model.schedules import NO_RUN
 from wheelsched.model.states import Status
@@ -54,6 +54,9 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     state = replace(jobs.first_state(context, command), run=replace(NO_RUN, flow_task=command.job_key))
     if waiting and command.on_conflict == OnConflict.REPLACE_PAYLOAD:
         state = _at_time_of(context, state, waiting)
+    first_request_ms = _first_request_ms(context, row, waiting) if command.max_delay_ms >= 0 else 0
+    if first_request_ms and (latest_ms := first_request_ms + command.max_delay_ms) < state.fire_at_ms:
+        state = _due_at(context, state, latest_ms, min(state.run_at_ms, latest_ms))
     if refusal := jobs.count_in_minute(context, command, state):
         return refusal
     detail = f"replaced by {format_job_id(state.job_id)}"
@@ -61,6 +64,8 @@ def create_with_key(context: ApplyContext, command: CreateWithKey) -> Reply:
     for job in waiting:
         context.cancel(job, actor=command.actor, detail=detail, error=error)
     state = jobs.insert(context, command, state, existing)
+    if first_request_ms:
+        context.key_index().note_debounce(state, first_request_ms)
     reply = jobs.begin_new_flow(context, state) if is_flow(state) else Reply(state=state)
     return replace(reply, others=tuple(job.job_id for job in waiting))
 
@@ -96,13 +101,27 @@ def _replay(context: ApplyContext, existing: JobState, command: CreateWithKey) -
     return Reply(replayed=True, others=(bytes.fromhex(kept.decode()),))
 
 
-def _at_time_of(context: ApplyContext, state: JobState, replaced: list[JobState]) -> JobState:
-    """Return a new job's state with the earliest due time that the jobs that it replaces pass on.
+def _first_request_ms(context: ApplyContext, row: JobKeySummary, replaced: list[JobState]) -> int:
+    """Return when the first of the requests was made that a debounced job stands for.
 
-    The time is copied even if it has passed, so that the new job takes the old one's place in the queue. From format 3 on, the start
+    A job that has already run passes nothing on. Its bound has passed, so every new request would otherwise skip the retry's backoff.
+    """
+    debounced_id, debounced_since_ms = row.debounce or (b"", 0)
+    unstarted = (job for job in replaced if job.status == SCHEDULED and not job.attempt)
+    return min([context.stamp_ms, *(debounced_since_ms if job.job_id == debounced_id else job.created_at_ms for job in unstarted)])
+
+
+def _at_time_of(context: ApplyContext, state: JobState, replaced: list[JobState]) -> JobState:
+    """Return a new job's state with the earliest due time that the jobs that it replaces pass on."""
+    return _due_at(context, state, *min((_inherited_times(context, state, job) for job in replaced), key=itemgetter(0)))
+
+
+def _due_at(context: ApplyContext, state: JobState, fire_at_ms: int, run_at_ms: int) -> JobState:
+    """Return a new job's state with a due time that it takes over from the jobs that it replaces.
+
+    The time is used even if it has passed, so that the new job takes the old one's place in the queue. From format 3 on, the start
     deadline is extended by the time that has passed, because the job did not exist then.
     """
-    fire_at_ms, run_at_ms = min((_inherited_times(context, state, job) for job in replaced), key=itemgetter(0))
     _, held = context.settle_due(fire_at_ms)
     context.wants_fire |= fire_at_ms <= context.stamp_ms
     deadline_ms = state.start_deadline_ms

@@ -46,7 +46,7 @@ from wheelsched.model.schedules import ScheduleRunCause, ScheduleRunPhase
 from wheelsched.model.states import Status
 
 _NEXT, _SET, _BUFFERED = int(ScheduleRunPhase.NEXT), int(ScheduleRunPhase.SET), int(ScheduleRunPhase.BUFFERED)
-_CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "timeout_ms", "labels")
+_CHANGEABLE: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms", "timeout_ms", "labels")
 _WAITING: Final = (SCHEDULED, RETRYING)
 
 
@@ -190,6 +190,8 @@ def _has_moved(before: JobState, after: JobState) -> bool:
 
 def _changed_spec(spec: JobSpec, command: UpdateJob) -> JobSpec:
     changes: dict[str, object] = {name: command.spec_changes[name] for name in _CHANGEABLE if name in command.spec_changes}
+    if "max_attempts" in changes:
+        changes.setdefault("retry_for_ms", -1)
     if command.window_ms != -1:
         changes["window_ms"] = command.window_ms
     if command.payload is not None:

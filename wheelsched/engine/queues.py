@@ -11,7 +11,16 @@ from wheelsched.engine.purge import forget_finished
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.audit import PauseAuditInfo
-from wheelsched.model.commands import DropQueue, PauseQueue, PurgeQueueRemnants, PutQueue, RecordAudit, Reply, ResumeDispatchAfterRestore
+from wheelsched.model.commands import (
+    DropQueue,
+    EndTimedPause,
+    PauseQueue,
+    PurgeQueueRemnants,
+    PutQueue,
+    RecordAudit,
+    Reply,
+    ResumeDispatchAfterRestore,
+)
 from wheelsched.model.effects import QueueChanged, QueueDropped, RestoreHoldReleased
 from wheelsched.model.rate_limit_rows import last_start_key
 from wheelsched.model.rows import QueueSettings, decode_done, decode_queue, encode_row
@@ -23,20 +32,35 @@ _NEEDS_FORMAT_2: Final = Reply("unavailable", "deleting a queue needs data forma
 def put_queue(context: ApplyContext, command: PutQueue) -> Reply:
     """Replace a queue's settings, or just register the queue if the command has none. The paused state is preserved."""
     existing = _read(context, command.tenant, command.queue)
-    if not command.settings:
-        wanted = existing or QueueSettings()
-    else:
-        wanted = replace(decode_queue(command.settings), pause=None if existing is None else existing.pause)
+    wanted = existing or QueueSettings()
+    if command.settings:
+        wanted = replace(decode_queue(command.settings), pause=wanted.pause, paused_until_ms=wanted.paused_until_ms)
     return _write(context, command, existing, wanted)
 
 
 @rule(PauseQueue)
 def pause_queue(context: ApplyContext, command: PauseQueue) -> Reply:
-    """Pause or resume claims from a queue. Pausing also registers the queue, so it can be paused before its first job."""
+    """Pause or resume claims from a queue. Pausing also registers the queue, so it can be paused before its first job.
+
+    Of two pauses, the one that lasts longer stays. So a worker's short pause cannot lift an operator's.
+    """
     existing = _read(context, command.tenant, command.queue)
-    settings = existing or QueueSettings()
-    pause = (settings.pause or PauseAuditInfo(context.time_ms, command.author.name, command.note)) if command.paused else None
-    return _write(context, command, existing, replace(settings, pause=pause))
+    wanted = existing or QueueSettings()
+    until_ms = context.stamp_ms + command.for_ms if command.for_ms else 0
+    if not command.paused:
+        wanted = replace(wanted, pause=None, paused_until_ms=0)
+    elif wanted.pause is None or (wanted.paused_until_ms and (not until_ms or until_ms > wanted.paused_until_ms)):
+        wanted = replace(wanted, pause=PauseAuditInfo(context.time_ms, command.author.name, command.note), paused_until_ms=until_ms)
+    return _write(context, command, existing, wanted)
+
+
+@rule(EndTimedPause)
+def end_timed_pause(context: ApplyContext, command: EndTimedPause) -> Reply:
+    """Resume a queue whose timed pause is over. A pause that has been extended or replaced meanwhile stays."""
+    existing = _read(context, command.tenant, command.queue)
+    if existing is None or not 0 < existing.paused_until_ms <= context.stamp_ms:
+        return Reply(replayed=True)
+    return pause_queue(context, PauseQueue(command.tenant, command.queue, False))
 
 
 @rule(DropQueue)

@@ -125,6 +125,7 @@ class CreateWithKey(CreateFlow, frozen=True, tag="key"):
     job_key: str = ""
     on_conflict: int = 0  # job_keys.OnConflict
     actor: str = ""
+    max_delay_ms: int = -1  # the job is due at most this long after the first request that it replaces; -1 for no limit (format 3)
 
 
 @traits(RepeatSafety.SAFE, one_job=True)
@@ -149,7 +150,7 @@ class UpdateJob(Command, frozen=True, tag="u"):
     delay_ms: int = -1
     priority: int = -1
     window_ms: int = -1  # 0 makes the job precise
-    # New values for fields of the spec, by name: max_attempts, initial_backoff_ms, max_backoff_ms, timeout_ms, labels.
+    # New values for fields of the spec, by name: max_attempts, initial_backoff_ms, max_backoff_ms, retry_for_ms, timeout_ms, labels.
     spec_changes: dict[str, int | dict[str, str]] = {}
     payload: bytes | None = None
     if_version: int = 0  # the job's expected version; 0 for any
@@ -191,6 +192,7 @@ class Claim(Command, frozen=True, tag="l"):
     lease_ms: int
     worker: str = ""
     is_paced: bool = False  # the jobs' queue has a strict rate, so the time of the claim is recorded (`rate_limit_rows.py`)
+    key_interval_ms: int = 0  # if the queue has a rate per job key, each key's start is recorded for this long (format 3)
 
 
 @traits(RepeatSafety.SAFE, needs_lease=True)
@@ -388,6 +390,15 @@ class PauseQueue(Command, frozen=True, tag="z"):
     paused: bool
     author: AuditAuthor = NOBODY
     note: str = ""
+    for_ms: int = 0  # the pause ends by itself this long after the log entry's timestamp; 0 for never (format 3)
+
+
+@traits(RepeatSafety.SAFE, constant_work=True, since=3)
+class EndTimedPause(Command, frozen=True, tag="unpause"):
+    """Resume a queue, provided that it has a timed pause whose time is up. This command goes to the meta group."""
+
+    tenant: str
+    queue: str
 
 
 @traits(RepeatSafety.SAFE, constant_work=True)

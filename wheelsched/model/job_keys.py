@@ -3,7 +3,7 @@
 All jobs of a key are in one partition, so one command can decide a conflict. The key's text is in the job's state row (`JobState.job_key`);
 the index refers to it by `ids.key_digest`. Its rows are in the family `schedules`, behind the group:
 
-j digest                    JobKeySummary, as long as the key has an unfinished job
+j digest                    JobKeySummary, as long as the key has an unfinished job or a `last_start`
 i digest section position   empty: a job's entry in one of the key's sections
 l job id                    Links to the key's next older and newer job, unless the job is alone
 
@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from wheelsched.model import keys
+from wheelsched.model.appended_fields import used_fields
 from wheelsched.model.rows import FORMAT, JobState, place_of, row_body
 from wheelsched.model.states import Status
 
@@ -45,12 +46,16 @@ class JobKeySummary(msgspec.Struct, array_like=True, gc=False):
     `leased`: how many of the jobs are leased.
     `counts`, `firsts`: the length and the first sort key of each "section". A section is one of the sorted lists in which the index keeps
     the key's jobs, such as the jobs of one priority that wait for a retry.
+    `debounce`: the newest job that was created with `max_delay_s`, and the time of the first request that it stands for (format 3).
+    `last_start`: the job that last started under a rate per key, and when. It is cleared when that job is deleted (format 3).
     """
 
     newest: bytes = b""  # job id
     leased: int = 0
     counts: list[int] = msgspec.field(default_factory=lambda: [0] * SECTION_COUNT)
     firsts: list[bytes] = msgspec.field(default_factory=lambda: [b""] * SECTION_COUNT)  # the position of each section's first entry
+    debounce: tuple[bytes, int] | None = None
+    last_start: tuple[bytes, int] | None = None
 
     @property
     def job_count(self) -> int:
@@ -101,7 +106,7 @@ _decode_links: Final = msgspec.msgpack.Decoder(JobKeyLinkedListNode).decode
 
 
 def encode(row: JobKeySummary | JobKeyLinkedListNode) -> bytes:
-    return FORMAT + _encode(row)
+    return FORMAT + _encode(used_fields(row, "firsts") if type(row) is JobKeySummary else row)
 
 
 def decode_key_row(row: bytes | None) -> JobKeySummary:

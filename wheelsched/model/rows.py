@@ -7,6 +7,7 @@ rewritten. Any change to a row, even an appended field, needs a new format (`for
 
 from __future__ import annotations
 
+import math
 import struct
 from typing import Final
 
@@ -138,6 +139,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True, gc=False):
     target: bytes = b""  # an HTTP target as JSON (`core/schemas/callbacks.py`); empty if a worker runs the job
     graph: bytes = b""  # a flow's encoded tasks (`model/flows.py`)
     attempt_data: AttemptData = AttemptData()  # since format 3
+    retry_for_ms: int = -1  # retry for this long after the first attempt, if `max_attempts` is `RETRY_PERIOD_ATTEMPTS`; since format 3
 
 
 class ClaimedJob(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -218,8 +220,9 @@ class GroupState(msgspec.Struct, array_like=True, gc=False):
     is_just_restored: bool = False  # the next entry raises `fencing` (engine/restore_fencing_tokens.py); since format 3
 
 
-# (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`.
-RetryDefault = tuple[int, int, int]
+# (max_attempts, initial_backoff_ms, max_backoff_ms), with -1 for a value that keeps the default of `JobSpec`. From format 3 on, a
+# fourth value may follow, which is `retry_for_ms`.
+RetryDefault = tuple[int, ...]
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -236,6 +239,19 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True, gc=False):
     rate_burst: int = -1  # makes the rate strict (format 2); 0: strict, with the default burst
     max_concurrency_per_key: int = -1
     retry: RetryDefault | None = None  # for new jobs that have no policy (format 2)
+    rate_per_key_per_s: float = -1.0  # since format 3
+    paused_until_ms: int = 0  # when the pause ends by itself; 0 for never (format 3)
+
+    @property
+    def key_interval_ms(self) -> int:
+        """The least time between two starts of jobs with the same job key, or 0 if keys have no rate limit."""
+        # Allow for the rounding error in a rate such as 1 / 60.
+        return 0 if self.rate_per_key_per_s <= 0 else math.ceil(1_000 / self.rate_per_key_per_s - 1e-6)
+
+    @property
+    def limits_keys(self) -> bool:
+        """Whether the queue limits the concurrency or the rate of each job key."""
+        return self.max_concurrency_per_key >= 0 or self.rate_per_key_per_s > 0
 
     @property
     def strict_burst(self) -> float:

@@ -60,6 +60,7 @@ from wheelsched.services.tenants.auth import AccessControl
 from wheelsched.services.tenants.quotas import QuotaEnforcer
 from wheelsched.services.tenants.service import TenantService
 from wheelsched.services.time_zones import TimeZoneUpdateService
+from wheelsched.services.timed_pauses import TimedPauseResumer
 from wheelsched.services.workers import WorkerRegistry
 from wheelsched.store import Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
@@ -161,6 +162,7 @@ class NodeComponents:
         self.schedules = ScheduleService(
             store, replicas, dispatcher, leaders, clock, rng, record_queue=queues.note, complete=jobs.record_of
         )
+        self.timed_pauses = TimedPauseResumer(dispatcher.queues, leaders, clock)
         self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
@@ -214,6 +216,7 @@ class NodeComponents:
             VirtualClockTask(self.blobs.run_once),
             VirtualClockTask(feed_retention.run_once, feed_retention.stops),
             VirtualClockTask(self.quotas.forget_counts),
+            VirtualClockTask(self.timed_pauses.run_once, self.timed_pauses.stops),
         )
         self.time_travel = VirtualTimeDriver(clock, store, dispatcher, timed)
         # Each entry runs as a named task for as long as the node does. If one raises, the node stops.
@@ -232,6 +235,7 @@ class NodeComponents:
         }
         if not self.clock_is_virtual:
             self.background_tasks["feed"] = feed_retention.run
+            self.background_tasks["timed pauses"] = self.timed_pauses.run
 
         # Claims and queue limits across nodes.
         self.remote_claims: RemoteClaims | None = None
@@ -272,6 +276,7 @@ class NodeComponents:
                 self.access.on_effects(effects)
                 self.quotas.on_effects(effects)
                 self.queues.on_effects(effects)
+                self.timed_pauses.on_effects(effects)
                 self.upgrade.on_effects(effects)
                 self.workers.on_effects(effects)
                 self.broadcasts.on_effects(effects)
@@ -309,6 +314,7 @@ class NodeComponents:
 
     def _read_settings(self) -> None:
         self.dispatcher.read_settings()
+        self.timed_pauses.read()
         self.access.read()
         self.quotas.read()
         self.sinks.read()

@@ -472,7 +472,7 @@ class ClaimBroker:
     ) -> list[ClaimedJob]:
         """Claim the jobs in `reserved` through the log, and return those that were leased.
 
-        Queues with the same lease length share one `Claim` per group, except that a strict rate needs a command to itself.
+        Queues with the same lease length share one `Claim` per group, except for those with a strict rate or a rate per key.
         """
         commands: dict[tuple[int, int, QueueState | None], _ClaimCommand] = {}
         for queue, reservation in reserved:
@@ -482,11 +482,12 @@ class ClaimBroker:
                 continue
             settings = queue.settings
             length_ms, is_paced = settings.lease_ms if lease_ms is None else lease_ms, settings.rate_burst >= 0
+            key_interval_ms = settings.key_interval_ms if settings.rate_per_key_per_s > 0 else 0
             for group, of_group in self._find(queue, reservation).items():
                 names, part = [(job.job_id, job.version) for job in of_group], _ClaimPart(queue, of_group)
-                key = group, length_ms, queue if is_paced else None
+                key = group, length_ms, queue if is_paced or key_interval_ms else None
                 if (shared := commands.get(key)) is None:
-                    commands[key] = _ClaimCommand(group, Claim(names, length_ms, worker, is_paced), [part])
+                    commands[key] = _ClaimCommand(group, Claim(names, length_ms, worker, is_paced, key_interval_ms), [part])
                 else:
                     shared.command.jobs.extend(names)
                     shared.parts.append(part)

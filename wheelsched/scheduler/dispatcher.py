@@ -64,7 +64,7 @@ from wheelsched.scheduler.backlog_inspector import QueueWaitInspector
 from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import ClaimBroker
-from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry
+from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
 from wheelsched.scheduler.consistency_check import MemoryConsistencyCheck
 from wheelsched.scheduler.early_occurrence_decisions import EarlyOccurrenceJobCreator
 from wheelsched.scheduler.fast_path import Tracker
@@ -72,6 +72,7 @@ from wheelsched.scheduler.firing import FireLoop
 from wheelsched.scheduler.flexible_budget import FlexibleBudget
 from wheelsched.scheduler.job_changes import Ready
 from wheelsched.scheduler.job_key_concurrency import JobKeyBacklogParker, JobKeyIndexReader
+from wheelsched.scheduler.job_key_pacer import JobKeyPacer
 from wheelsched.scheduler.job_metrics import JobMetrics
 from wheelsched.scheduler.lease_deadline_stash import LeaseDeadlineStash
 from wheelsched.scheduler.leases import Lease, LeaseTracker
@@ -149,8 +150,9 @@ class Dispatcher:
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
         self.leases = LeaseTracker(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
+        self.key_pacer = JobKeyPacer(clock, self._unpark)
         self.key_reader = JobKeyIndexReader(
-            store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), group_count=group_count
+            store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), self.key_pacer, group_count=group_count
         )
         self.caps = ConcurrencyLimitRegistry(self._read_limit, self._count_runs, self.key_reader.new_cap, group_count=group_count)
         self._large_keys = JobKeyBacklogParker(store, replicas.job_cache, self.caps, self.key_reader, group_count=group_count)
@@ -351,6 +353,7 @@ class Dispatcher:
             tasks.create_task(self.leases.run(), name="leases")
             tasks.create_task(self.loader.run(), name="loader")
             tasks.create_task(self._refiller.run(), name="refill")
+            tasks.create_task(self.key_pacer.run(), name="key rates")
             tasks.create_task(self.audit.run(), name="audit")
             tasks.create_task(self.purger.run(), name="purging")
             tasks.create_task(self.callbacks.run(), name="callbacks")
@@ -440,17 +443,21 @@ class Dispatcher:
         self.tasks.forget_queue(tenant, name)
 
     def _set_settings(self, queue: QueueState, settings: QueueSettings) -> None:
-        """Apply a queue's new settings. If `max_concurrency_per_key` has changed, reconsider which jobs belong in its ready queues."""
-        key_limit = queue.settings.max_concurrency_per_key
+        """Apply a queue's new settings. If its limits per job key have changed, reconsider which jobs belong in its ready queues."""
+        before = queue.settings
         queue.set_settings(settings)
-        if key_limit == settings.max_concurrency_per_key:
+        if (before.max_concurrency_per_key, before.rate_per_key_per_s) == (settings.max_concurrency_per_key, settings.rate_per_key_per_s):
             return
-        if key_limit < 0:
+        if not before.limits_keys:
             for lane, ready_index, ready in queue.ready_queues():
                 ready.put_back(self._large_keys.without_large_keys(queue, lane, ready_index, ready.take(len(ready))))
         self._large_keys.changed.clear()
         self.caps.unpark_all()
         self.claims.serve_soon(queue)
+
+    def _unpark(self, cap: JobConcurrencyLimit) -> None:
+        for queue in self.caps.unpark(cap):
+            self.claims.serve_soon(queue)
 
     def _ready(self, group: int, lane: int, records: bytes, *, is_fired: bool = False, claimed: Collection[int] = ()) -> None:
         """Add the packed records of a group's newly QUEUED jobs to their ready queues, and arrange to serve waiting claims.
@@ -464,7 +471,7 @@ class Dispatcher:
             waiting = claim_on_fire.still_waiting(batch, self._replicas.job_cache) if is_fired else batch
             if claimed:
                 waiting = without_serials(waiting, claimed)
-            if is_fired and queue.settings.max_concurrency_per_key >= 0:
+            if is_fired and queue.settings.limits_keys:
                 waiting = self._large_keys.without_large_keys(queue, lane, ready_index_of_flags(key << 3), waiting)
             queue.make_ready(group, lane, ready_index_of_flags(key << 3), waiting, len(batch) // TIMER_BYTES)
             if waiting:
@@ -616,7 +623,7 @@ class Dispatcher:
         """
         if self.on_hold:
             return None
-        nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms())
+        nexts = (self.timers.next_deadline_ms(), self.leases.next_wall_ms(), self.loader.next_row_ms(), self.key_pacer.next_wake_ms())
         return min((at_ms for at_ms in nexts if at_ms is not None), default=None)
 
     async def run_once(self) -> None:
@@ -628,6 +635,8 @@ class Dispatcher:
         while await self.firing.run_once() or await self.occurrences.run_once():
             pass
         self.leases.run_once()
+        while self.key_pacer.run_once():
+            pass
         await self.purger.run_once()
         await self._replicas.wait_idle()
         while await self._refiller.run_once():

@@ -1,8 +1,8 @@
-"""Enforces `max_concurrency_per_key`, and keeps the backlog of a job key with many jobs out of the ready queues.
+"""Enforces `max_concurrency_per_key` and `rate_per_key_per_s`, and keeps the backlog of a job key out of the ready queues.
 
-The key's index (`model/job_keys.py`) says how many of its jobs are leased and which are next. So a key's limit and order hold from the
-moment that a node leads its group, and parking a job just drops its ready record: `JobKeyConcurrencyLimit.unpark` makes new records from
-the index. A job may then have two records, and the second is stale by the time that it is taken.
+The key's index (`model/job_keys.py`) says how many of its jobs are leased, when the last one started and which are next. So a key's limits
+and order hold from the moment that a node leads its group, and parking a job just drops its ready record: `JobKeyConcurrencyLimit.unpark`
+makes new records from the index. A job may then have two records, and the second is stale by the time that it is taken.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from wheelsched.model.job_keys import FRESH, RETRIES, JobKeySummary
 from wheelsched.model.rows import TIMER, TIMER_BYTES, JobState, decode_state, place_of, ready_index_of
 from wheelsched.model.states import Priority
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit, cap_name
+from wheelsched.scheduler.job_key_pacer import JobKeyPacer
 from wheelsched.scheduler.queues import QueueState
 from wheelsched.scheduler.structures import without_partitions
 from wheelsched.scheduler.timers import pack
@@ -42,8 +43,15 @@ class JobKeyIndexReader:
     """
 
     def __init__(
-        self, store: Store, watermark_ms: Callable[[int], int], will_read: Callable[[int, JobState], bool], *, group_count: int
+        self,
+        store: Store,
+        watermark_ms: Callable[[int], int],
+        will_read: Callable[[int, JobState], bool],
+        pacer: JobKeyPacer,
+        *,
+        group_count: int,
     ) -> None:
+        self.pacer = pacer
         self._store = store
         self._watermark_ms = watermark_ms
         self._will_read = will_read
@@ -81,9 +89,9 @@ class JobKeyIndexReader:
 
 
 class JobKeyConcurrencyLimit(JobConcurrencyLimit):
-    """Enforces `max_concurrency_per_key` for one job key.
+    """Enforces `max_concurrency_per_key` and `rate_per_key_per_s` for one job key.
 
-    While that limit is set, it also makes the key's jobs of equal priority start in order.
+    While either limit is set, it also makes the key's jobs of equal priority start in order.
     """
 
     __slots__ = ("_digest", "_has_parked", "_queue", "_reader", "_reserved_ids", "unparked")
@@ -108,6 +116,18 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
     def count_leased(self) -> int:
         return self._row().leased
 
+    def capacity(self) -> int:
+        """Return how many more jobs may be admitted. If the key must wait for its rate, also arrange to unpark its jobs afterwards."""
+        interval_ms, pacer = self._queue.settings.key_interval_ms, self._reader.pacer
+        if not interval_ms:
+            return super().capacity()
+        if self.reserved:
+            return 0  # a start is recorded only when its claim is applied
+        if (next_start_ms := pacer.next_start_ms(self._row(), interval_ms)) is not None:
+            pacer.wake_at(self, next_start_ms)
+            return 0
+        return min(super().capacity(), 1)
+
     def reserve(self, queue: QueueState, state: JobState, record: bytes) -> bool:
         if TIMER.unpack(record)[2] != state.version:
             return False  # a stale record
@@ -115,7 +135,7 @@ class JobKeyConcurrencyLimit(JobConcurrencyLimit):
         if self.is_reserved(state.job_id):
             self.park(queue, state, record)  # Usually a duplicate record, but the job may be QUEUED again before its claim completes.
             return False
-        if self.limit >= 0 and not self._is_next(state):
+        if queue.settings.limits_keys and not self._is_next(state):
             self.park(queue, state, record)
             # Only the next job: any other could be taken ahead of it, be parked again, and keep a worker spinning.
             self._unpark(1)
@@ -221,7 +241,7 @@ class JobKeyBacklogParker:
 
         Call `unpark_changed` before the next await, so that the key's next jobs become ready.
         """
-        if queue.settings.max_concurrency_per_key < 0 or not state.job_key:
+        if not queue.settings.limits_keys or not state.job_key:
             return False
         cap = self._caps.get(state)
         if (cap is None or not cap.has_parked) and self._reader.row_of(state).job_count <= LARGE_KEY_JOBS:

@@ -380,7 +380,7 @@ class TimerLoader:
         of_group_max = rows_max // max(len(self._led), 1) + 8
         for group in self._led:
             records, reached = self._refill_group(group, queue, lane, ready_index, mark, of_group_max)
-            if reached is not None and not records and queue.settings.max_concurrency_per_key >= 0:
+            if reached is not None and not records and queue.settings.limits_keys:
                 # Probably the backlog of one large key, all of it in this group: pass over it in longer strides.
                 records, reached = self._refill_group(group, queue, lane, ready_index, reached, rows_max)
             found += records

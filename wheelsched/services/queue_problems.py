@@ -9,6 +9,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.model.rows import QueueSettings
 
@@ -143,7 +144,8 @@ def age_s(due_at_ms: int, now_ms: int) -> float | None:
 def format_pause(settings: QueueSettings) -> str:
     pause = settings.pause
     assert pause is not None
-    return "the queue is paused" + (pause.by and f" by {pause.by}") + (pause.note and f": {pause.note}")
+    until = f" until {format_instant(settings.paused_until_ms)}" if settings.paused_until_ms else ""
+    return f"the queue is paused{until}" + (pause.by and f" by {pause.by}") + (pause.note and f": {pause.note}")
 
 
 def format_concurrency_limit(load: QueueBacklogReport, settings: QueueSettings) -> str:

@@ -269,8 +269,10 @@ class QueueService:
     async def put(self, tenant: str, queue: str, settings: QueueSettings, *, author: AuditAuthor = NOBODY) -> QueueView:
         return await self._change(tenant, queue, PutQueue(tenant, queue, encode_row(settings), author))
 
-    async def pause(self, tenant: str, queue: str, paused: bool, *, author: AuditAuthor = NOBODY, note: str = "") -> QueueView:
-        return await self._change(tenant, queue, PauseQueue(tenant, queue, paused, author, note))
+    async def pause(
+        self, tenant: str, queue: str, paused: bool, *, author: AuditAuthor = NOBODY, note: str = "", for_ms: int = 0
+    ) -> QueueView:
+        return await self._change(tenant, queue, PauseQueue(tenant, queue, paused, author, note, for_ms))
 
     async def _change(self, tenant: str, queue: str, command: AnyCommand) -> QueueView:
         self.note(tenant, queue)

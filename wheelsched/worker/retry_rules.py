@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from wheelsched.client import ClaimedJob, Completion
+from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Postponement, Retry, Snooze, Stopped, WorkerProcessDied
 
@@ -19,6 +20,11 @@ OWN_POLICY_LABEL: Final = "wheelsched.retry"
 SERVER_POLICY: Final = {"max_attempts": 6, "initial_backoff_s": 10, "max_backoff_s": 600}
 # These ask for a retry, or say that the worker has ended the attempt.
 _ALWAYS_RETRIED: Final = (Retry, Snooze, Stopped, WorkerProcessDied, CancelledError)
+
+
+def attempts_of(policy: Mapping[str, Any]) -> int:
+    """Return the `max_attempts` that claims show for a job with this retry policy."""
+    return RETRY_PERIOD_ATTEMPTS if "for_s" in policy else int(policy.get("max_attempts", SERVER_POLICY["max_attempts"]))
 
 
 @dataclass(slots=True)
@@ -40,13 +46,13 @@ class RetryRules:
 
     def could_replace(self, max_attempts: int | None) -> bool:
         """Return whether a job with this many attempts appears to lack the task's policy."""
-        return bool(self.policy) and max_attempts in self.default_attempts and max_attempts != self._setting("max_attempts")
+        return bool(self.policy) and max_attempts in self.default_attempts and max_attempts != attempts_of(self.policy)
 
     def max_attempts_of(self, claimed: ClaimedJob) -> int | None:
         """Return how many attempts the job gets. A worker can end a job early, but cannot add attempts."""
         if claimed.max_attempts is None or not self._replaces(claimed):
             return claimed.max_attempts
-        return min(claimed.max_attempts, int(self._setting("max_attempts")))
+        return min(claimed.max_attempts, attempts_of(self.policy))
 
     def retries(self, error: BaseException, job: Job[Any]) -> bool:
         """Return whether `retry_on` allows another attempt after `error`. It does if this process has not called the job's handler."""
@@ -60,7 +66,7 @@ class RetryRules:
             return replace(end, outcome="fatal_failure")
         if not self._replaces(claimed):
             return end
-        if claimed.attempt >= self._setting("max_attempts"):
+        if claimed.attempt >= attempts_of(self.policy):
             return replace(end, outcome="fatal_failure", retry_after_s=None)
         if end.retry_after_s is not None:
             return end

@@ -12,6 +12,7 @@ from wheelsched.client import ClaimedJob
 from wheelsched.client.encoding import decode
 from wheelsched.worker.arguments import FunctionTypes
 from wheelsched.worker.job import Job
+from wheelsched.worker.retry_rules import attempts_of
 from wheelsched.worker.task import DJANGO_LABEL, NAME_LABEL, Kind, Task
 
 
@@ -36,8 +37,7 @@ class Router(Task[Any]):
         settings = _merged_settings(tasks)
         for task in tasks:
             task._shares_queue = True
-            if (attempts := settings.get("retry", {}).get("max_attempts")) is not None:
-                task._retry.default_attempts |= {attempts}
+            task._retry.default_attempts |= {attempts_of(settings.get("retry", {}))}
         super().__init__(
             tasks[0].queue,
             self._reject,

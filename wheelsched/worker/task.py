@@ -22,7 +22,7 @@ from wheelsched.worker.job import Job
 from wheelsched.worker.outcomes import Fatal, InvalidPayload
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import result_of
-from wheelsched.worker.retry_rules import OWN_POLICY_LABEL, SERVER_POLICY, RetryRules
+from wheelsched.worker.retry_rules import OWN_POLICY_LABEL, RetryRules, attempts_of
 from wheelsched.worker.signature import HandlerTypes
 from wheelsched.worker.task_options import check_names
 
@@ -216,8 +216,8 @@ class Task(Generic[R, P]):
         """Return the job with the labels that the worker needs."""
         needed = {} if self.name is None else {NAME_LABEL: self.name}
         if new.retry is not None and new.retry is not self.options.get("retry"):
-            policy = {**SERVER_POLICY, **work_of({"retry": new.retry})["retry"]}
-            if self._retry.could_replace(policy["max_attempts"]):
+            attempts = attempts_of(work_of({"retry": new.retry})["retry"])
+            if self._retry.could_replace(attempts):
                 needed[OWN_POLICY_LABEL] = "own"
         return replace(new, labels={**(new.labels or {}), **needed}) if needed else new
 

@@ -84,6 +84,8 @@ def _check_value(task: str, name: str, value: Any) -> None:
 
 
 def _check_policy(task: str, policy: Mapping[str, Any]) -> None:
+    if policy.keys() >= {"max_attempts", "for_s"}:
+        raise ValueError(f"task {task!r}: retry.for_s and retry.max_attempts cannot be combined; give only one of them")
     for name, value in policy.items():
         if name == "max_attempts":
             if type(value) is not int or not 1 <= value <= ATTEMPTS_MAX:

@@ -26,8 +26,8 @@ export class Queues {
     return this.#transport.json("PUT", pathOf(queue), { body: encode(settings) });
   }
 
-  /** Stops all workers from claiming the queue's jobs. */
-  async pause(queue: string, options: api.PauseRequest = {}): Promise<api.Queue> {
+  /** Stops all workers from claiming the queue's jobs, until it is resumed or `forS` seconds have passed. */
+  async pause(queue: string, options: api.QueuePauseRequest = {}): Promise<api.Queue> {
     return this.#transport.json("POST", `${pathOf(queue)}:pause`, { body: encode(options) });
   }
 

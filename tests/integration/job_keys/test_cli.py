@@ -22,3 +22,18 @@ def test_cancel_by_key_sends_a_filter_of_only_the_queue_and_the_key(call: Call, 
     fake.answers["POST", "/v1/jobs:cancel"] = (200, {"matched": 1, "is_exact": True, "changed": 1, "refused": {}, "next_cursor": None})
     assert call("jobs", "cancel", "--queue", "q", "--job-key", "a b", "--yes", "--url", fake.url)[0] == 0
     assert fake.asked[-1][2] == {"filter": {"queue": "q", "job_key": "a b"}}
+
+
+def test_the_options_for_debouncing_pacing_pausing_and_retrying_reach_the_node(call: Call, fake: ScriptedNode) -> None:
+    queue = {"name": "q", "settings": {}, "pause": {"at": "2026-01-01T00:00:00Z", "until": "2026-01-01T00:10:00Z"}}
+    fake.answers["POST", "/v1/jobs"] = (201, JOB)
+    fake.answers |= dict.fromkeys([("GET", "/v1/queues/q"), ("PUT", "/v1/queues/q"), ("POST", "/v1/queues/q:pause")], (200, queue))
+    for command, fields in (
+        ("jobs create q --job-key k --on-conflict replace --max-delay 5m", {"max_delay_s": 300}),
+        ("jobs create q --retry-for 1d", {"retry": {"for_s": 86_400}}),
+        ("queues set q --rate-per-key 30/m --retry 2h,1s", {"rate_per_key_per_s": 0.5, "retry": {"for_s": 7_200, "initial_backoff_s": 1}}),
+        ("queues pause q --for 10m", {"for_s": 600}),
+    ):
+        code, out, _ = call(*command.split(), "--url", fake.url)
+        assert code == 0 and fields.items() <= fake.asked[-1][2].items()
+    assert out == "q: paused until 2026-01-01T00:10:00Z\n"

@@ -10,8 +10,8 @@ from msgspec.structs import astuple, replace
 
 from wheelsched.api.context.request import Request
 from wheelsched.core import ids, limits
-from wheelsched.core.schemas.base import given
-from wheelsched.core.schemas.jobs import JobCreate
+from wheelsched.core.schemas.base import given, ms_of
+from wheelsched.core.schemas.jobs import JobCreate, check_max_delay
 from wheelsched.core.schemas.problem import invalid
 from wheelsched.model.commands import Create, CreateWithKey
 from wheelsched.model.job_keys import OnConflict
@@ -49,6 +49,7 @@ def with_key(node: Node, request: Request, model: JobCreate, command: Create, id
 
     The job also gets a new id, chosen so that all jobs with that key are in the same partition.
     """
+    check_max_delay(model)
     if isinstance(model.job_key, UnsetType):
         if model.on_conflict is not UNSET:
             raise invalid("/on_conflict", "on_conflict needs job_key, which says which jobs conflict")
@@ -56,4 +57,7 @@ def with_key(node: Node, request: Request, model: JobCreate, command: Create, id
     job_key = checked(node, model.job_key, "/job_key")
     job_id = ids.job_id_for_key(ids.key_digest(command.tenant, command.queue, job_key), idempotency_key, command.job_id)
     on_conflict = int(OnConflict[given(model.on_conflict, "allow").upper()])
-    return replace(CreateWithKey(*astuple(command)), job_id=job_id, job_key=job_key, on_conflict=on_conflict, actor=request.actor)
+    if (max_delay_ms := ms_of(model.max_delay_s, -1)) >= 0:
+        node.upgrade.require(3, "max_delay_s")
+    keyed = CreateWithKey(*astuple(command))
+    return replace(keyed, job_id=job_id, job_key=job_key, on_conflict=on_conflict, actor=request.actor, max_delay_ms=max_delay_ms)

@@ -22,7 +22,7 @@ from wheelsched.core.schemas import flows as flow_schemas
 from wheelsched.core.schemas import strict_json
 from wheelsched.core.schemas.base import check_labels, check_name, given, ms_of
 from wheelsched.core.schemas.callbacks import check_payload_allowed, store_target
-from wheelsched.core.schemas.jobs import CommonJobRequestFields, Flexible, HttpTarget, JobPatch, JobTemplate, Retry
+from wheelsched.core.schemas.jobs import CommonJobRequestFields, Flexible, HttpTarget, JobPatch, JobTemplate, Retry, check_retry
 from wheelsched.core.schemas.problem import Fault, inside, invalid, refuse
 from wheelsched.core.schemas.schedules import RunCreate
 from wheelsched.model.blobs import REF, cannot_be_named
@@ -96,7 +96,7 @@ def _content(node: Node, model: CommonJobRequestFields, traceparent: str, faults
     window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
     payload = payload_of(node, model)
     priority = PRIORITIES[given(model.priority, "default")]
-    spec = _spec(model, window_ms, traceparent, faults)
+    spec = _spec(node, model, window_ms, traceparent, faults)
     if isinstance(model.target, HttpTarget) and isinstance(model.target.body, str):
         check_payload_allowed(spec.spec.target, payload)
         if (size := len(model.target.body.encode())) > node.settings.limits.payload_bytes:
@@ -168,7 +168,7 @@ _DEFAULTS: Final = JobSpec()
 PLAIN: Final = parsed_spec(_DEFAULTS)
 
 
-def _spec(model: CommonJobRequestFields, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedJobSpec:
+def _spec(node: Node, model: CommonJobRequestFields, window_ms: int, traceparent: str, faults: list[Fault]) -> ParsedJobSpec:
     if (
         model.retry is UNSET
         and model.timeout_s is UNSET
@@ -182,7 +182,7 @@ def _spec(model: CommonJobRequestFields, window_ms: int, traceparent: str, fault
         return PLAIN
     payload_ref = given(model.payload_ref, "")
     spec = parsed_spec(
-        replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_fields(model, faults))
+        replace(_DEFAULTS, payload_ref=payload_ref, window_ms=window_ms, traceparent=traceparent, **spec_fields(node, model, faults))
     )
     return spec if model.retry is UNSET else spec._replace(names_retry=True)
 
@@ -194,13 +194,21 @@ def with_default_retry(spec: ParsedJobSpec, default: RetryDefault | None) -> Par
     """
     if default is None or spec.names_retry or spec.spec.graph:
         return spec
-    fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms"), default, strict=True)
+    fields = zip(("max_attempts", "initial_backoff_ms", "max_backoff_ms", "retry_for_ms"), default, strict=False)
     return parsed_spec(replace(spec.spec, **{name: value for name, value in fields if value >= 0}))
 
 
-def spec_fields(model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:
+def check_retry_policy(node: Node, retry: Retry, faults: list[Fault]) -> None:
+    """Validate a retry policy. Raise `Unavailable` if the cluster's data format cannot store it yet."""
+    check_retry(retry, faults)
+    if retry.for_s is not UNSET:
+        node.upgrade.require(3, "retry.for_s")
+
+
+def spec_fields(node: Node, model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -> dict[str, Any]:
     """Return the `JobSpec` fields that a request body sets, except for the timing window."""
     retry = given(model.retry, Retry())
+    check_retry_policy(node, retry, faults)
     labels = given(model.labels, None)
     if labels:
         check_labels(labels, faults)
@@ -208,7 +216,8 @@ def spec_fields(model: CommonJobRequestFields | JobPatch, faults: list[Fault]) -
     if isinstance(model, CommonJobRequestFields) and isinstance(model.target, HttpTarget):
         target, timeout_s = store_target(model.target, timeout_s, faults)
     fields = {
-        "max_attempts": given(retry.max_attempts, None),
+        "max_attempts": given(retry.max_attempts, None) if retry.for_s is UNSET else limits.RETRY_PERIOD_ATTEMPTS,
+        "retry_for_ms": ms_of(retry.for_s, None),
         "initial_backoff_ms": ms_of(retry.initial_backoff_s, None),
         "max_backoff_ms": ms_of(retry.max_backoff_s, None),
         "timeout_ms": ms_of(timeout_s, None),

@@ -131,7 +131,7 @@ def _option_fields(spec: JobSpec, has_content: bool = True) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "timing": _timing(spec.window_ms),
         "target": target_of(spec, has_content=has_content) if spec.target else _TASK,
-        "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms),
+        "retry": _retry(spec.max_attempts, spec.initial_backoff_ms, spec.max_backoff_ms, spec.retry_for_ms),
         "timeout_s": to_seconds(spec.timeout_ms),
     }
     if spec.start_deadline_ms >= 0:
@@ -173,8 +173,9 @@ def _timing(window_ms: int) -> Timing:
 
 
 @lru_cache(maxsize=1_024)
-def _retry(max_attempts: int, initial_ms: int, max_ms: int) -> RetryInfo:
-    return RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms))
+def _retry(max_attempts: int, initial_ms: int, max_ms: int, for_ms: int) -> RetryInfo:
+    for_s = UNSET if for_ms < 0 else to_seconds(for_ms)
+    return RetryInfo(max_attempts=max_attempts, initial_backoff_s=to_seconds(initial_ms), max_backoff_s=to_seconds(max_ms), for_s=for_s)
 
 
 def _origin_fields(state: JobState) -> dict[str, Any]:
@@ -277,7 +278,7 @@ def queue(view: QueueView, format_version: int) -> Queue:
         running=view.running,
         lateness=lateness(view.lateness),
         paused=settings.paused,
-        pause=pause(settings.pause),
+        pause=pause(settings.pause, settings.paused_until_ms),
         waiting_workers=load.waiting_workers,
         last_claim_at=format_instant(load.last_claim_at_ms) if load.last_claim_at_ms else None,
         starts_per_s=round(view.starts_per_s, 3),
@@ -373,8 +374,10 @@ def recent_run(run: ScheduleRunOutcome) -> schedule_schemas.RecentRun:
     )
 
 
-def pause(row: PauseAuditInfo | None) -> PauseInfo | None:
-    return None if row is None else PauseInfo(at=format_instant(row.at_ms), by=row.by or None, note=row.note or None)
+def pause(row: PauseAuditInfo | None, until_ms: int = 0) -> PauseInfo | None:
+    if row is None:
+        return None
+    return PauseInfo(at=format_instant(row.at_ms), by=row.by or None, note=row.note or None, until=_instant_if(until_ms))
 
 
 def preview(found: Preview) -> schedule_schemas.PreviewInfo:

@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 from msgspec import UNSET, Struct, UnsetType
 
 from wheelsched.core.instants import to_ms, to_seconds
+from wheelsched.core.limits import RETRY_PERIOD_ATTEMPTS
 from wheelsched.core.schemas.base import given, ms_of
 from wheelsched.core.schemas.declarations import DeclaredField, declared_fields
 from wheelsched.core.schemas.jobs import Retry
@@ -88,17 +89,20 @@ def _show_weights(weights: tuple[int, int, int]) -> WeightsInfo:
 
 def _store_retry(model: Retry) -> RetryDefault | None:
     values = given(model.max_attempts, -1), ms_of(model.initial_backoff_s, -1), ms_of(model.max_backoff_s, -1)
+    if not isinstance(model.for_s, UnsetType):
+        return RETRY_PERIOD_ATTEMPTS, *values[1:], to_ms(model.for_s)
     return values if max(values) >= 0 else None
 
 
 def _show_retry(retry: RetryDefault | None) -> DefaultRetryInfo | UnsetType:
     if retry is None:
         return UNSET
-    max_attempts, initial_backoff_ms, max_backoff_ms = retry
+    max_attempts, initial_backoff_ms, max_backoff_ms, *period_ms = retry
     return DefaultRetryInfo(
-        max_attempts=UNSET if max_attempts < 0 else max_attempts,
+        max_attempts=UNSET if max_attempts < 0 or period_ms else max_attempts,
         initial_backoff_s=UNSET if initial_backoff_ms < 0 else to_seconds(initial_backoff_ms),
         max_backoff_s=UNSET if max_backoff_ms < 0 else to_seconds(max_backoff_ms),
+        for_s=to_seconds(period_ms[0]) if period_ms else UNSET,
     )
 
 
@@ -123,7 +127,7 @@ def ineffective_queue_settings(settings: QueueSettings, *, has_auth: bool) -> It
         yield "rate_burst has no effect without rate_per_s; set a rate, or remove the burst"
     if settings.private and not has_auth:
         yield "private has no effect while auth.mode is none, because every request has full access"
-    max_attempts, initial_backoff_ms, max_backoff_ms = settings.retry or (-1, -1, -1)
+    max_attempts, initial_backoff_ms, max_backoff_ms, *_ = settings.retry or (-1, -1, -1)
     if max_attempts == 1 and max(initial_backoff_ms, max_backoff_ms) >= 0:
         yield "the backoffs of retry have no effect with max_attempts 1, because a job is never retried"
     elif 0 <= max_backoff_ms < initial_backoff_ms:

@@ -212,7 +212,7 @@ def _update(node: Node, request: Request, job_id: bytes, model: job_schemas.JobP
     window_ms = -1
     if not isinstance(model.timing, UnsetType):
         window_ms = instants.to_ms(model.timing.window_s) if isinstance(model.timing, Flexible) else 0
-    changes = spec_fields(model, faults)
+    changes = spec_fields(node, model, faults)
     payload = payload_of(node, model)
     if faults:
         raise refuse(faults)

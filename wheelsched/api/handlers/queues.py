@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, redaction, responses
+from wheelsched.api.codec import cursors, job_spec, redaction, responses
 from wheelsched.api.codec.query_params import choice_in, name_in
 from wheelsched.api.codec.settings import QUEUE_SETTINGS, ineffective_queue_settings
 from wheelsched.api.context.request import Request, Response, ok
@@ -16,8 +16,10 @@ from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas import strict_json
-from wheelsched.core.schemas.base import check_name, given
-from wheelsched.core.schemas.queues import PauseRequest, Queue, QueuePage, QueuePut
+from wheelsched.core.schemas.base import check_name, given, ms_of
+from wheelsched.core.schemas.jobs import Retry
+from wheelsched.core.schemas.problem import Fault, refuse
+from wheelsched.core.schemas.queues import Queue, QueuePage, QueuePauseRequest, QueuePut
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import QueueSettings
 from wheelsched.node import Node
@@ -119,6 +121,10 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
     Format 1 has no strict limiter. There, raise `Unavailable` for a rate below `_FORMAT_1_RATE_MIN`, and keep the ordinary limiter for any
     other rate.
     """
+    faults: list[Fault] = []
+    job_spec.check_retry_policy(node, given(model.retry, Retry()), faults)
+    if faults:
+        raise refuse(faults)
     settings = QUEUE_SETTINGS.to_row(model)
     if 0 < settings.rate_per_s < _FORMAT_1_RATE_MIN:
         node.upgrade.require(2, f"a rate_per_s below {_FORMAT_1_RATE_MIN}")
@@ -128,13 +134,14 @@ def checked_settings(node: Node, model: QueuePut) -> QueueSettings:
 
 
 async def pause(node: Node, request: Request) -> Response:
-    return await _pause(node, request, True, given(strict_json.decode(PauseRequest, request.body).note, ""))
+    model = strict_json.decode(QueuePauseRequest, request.body)
+    return await _pause(node, request, True, given(model.note, ""), ms_of(model.for_s, 0))
 
 
 async def resume(node: Node, request: Request) -> Response:
     return await _pause(node, request, False)
 
 
-async def _pause(node: Node, request: Request, paused: bool, note: str = "") -> Response:
+async def _pause(node: Node, request: Request, paused: bool, note: str = "", for_ms: int = 0) -> Response:
     queue = queue_in_path(request)
-    return ok(_render(node, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note)))
+    return ok(_render(node, await node.queues.pause(request.tenant, queue, paused, author=request.author, note=note, for_ms=for_ms)))

@@ -77,6 +77,7 @@ WaitCode = Literal[
     "queue-rate",
     "schedule-cap",
     "key-busy",
+    "key-rate",
     "overlap",
     "behind-others",
     "held",

@@ -25,6 +25,7 @@ from wheelsched.core.schemas.base import (
     batch_item,
 )
 from wheelsched.core.schemas.enums import MethodName, OnConflictName, PriorityName, StatusName, TaskStatusName, TriggerName, WhenName
+from wheelsched.core.schemas.problem import Fault, invalid
 
 
 class Precise(RequestModel, tag_field="class", tag="precise", kw_only=True):
@@ -43,9 +44,28 @@ Timing = Precise | Flexible
 class Retry(RequestModel, kw_only=True):
     """The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1))."""
 
-    max_attempts: Annotated[int, Meta(ge=1, le=limits.ATTEMPTS_MAX)] | UnsetType = UNSET
+    max_attempts: Annotated[int, Meta(ge=1, extra_json_schema={"maximum": limits.ATTEMPTS_MAX})] | UnsetType = UNSET
     initial_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
     max_backoff_s: Annotated[float, Meta(ge=0, le=limits.BACKOFF_S_MAX)] | UnsetType = UNSET
+    for_s: (
+        Annotated[
+            float,
+            Meta(ge=0, le=limits.DELAY_S_MAX, description="Retry for this long after the first attempt starts, instead of `max_attempts`."),
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+def check_retry(retry: Retry, faults: list[Fault]) -> None:
+    """Validate `max_attempts`. With `for_s`, allow only the value that responses show, so that a schedule's template can be sent back."""
+    attempts = retry.max_attempts
+    if isinstance(attempts, UnsetType):
+        return
+    if retry.for_s is not UNSET and attempts != limits.RETRY_PERIOD_ATTEMPTS:
+        faults.append({"pointer": "/retry/for_s", "detail": "retry.for_s and retry.max_attempts cannot be combined; send only one of them"})
+    elif retry.for_s is UNSET and attempts > limits.ATTEMPTS_MAX:
+        detail = f"retry.max_attempts {attempts} is above {limits.ATTEMPTS_MAX}; use retry.for_s to retry for a period"
+        faults.append({"pointer": "/retry/max_attempts", "detail": detail})
 
 
 class TaskTarget(RequestModel, tag_field="type", tag="task", kw_only=True):
@@ -165,6 +185,23 @@ class JobCreate(JobTemplate, kw_only=True):
         Annotated[OnConflictName, Meta(description="What to do if an unfinished job has this `job_key`. The default is `allow`.")]
         | UnsetType
     ) = UNSET
+    max_delay_s: (
+        Annotated[
+            float,
+            Meta(
+                ge=0,
+                le=limits.DELAY_S_MAX,
+                description="With `on_conflict: replace`, the job is due at most this long after the first request that it replaces.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+def check_max_delay(job: JobCreate) -> None:
+    """Raise `InvalidRequest` if a job has `max_delay_s` but is not debounced."""
+    if job.max_delay_s is not UNSET and job.on_conflict != "replace":
+        raise invalid("/max_delay_s", 'max_delay_s limits debouncing, so it needs job_key and on_conflict "replace"')
 
 
 class BatchJob(JobCreate, kw_only=True):
@@ -194,9 +231,12 @@ class JobPatch(RequestModel, kw_only=True):
 
 
 class RetryInfo(ResponseModel, kw_only=True):
+    """A retry policy. If it has `for_s`, then `max_attempts` is 1,000,000, which is the most attempts in one period."""
+
     max_attempts: int
     initial_backoff_s: float
     max_backoff_s: float
+    for_s: float | UnsetType = UNSET
 
 
 TargetJson = Annotated[Raw, Meta(examples=[{"type": "task"}], extra_json_schema={"type": "object"})]

@@ -8,7 +8,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from wheelsched.core import limits
 from wheelsched.core.schemas.base import Instant, RequestModel, ResponseModel, SpreadS
-from wheelsched.core.schemas.declarations import setting
+from wheelsched.core.schemas.declarations import setting, since
 from wheelsched.core.schemas.enums import TroubleCode
 from wheelsched.core.schemas.jobs import Retry
 
@@ -41,6 +41,11 @@ class QueuePut(RequestModel, kw_only=True):
     rate_per_s: Annotated[float, setting(
         "How many jobs may start per second, across all workers. The lowest rate is one a day.",
         title="Starts per second", flag="--rate", ge=limits.RATE_PER_S_MIN, le=1_000_000,
+    )] | UnsetType | None = UNSET
+    rate_per_key_per_s: Annotated[float, setting(
+        "How many jobs with the same `job_key` may start per second. Their starts are evenly spaced, and other keys are not delayed.",
+        title="Starts per second per job key", flag="--rate-per-key", ge=limits.RATE_PER_S_MIN, le=limits.RATE_PER_KEY_PER_S_MAX, since=3,
+        waits=True, details="See [Job keys](#job-keys).",
     )] | UnsetType | None = UNSET
     rate_burst: Annotated[int, setting(
         "How many jobs may start at once under `rate_per_s`, which it requires. With 1, starts are evenly spaced.",
@@ -85,6 +90,13 @@ class PauseRequest(RequestModel, kw_only=True):
     ) = UNSET
 
 
+class QueuePauseRequest(PauseRequest, kw_only=True):
+    for_s: (
+        Annotated[float, Meta(ge=0.001, le=limits.DELAY_S_MAX, description="Resume the queue after this many seconds."), since(3)]
+        | UnsetType
+    ) = UNSET
+
+
 class DeadSelection(RequestModel, kw_only=True):
     """Selects dead letters, with either `job_ids` or `all` and its optional filters."""
 
@@ -110,6 +122,7 @@ class DefaultRetryInfo(ResponseModel, kw_only=True):
     max_attempts: int | UnsetType = UNSET
     initial_backoff_s: float | UnsetType = UNSET
     max_backoff_s: float | UnsetType = UNSET
+    for_s: float | UnsetType = UNSET
 
 
 class QueueSettingsInfo(ResponseModel, kw_only=True):
@@ -117,6 +130,7 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
     max_concurrency: int | None
     max_concurrency_per_key: int | UnsetType | None = UNSET
     rate_per_s: float | None
+    rate_per_key_per_s: float | UnsetType | None = UNSET
     rate_burst: int | UnsetType | None = UNSET
     lease_s: float
     retention_s: float
@@ -128,11 +142,12 @@ class QueueSettingsInfo(ResponseModel, kw_only=True):
 
 
 class PauseInfo(ResponseModel, kw_only=True):
-    """Details of a pause. `by` is the token's name, or null if authentication is off."""
+    """Details of a pause. `by` is the token's name, or null if authentication is off. `until` is the end of a queue's timed pause."""
 
     at: Instant
     by: str | None
     note: str | None
+    until: Instant | UnsetType = UNSET
 
 
 class LatenessInfo(ResponseModel, kw_only=True):

@@ -175,6 +175,8 @@ export interface BatchJob {
   jobKey?: string | undefined;
   /** What to do if an unfinished job has this `jobKey`. The default is `allow`. */
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
+  /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
+  maxDelayS?: number | undefined;
   /** 1 to 255 visible ASCII characters, or a placed key. */
   idempotencyKey?: string | undefined;
 }
@@ -523,6 +525,7 @@ export interface DefaultRetryInfo {
   maxAttempts?: number;
   initialBackoffS?: number;
   maxBackoffS?: number;
+  forS?: number;
 }
 
 export interface DiscardRequest {
@@ -879,6 +882,8 @@ export interface JobCreate {
   jobKey?: string | undefined;
   /** What to do if an unfinished job has this `jobKey`. The default is `allow`. */
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
+  /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
+  maxDelayS?: number | undefined;
 }
 
 /** A job's transition. `from` is null if the job was created, and `to` is null if it was removed. */
@@ -1109,12 +1114,14 @@ export interface Overview {
   history: HistoryInfo;
 }
 
-/** Details of a pause. `by` is the token's name, or null if authentication is off. */
+/** Details of a pause. `by` is the token's name, or null if authentication is off. `until` is the end of a queue's timed pause. */
 export interface PauseInfo {
   /** An RFC 3339 timestamp with an offset or Z. */
   at: string;
   by: string | null;
   note: string | null;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  until?: string;
 }
 
 export interface PauseRequest {
@@ -1213,6 +1220,13 @@ export interface QueuePage {
   nextCursor: string | null;
 }
 
+export interface QueuePauseRequest {
+  /** The reason for the pause, shown to other operators. */
+  note?: string | undefined;
+  /** Resume the queue after this many seconds. */
+  forS?: number | undefined;
+}
+
 /** A queue's settings. Omitted settings return to their defaults, and `null` means no limit. */
 export interface QueuePut {
   /** How many jobs may run at once, across all workers. */
@@ -1221,6 +1235,8 @@ export interface QueuePut {
   maxConcurrencyPerKey?: number | null | undefined;
   /** How many jobs may start per second, across all workers. The lowest rate is one a day. */
   ratePerS?: number | null | undefined;
+  /** How many jobs with the same `jobKey` may start per second. Their starts are evenly spaced, and other keys are not delayed. */
+  ratePerKeyPerS?: number | null | undefined;
   /** How many jobs may start at once under `ratePerS`, which it requires. With 1, starts are evenly spaced. */
   rateBurst?: number | null | undefined;
   /** The length of a lease if the claim does not specify one. */
@@ -1240,6 +1256,7 @@ export interface QueueSettingsInfo {
   maxConcurrency: number | null;
   maxConcurrencyPerKey?: number | null;
   ratePerS: number | null;
+  ratePerKeyPerS?: number | null;
   rateBurst?: number | null;
   leaseS: number;
   retentionS: number;
@@ -1289,12 +1306,16 @@ export interface Retry {
   maxAttempts?: number | undefined;
   initialBackoffS?: number | undefined;
   maxBackoffS?: number | undefined;
+  /** Retry for this long after the first attempt starts, instead of `maxAttempts`. */
+  forS?: number | undefined;
 }
 
+/** A retry policy. If it has `forS`, then `maxAttempts` is 1,000,000, which is the most attempts in one period. */
 export interface RetryInfo {
   maxAttempts: number;
   initialBackoffS: number;
   maxBackoffS: number;
+  forS?: number;
 }
 
 /** The retry policy. Each delay is random between 0 and min(max_backoff_s, initial_backoff_s * 2^(attempt - 1)). */
@@ -1302,6 +1323,8 @@ export interface RetryOutput {
   maxAttempts?: number;
   initialBackoffS?: number;
   maxBackoffS?: number;
+  /** Retry for this long after the first attempt starts, instead of `maxAttempts`. */
+  forS?: number;
 }
 
 /** A manual run, now or at a given time. */
@@ -1829,7 +1852,7 @@ export interface TroubleInfo {
 }
 
 export interface WaitReason {
-  code: "backoff" | "behind-others" | "breaker-open" | "held" | "key-busy" | "no-leader" | "no-worker" | "not-due" | "overlap" | "queue-cap" | "queue-paused" | "queue-rate" | "quota" | "running" | "schedule-cap" | "window";
+  code: "backoff" | "behind-others" | "breaker-open" | "held" | "key-busy" | "key-rate" | "no-leader" | "no-worker" | "not-due" | "overlap" | "queue-cap" | "queue-paused" | "queue-rate" | "quota" | "running" | "schedule-cap" | "window";
   detail: string;
 }
 

@@ -21,6 +21,12 @@ export const FIELDS = [
     nullable: true,
   },
   {
+    name: "rate_per_key_per_s",
+    title: "Starts per second per job key",
+    placeholder: "No limit",
+    nullable: true,
+  },
+  {
     name: "rate_burst",
     title: "Starts at once",
     hint: "1 spaces starts evenly",
