@@ -149,11 +149,11 @@ class ExecutorRequestHandler:
         """
         signing = self._node.signing
         found: dict[str, Sequence[SigningKey]] = {tenant: keys for tenant in tenants if (keys := signing.known(tenant))}
-        with suppress(TimeoutError, WheelschedError):
-            async with asyncio.timeout(_FIRST_KEY_S):
-                for tenant in tenants - found.keys():
-                    with suppress(NotFound):
-                        found[tenant] = await signing.live(tenant)
+        if missing := sorted(tenants - found.keys()):
+            with suppress(TimeoutError, WheelschedError):
+                async with asyncio.timeout(_FIRST_KEY_S):
+                    await signing.create_first(missing)
+            found |= {tenant: keys for tenant in missing if (keys := signing.known(tenant))}
         return found
 
     async def _heartbeat(self, _name: str, raw: bytes) -> Response:

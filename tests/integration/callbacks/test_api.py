@@ -18,6 +18,7 @@ from tests.harness.serving import Serving, serving
 from wheelsched.api.server import serve_executor
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget, decode_target
 from wheelsched.model.commands import ExpireAttempt
+from wheelsched.model.keys import META_GROUP
 from wheelsched.services.callbacks import executor_handoff as node_callbacks
 from wheelsched.services.callbacks.executor_handoff import CallbackExecutorSession
 from wheelsched.webhooks import signed, verify
@@ -149,6 +150,21 @@ async def test_a_tenant_that_waits_for_its_first_signing_key_keeps_nobody_else_w
             assert [job["tenant"] for job in jobs] == ["default"]
         (job,) = await socket.claim(wait_s=5)
         assert (job["tenant"], job["attempt"], len(job["signing_secrets"])) == ("new", 1, 1)
+
+
+async def test_the_first_signing_keys_of_many_tenants_share_one_log_entry() -> None:
+    async with serving() as api, executor(api) as socket:
+        job = {"queue": "hooks", "target": {"type": "http", "url": URL}}
+        for number in range(20):
+            await api.call("PUT", f"/v1/tenants/t{number}", {})
+            await api.call("POST", "/v1/jobs", job, Wheelsched_Tenant=f"t{number}")
+        replicas = api.node.direct.node.replicas
+        before = replicas.applied_index(META_GROUP)
+        jobs = []
+        while len(jobs) < 20:
+            jobs += await socket.claim(wait_s=5)
+        assert len({job["signing_secrets"][0] for job in jobs}) == 20
+        assert replicas.applied_index(META_GROUP) - before == 1
 
 
 async def test_the_status_of_each_answer_is_in_the_attempts() -> None:

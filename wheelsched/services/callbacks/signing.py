@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from wheelsched.core.clock import Clock
 from wheelsched.core.schemas.problem import refusal
@@ -40,6 +41,12 @@ class SigningKeyService:
             await self._catch_up()  # otherwise the first callbacks would be unsigned
             found = self.known(tenant)
         return found
+
+    async def create_first(self, tenants: Iterable[str]) -> None:
+        """Create the first key of each of these tenants, all in one commit. A tenant that has been deleted gets none."""
+        puts = [self._propose_meta(PutSigningKey(tenant, secrets.token_bytes(KEY_BYTES))) for tenant in tenants]
+        await asyncio.gather(*puts)
+        await self._catch_up()
 
     def known(self, tenant: str) -> tuple[SigningKey, ...]:
         """Return a tenant's current signing keys from this node's rows, without creating one."""
