@@ -76,6 +76,10 @@ MESSAGES_PER_ITERATION_MAX, DRAIN_BUDGET_MS = 1_000, 5
 # saves 3 to 8 % of CPU.
 GATHER_FROM, GATHER_MS = 3, 3
 GATHER_PASSES_MAX = 8
+# A node is *saturated* for `SATURATED_MS` after committed entries had to wait to be applied. It then proposes in waves: the next one
+# waits, for at most `WAVE_MS`, until fewer than `WAVE_REST` entries of the last are left. An entry costs every replica as much as several
+# commands, and with many queues each group would otherwise get an entry for every command or two.
+SATURATED_MS, WAVE_MS, WAVE_REST = 500, 50, 4
 # With this many writes waiting for an fsync, the node stops processing all input, heartbeats included.
 WRITES_UNSYNCED_MAX = 8
 INBOUND_MESSAGES_MAX = 20_000
@@ -185,6 +189,7 @@ class MultiRaft:
         self._inbound: deque[tuple[Replica, AnyMessage]] = deque()
         self._idle = asyncio.Event()
         self._idle.set()
+        self._saturated_until_ms = self._wave_until_ms = 0
         self._tick_due = False
         self._tick_count = 0
         self._stopping = False
@@ -604,6 +609,10 @@ class MultiRaft:
                 self._writer.copy_snapshots()
         if self._committed.entries:
             self._committed.apply_some()
+            if self._committed.entries:
+                self._saturated_until_ms = self._clock.mono_ms() + SATURATED_MS
+            elif self._wave_until_ms and self._inboxes.busy:
+                self._wake.set()
         self._outbox.flush()
         # While too many writes are unsynced, pending input must not spin the loop. The end of the fsync wakes it instead.
         if self._committed.entries or (is_open and (self._dirty or self._snapshots.installing or self._inbound)):
@@ -712,13 +721,14 @@ class MultiRaft:
     def _cut_entries(self) -> None:
         """Batch each group's queued commands into one log entry, and propose it.
 
-        While earlier proposals wait for their fsync, a group proposes only if it has enough commands to fill an entry.
+        While earlier proposals wait for their fsync or their wave, a group proposes only if it has enough commands to fill an entry.
         """
         busy = self._inboxes.busy
         if not busy:
             return
-        stamp_ms, is_synced = self._clock.wall_ms(), self._writer.proposed <= self._writer.synced
-        if is_synced:
+        stamp_ms = self._clock.wall_ms()
+        is_free = self._writer.proposed <= self._writer.synced and (not self._saturated_until_ms or self._may_begin_wave())
+        if is_free:
             self.before_entries(((group, self._replicas[group].inbox) for group in busy), stamp_ms)
         self._inboxes.busy = {}
         for group in busy:
@@ -726,13 +736,24 @@ class MultiRaft:
             if replica.raft.leadership is None:
                 self._inboxes.fail(replica)
                 continue
-            is_time = is_synced or replica.waiting_count >= ENTRY_COMMANDS_MAX
+            is_time = is_free or replica.waiting_count >= ENTRY_COMMANDS_MAX
             is_caught_up = replica.raft.commit - replica.state.applied_index < APPLY_BACKLOG_MAX
             if is_time and is_caught_up and self._inboxes.cut(replica, stamp_ms, self._may_fire, self._commands_max(group, replica.inbox)):
                 self.entry_count += 1
                 self._dirty[replica] = None
             if replica.inbox:
                 self._inboxes.busy[group] = None
+
+    def _may_begin_wave(self) -> bool:
+        """Return whether a saturated node may propose now. If so, the wave counts as begun."""
+        now_ms = self._clock.mono_ms()
+        if now_ms >= self._saturated_until_ms:
+            self._saturated_until_ms = self._wave_until_ms = 0
+            return True
+        if now_ms < self._wave_until_ms and (self._committed.entries or self._inboxes.in_log_count >= WAVE_REST):
+            return False
+        self._wave_until_ms = now_ms + WAVE_MS
+        return True
 
     def _may_fire(self, replica: Replica) -> bool:
         return self.fires_along and self._leaderships.leads(replica)
