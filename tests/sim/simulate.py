@@ -1411,7 +1411,7 @@ class Simulation(Watcher):
                     ):
                         wanted[due_at_ms(state), state.serial, state.version] += 1
                 ranks = [rank for rank, of_lane in enumerate(LANE_OF_RANK) if of_lane == lane]
-                wheels = [timers._wheels.wheel(rank * self.profile.group_count + group) for rank in ranks]
+                wheels = [timers._wheels[rank * self.profile.group_count + group] for rank in ranks]
                 records = b"".join(wheel.advance(max(loaded_ms, wheel.hand_ms) + 100 * 86_400_000, 1 << 20) for wheel in wheels)
                 held = Counter(TIMER.unpack_from(records, at)[:3] for at in range(0, len(records), TIMER.size))
                 ensure(

@@ -265,7 +265,8 @@ class CallbackJobDispatcher:
                     if lane:
                         self._budget.charge_flexible(queue, count)
                     else:
-                        self._budget.charge_precise(queue, count, TIMER.unpack_from(reservation[0][1])[0])
+                        are_last = not any(queue.callbacks_in(lane)) and not self.targets.has_parked(queue)
+                        self._budget.charge_precise(queue, count, TIMER.unpack_from(reservation[0][1])[0], are_last=are_last)
         if lane and total:
             mean_weight = sum(map(self._weight_of, available)) / len(available)
             self._budget.spend(self.tenant, total / (mean_weight * len(ready)))

@@ -46,14 +46,16 @@ def enqueue_copies(swept: Sequence[DueTimers], job_cache: JobCache, queues: Queu
     return free
 
 
+def may_have_copies(records: bytes) -> bool:
+    """Return whether `enqueue_copies` may have handled the timers that one sweep took from one wheel."""
+    return len(records) <= _BYTES_MAX
+
+
 def still_waiting(records: bytes, job_cache: JobCache) -> bytes:
     """Return the packed timers in `records` whose jobs have not changed since the timers were set.
 
-    Call this on the timers that a `Fire` has just fired, because the same log entry may already have claimed some of the jobs. That never
-    happens to a large batch, so a large batch is returned unchanged.
+    Call this on the timers that a `Fire` has just fired, because the same log entry may already have claimed some of the jobs.
     """
-    if len(records) > _BYTES_MAX:
-        return records
     by_serial = job_cache.by_serial
     return b"".join(
         [

@@ -223,7 +223,7 @@ class ClaimBroker:
             if lane:
                 flexible += count
             else:
-                budget.charge_precise(queue, count, TIMER.unpack_from(records)[0])
+                budget.charge_precise(queue, count, TIMER.unpack_from(records)[0], are_last=not queue.has_precise)
         if flexible:
             budget.charge_flexible(queue, flexible)
         elif not is_allowed and jobs_max and queue not in budget.waiting and (first := queue.first_flexible()) and queue.may_take():

@@ -117,7 +117,7 @@ class MemoryConsistencyCheck:
     def _settled_ms(self, group: int) -> int:
         """Return a cutoff time for a group. Every job that became due before it should have reached its ready queue by now."""
         # The grace period is measured from the wheel's hand, because the watermark of an idle group does not advance.
-        return min(self._replicas.watermark_ms(group) + 1, self._timers.hand_ms - GRACE_MS)
+        return min(self._replicas.watermark_ms(group) + 1, self._timers.slowest_hand_ms - GRACE_MS)
 
     def _check(self, group: int, lane: int, job_ids: Sequence[bytes]) -> int:
         """Check and repair a slice of jobs without awaiting, so that no job changes in between. Return the number of repairs."""

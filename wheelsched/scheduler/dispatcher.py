@@ -236,6 +236,7 @@ class Dispatcher:
             if make_purger is None
             else make_purger(self.queues, self.led)
         )
+        self.purger.wait_out_burst = self.budget.wait_out_burst
         self._tracker = Tracker(
             heads,
             self.queues,
@@ -464,11 +465,12 @@ class Dispatcher:
 
         Jobs whose serial numbers are in `claimed` are only counted, because the log entry that queued them has claimed them too.
         """
+        may_be_claimed = is_fired and claim_on_fire.may_have_copies(records)
         for key, batch in split_by_queue(records):
             queue = self.queues.by_number(key >> 2 & QUEUE_NUMBER_MAX)
             if queue is None:
                 continue
-            waiting = claim_on_fire.still_waiting(batch, self._replicas.job_cache) if is_fired else batch
+            waiting = claim_on_fire.still_waiting(batch, self._replicas.job_cache) if may_be_claimed else batch
             if claimed:
                 waiting = without_serials(waiting, claimed)
             if is_fired and queue.settings.limits_keys:
@@ -484,7 +486,7 @@ class Dispatcher:
     def _on_swept(self, swept: Sequence[DueTimers]) -> None:
         """Let waiting workers claim due jobs in the same log entry that fires them (see `claim_on_fire.py`)."""
         if self.claims.waiter_count and self.claims.is_open:
-            if self.budget.fire_delay_ms:
+            if self.budget.fire_delay_ms != 0:
                 swept = [due for due in swept if due.lane == TimingLane.PRECISE]
             for queue in claim_on_fire.enqueue_copies(swept, self._replicas.job_cache, self.queues):
                 self.claims.serve(queue)

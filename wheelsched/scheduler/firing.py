@@ -79,6 +79,8 @@ class FireLoop:
         self._on_named = on_named
         self._occurrences = occurrences
         self._budget = budget
+        # When a virtual clock moves, everything that is due must fire before the call returns.
+        self._takes_flexible: Callable[[int], bool] = (lambda _count: True) if isinstance(clock, VirtualClock) else budget.lets_fire
         self._swept_ms = clock.wall_ms()
         self._pending: dict[int, deque[_JobsAwaitingWatermark]] = {}
         self._unnamed: dict[int, list[OverflowTimerRecord]] = {}  # by group: due held jobs that no `Fire` has named yet
@@ -156,7 +158,7 @@ class FireLoop:
 
     def lag_ms(self) -> int:
         """Return how far firing is behind the clock: the age of the oldest due timer that is still in a wheel."""
-        deadline_ms = None if self.on_hold else self._timers.next_deadline_with_delay_ms(self._budget.fire_delay_ms)
+        deadline_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
         return 0 if deadline_ms is None else max(self._clock.wall_ms() - deadline_ms, 0)
 
     @property
@@ -183,7 +185,7 @@ class FireLoop:
             if now_ms - self._swept_ms > OUTAGE_MS:
                 self._occurrences.begin_again()
             self._swept_ms = now_ms
-            swept, more = self._timers.sweep(now_ms)
+            swept, more = self._timers.sweep(now_ms, self._takes_flexible)
             for due in swept:
                 if due.records:
                     self._await_watermark(due.group, due.lane, due.records, now_ms)
@@ -264,7 +266,7 @@ class FireLoop:
                 if await self.run_once(patience_s=PATIENCE_S):
                     await asyncio.sleep(FLOWS_PAUSE_S if self._flows else 0)
                     continue
-                deadline_ms = None if self.on_hold else self._timers.next_deadline_with_delay_ms(self._budget.fire_delay_ms)
+                deadline_ms = None if self.on_hold else self._timers.next_deadline_ms(self._budget.fire_delay_ms)
                 now_ms = self._clock.wall_ms()
                 self._next_ms = now_ms + IDLE_MS if deadline_ms is None else min(deadline_ms, now_ms + IDLE_MS)
                 set_alarm(self._next_ms - now_ms)

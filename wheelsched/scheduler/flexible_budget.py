@@ -4,6 +4,7 @@ The budget limits how many flexible jobs are being claimed at once. A queue that
 
 - **Precise jobs are never held back.** While many are being claimed, a *burst*, no flexible job starts. Only jobs that a worker has taken
   count, so a precise job without a free worker holds up nothing. Pauses are limited in length, so flexible jobs cannot starve.
+- **Other work yields too.** During a pause flexible jobs stay in the timing wheel, and passes over all queues wait.
 - **The size adapts.** It grows while queues wait and the node keeps up, and shrinks when the event loop lags or commits slow down.
 - **Tenants take turns by weight.** Within a round, the queue whose next job is nearest to the end of its window goes first.
 - **A queue that has the node to itself is not limited**, because it hands out its own precise jobs first anyway.
@@ -46,10 +47,11 @@ IDLE_S: Final = 1.0
 QUANTUM: Final = 100
 # A queue is passed over for at most this long in favour of more urgent queues of its tenant.
 PASSED_OVER_MS: Final = 10_000
-# How late flexible jobs may be fired during a pause, and while queues are waiting. They could not start yet, and firing them in fewer log
-# entries leaves more time for other work.
-FIRE_DELAY_PAUSED_MS: Final = 750
+# How late flexible jobs may be fired while queues are waiting. They could not start yet, and firing them in fewer log entries leaves more
+# time for other work.
 FIRE_DELAY_WAITING_MS: Final = 50
+# Once `BURST_MIN` precise jobs have fallen due together, no flexible job is fired for this long. By then, their claims have begun a pause.
+FIRE_HOLD_S: Final = 0.15
 
 
 class BudgetUser(Protocol):
@@ -95,6 +97,8 @@ class FlexibleBudget:
         self.is_paused = False
         self._is_burst = self._had_own_burst = False
         self._burst_until_s = -math.inf
+        self._burst_began_ms = 0
+        self._is_fire_held, self._held_fire_s = False, -math.inf
         self._pause_left_s = PAUSE_MAX_S
         # The line. Both heaps are ordered by a deadline, and then by arrival.
         self.waiting: dict[BudgetUser, Callable[[], None]] = {}
@@ -111,9 +115,27 @@ class FlexibleBudget:
         self._commit_s = self._best_commit_s = math.inf  # the quickest claim since the last tick, and of late
 
     @property
-    def fire_delay_ms(self) -> int:
-        """How long due flexible jobs may stay in the timing wheel."""
-        return FIRE_DELAY_PAUSED_MS if self.is_paused else FIRE_DELAY_WAITING_MS if self.waiting else 0
+    def fire_delay_ms(self) -> int | None:
+        """How long due flexible jobs may stay in the timing wheel. None means until `on_resumed` is called."""
+        return None if self.is_paused or self._is_fire_held else FIRE_DELAY_WAITING_MS if self.waiting else 0
+
+    def lets_fire(self, precise_count: int) -> bool:
+        """Return whether flexible jobs may be fired together with `precise_count` precise ones."""
+        now_s = self._loop.time()
+        # Holds are a pause apart, so that a steady flood of precise timers cannot keep flexible jobs in the wheel.
+        if precise_count >= BURST_MIN and now_s >= self._held_fire_s + PAUSE_MAX_S:
+            self._is_fire_held, self._held_fire_s = True, now_s
+            self._loop.call_later(FIRE_HOLD_S, self._end_fire_hold)
+        return not (self.is_paused or self._is_fire_held)
+
+    def _end_fire_hold(self) -> None:
+        self._is_fire_held = False
+        self._on_resumed()
+
+    async def wait_out_burst(self) -> None:
+        """Wait until flexible jobs are not paused. Background work that visits every queue calls this between queues."""
+        while self.is_paused or self._is_fire_held:  # noqa: ASYNC110  # a pause ends on a tick
+            await asyncio.sleep(TICK_S)
 
     def allows(self, user: BudgetUser) -> bool:
         """Return whether `user` may reserve flexible jobs now."""
@@ -126,14 +148,18 @@ class FlexibleBudget:
 
     # Accounting.
 
-    def charge_precise(self, queue: ChargedQueue, count: int, fire_at_ms: int) -> None:
-        """Note that `queue` has reserved `count` precise jobs, the first of which was due at `fire_at_ms`."""
+    def charge_precise(self, queue: ChargedQueue, count: int, fire_at_ms: int, *, are_last: bool) -> None:
+        """Note that `queue` has reserved `count` precise jobs, the first of which was due at `fire_at_ms`.
+
+        `are_last` says that the queue has no more of them waiting here. If they were due when the current burst began, they are its
+        stragglers and prolong it. Otherwise the last tenth of a burst would start among flexible jobs, and be several times as late.
+        """
         if self._clock.wall_ms() - fire_at_ms > BACKLOG_AFTER_MS:
             return
         charge = self.charges.get(queue) or self.charges.setdefault(queue, _Charge())
         self._precise += count if charge.precise else count + QUEUE_COST
         charge.precise += count
-        if self._precise >= BURST_MIN:
+        if self._precise >= BURST_MIN or (are_last and self._is_burst and fire_at_ms <= self._burst_began_ms):
             self._had_own_burst = True
             self.pause()
 
@@ -219,7 +245,7 @@ class FlexibleBudget:
         """Hold back flexible jobs for a moment, because this node or another is starting a burst of precise jobs."""
         now_s = self._loop.time()
         if not self._is_burst:
-            self._is_burst = True
+            self._is_burst, self._burst_began_ms = True, self._clock.wall_ms()
             self._pause_left_s = min(self._pause_left_s + (now_s - self._burst_until_s) * PAUSE_REFILL, PAUSE_MAX_S)
             self.is_paused, self.size = self._pause_left_s >= LINGER_S, min(self.size, SIZE_START)
             self._start_ticking()

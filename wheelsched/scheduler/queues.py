@@ -257,6 +257,11 @@ class QueueState:
         return sum(map(len, filter(None, self._ready)))
 
     @property
+    def has_precise(self) -> bool:
+        """Whether a precise job is ready for workers."""
+        return any(self._ready[:PRIORITY_COUNT])
+
+    @property
     def flexible_count(self) -> int:
         """The number of flexible jobs in `ready_count`."""
         return sum(map(len, filter(None, self._ready[PRIORITY_COUNT:])))

@@ -7,8 +7,9 @@ scans, each scan works out the earliest time at which the next could find an exp
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -81,7 +82,9 @@ class JobPurger:
         self._led = led
         self._interval_ms = int(interval_s * 1000)
         self.on_hold = False
+        self.wait_out_burst: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # see `FlexibleBudget`
         self._next_ms = 0
+        self._swept_ms: int | None = None  # when the previous sweep began
         self._next_scans: dict[QueueState, _NextPurgeScan] = {}
         self._begun: set[int] = set()  # newly led groups, which have not been scanned yet
         self._stretches: dict[tuple[int, int, int], list[_ScannedRange]] = {}  # by (group, queue number, status), in key order
@@ -124,14 +127,17 @@ class JobPurger:
             self._forget(range_id for range_id in self._stretches if range_id[1] in deleted)
         for number, queue in enumerate(queues):
             if groups := self._groups_to_scan(queue, begun, now_ms):
+                await self.wait_out_burst()
                 removed += await self._scan_queue(queue, groups, now_ms)
             if groups or not number % QUEUES_PER_ITERATION:
                 await asyncio.sleep(0)  # a queue takes about a hundred seeks, so yield to the event loop
+        self._swept_ms = now_ms
         return removed
 
     def _forget_looks(self) -> None:
         """Forget the results of earlier scans for expired jobs, so that the next purge scans everything again."""
         self._next_scans.clear()
+        self._swept_ms = None
         self._stretches.clear()
 
     def _groups_to_scan(self, queue: QueueState, begun: set[int], now_ms: int) -> list[int]:
@@ -143,7 +149,9 @@ class JobPurger:
         next_scan = self._next_scans.get(queue)
         retention_ms = queue.settings.retention_ms
         if next_scan is None:
-            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms)
+            # A queue that has appeared since the previous sweep has only newer jobs, except in the groups in `begun`.
+            at_ms = 0 if self._swept_ms is None else self._swept_ms + min(retention_ms, KEEP_KEYED_MS)
+            next_scan = self._next_scans[queue] = _NextPurgeScan(retention_ms, at_ms)
         elif next_scan.retention_ms != retention_ms:
             self._forget((group, queue.number, status) for group in self._led for status in _PURGED)
             next_scan.retention_ms, next_scan.at_ms = retention_ms, 0

@@ -8,11 +8,11 @@ occurrences of schedules are held too, but may be very many. They are swept as p
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from wheelsched.model.flows import is_parked_flow, is_running_flow
-from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, JobState, due_at_ms, timer_flags
+from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, TIMER_BYTES, JobState, due_at_ms, timer_flags
 from wheelsched.model.schedules import ScheduleRunPhase
 from wheelsched.model.states import Status
 from wheelsched.scheduler.queues import QueueState
@@ -79,8 +79,12 @@ class Timers:
 
     def __init__(self, group_count: int, now_ms: int, occurrence_lead_s: int = 0) -> None:
         self._group_count = group_count
-        self._wheels = WheelSet(len(LANE_OF_RANK) * group_count, now_ms)
-        self._precise = [self._wheels.wheel(group) for group in range(group_count)]
+        # The flexible wheels are a set of their own, because they stand still during a burst of precise jobs.
+        self._sets = WheelSet(_FLEXIBLE * group_count, now_ms), WheelSet(group_count, now_ms)
+        self._wheels = [
+            wheels.wheel(index) for wheels, count in zip(self._sets, (_FLEXIBLE, 1), strict=True) for index in range(count * group_count)
+        ]
+        self._precise = self._wheels[:group_count]
         self.precise_swept_ms = 0  # when a precise timer was last swept
         self._details: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
         self._next: list[dict[int, OverflowTimerRecord]] = [{} for _ in range(group_count)]
@@ -89,15 +93,16 @@ class Timers:
         self.upcoming = UpcomingOccurrenceIndex(occurrence_lead_s)
 
     def __len__(self) -> int:
-        return len(self._wheels)
+        return sum(map(len, self._sets))
 
     @property
     def reserved_bytes(self) -> int:
-        return self._wheels.reserved_bytes
+        return sum(wheels.reserved_bytes for wheels in self._sets)
 
     def clear(self, now_ms: int) -> None:
         """Drop all timers. The caller must then restart the loader, which resets `loaded_ms` and reads the jobs from disk again."""
-        self._wheels.clear(now_ms)
+        for wheels in self._sets:
+            wheels.clear(now_ms)
         for table in self._details:
             for details in table.values():
                 if details.retry:
@@ -120,12 +125,18 @@ class Timers:
         self.flows.clear_group(group)
         for rank, lane in enumerate(LANE_OF_RANK):
             self.loaded_ms[lane][group] = 0
-            wheel = self._wheels.wheel(rank * self._group_count + group)
+            wheel = self._wheels[rank * self._group_count + group]
             wheel.clear(wheel.hand_ms)
 
     @property
     def hand_ms(self) -> int:
-        return self._wheels.hand_ms
+        """The latest time up to which the wheels of a lane have been swept."""
+        return max(self._sets[0].hand_ms, self._sets[1].hand_ms)
+
+    @property
+    def slowest_hand_ms(self) -> int:
+        """The time up to which all wheels have been swept."""
+        return min(self._sets[0].hand_ms, self._sets[1].hand_ms)
 
     def add(self, group: int, state: JobState, queue: QueueState) -> None:
         """Set the timer of a waiting job.
@@ -166,11 +177,11 @@ class Timers:
 
         Do not use this for retries or for jobs that must be fired by id, because their timers need more data than a record holds.
         """
-        self._wheels.wheel((_FLEXIBLE if lane else _PRECISE) * self._group_count + group).add_batch(records)
+        self._wheels[(_FLEXIBLE if lane else _PRECISE) * self._group_count + group].add_batch(records)
 
     def _wheel_of(self, group: int, state: JobState) -> TimingWheel:
         rank = _FLEXIBLE if state.lane else _RETRIES if state.status == Status.RETRYING else _PRECISE
-        return self._wheels.wheel(rank * self._group_count + group)
+        return self._wheels[rank * self._group_count + group]
 
     def cancel(self, group: int, state: JobState) -> None:
         """Remove a job's timer, if it has one. `state` must be the state that the job had when the timer was set."""
@@ -217,33 +228,43 @@ class Timers:
                 self.upcoming.remove(serial)
         return taken
 
-    def next_deadline_ms(self) -> int | None:
-        deadline = self._wheels.next_deadline()
-        return None if deadline < 0 else deadline
+    def next_deadline_ms(self, flexible_delay_ms: int | None = 0) -> int | None:
+        """Return when the next sweep is due, or None if there is no timer.
+
+        Flexible timers may be late by `flexible_delay_ms`, and do not count at all if that is None.
+        """
+        first_ms = self._sets[0].next_deadline()
+        if flexible_delay_ms is not None and (flexible_ms := self._sets[1].next_deadline()) >= 0:
+            flexible_ms += flexible_delay_ms
+            return flexible_ms if first_ms < 0 else min(first_ms, flexible_ms)
+        return None if first_ms < 0 else first_ms
 
     def next_precise_ms(self) -> int | None:
         """Return when the next precise job is due, not counting retries, or None if there is no such timer."""
         return min([deadline for wheel in self._precise if (deadline := wheel.next_deadline()) >= 0], default=None)
 
-    def next_deadline_with_delay_ms(self, flexible_delay_ms: int) -> int | None:
-        """Return when the next sweep is due if flexible timers may be late by `flexible_delay_ms`, or None if there is no timer."""
-        first_ms = self.next_deadline_ms()
-        if first_ms is None or not flexible_delay_ms:
-            return first_ms
-        deadlines = [self._wheels.wheel(index).next_deadline() for index in range(_FLEXIBLE * self._group_count)]
-        return min([first_ms + flexible_delay_ms, *(deadline for deadline in deadlines if deadline >= 0)])
+    def sweep(self, now_ms: int, takes_flexible: Callable[[int], bool]) -> tuple[list[DueTimers], bool]:
+        """Remove the timers that are due by `now_ms`, at most `SWEEP_RECORDS_MAX`. Return them, and whether more are due.
 
-    def sweep(self, now_ms: int) -> tuple[list[DueTimers], bool]:
-        """Remove the timers that are due by `now_ms`, at most `SWEEP_RECORDS_MAX`. Return them, and whether more are due."""
+        `takes_flexible` is given the number of other timers that were due, and returns whether to sweep the flexible wheels too.
+        """
         # Timers with details are looked up one by one, at about 5 us each. If there are many, use a smaller budget so that the sweep does
         # not block the event loop.
         are_few = sum(map(len, self._details)) <= SWEEP_DETAILS_MAX
         records_max = SWEEP_RECORDS_MAX if are_few else SWEEP_DETAILS_MAX
-        swept = self._wheels.sweep(now_ms, records_max)
-        if swept and swept[0][0] < self._group_count:
-            self.precise_swept_ms = now_ms
-        found = [self._resolve(index, records) for index, records in swept]
-        return found, self._wheels.hand_ms < now_ms
+        first, flexible = self._sets
+        swept, count = first.sweep(now_ms, records_max), 0
+        if swept:
+            count = sum([len(records) for _, records in swept]) // TIMER_BYTES
+            if swept[0][0] < self._group_count:
+                self.precise_swept_ms = now_ms
+        found, has_more = [self._resolve(index, records) for index, records in swept], first.hand_ms < now_ms
+        if takes_flexible(count):
+            if count < records_max:
+                offset = _FLEXIBLE * self._group_count
+                found += [self._resolve(offset + group, records) for group, records in flexible.sweep(now_ms, records_max - count)]
+            has_more = has_more or flexible.hand_ms < now_ms
+        return found, has_more
 
     def _resolve(self, index: int, records: bytes) -> DueTimers:
         """Split the due timers of wheel `index` into ordinary jobs, jobs to fire by id, and schedule occurrences.

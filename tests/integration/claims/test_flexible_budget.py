@@ -13,11 +13,15 @@ from msgspec.structs import replace
 from tests.harness.calling import OK, open_calling
 from tests.harness.cluster import open_test_cluster
 from tests.harness.virtual_loop import LoopClock
+from wheelsched.cluster.replication.apply import LogEntryApplier
+from wheelsched.cluster.replication.apply_queue import APPLY_BUDGET_MS
+from wheelsched.cluster.replication.multi_raft import WAVE_MS, WAVE_REST
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Claim, Create
+from wheelsched.model import keys
+from wheelsched.model.commands import Claim, Create, Fire
 from wheelsched.model.rows import JobSpec, encode_spec
 from wheelsched.model.tenants import TenantRow
 from wheelsched.runtime.loop_lag import LoopLagMonitor
@@ -282,3 +286,83 @@ async def test_an_overloaded_node_rejects_creates_but_serves_claims(monkeypatch)
         with pytest.raises(Unavailable, match="overloaded"):
             cluster.face(1).check_admission()
         assert len((await cluster.call(1, "POST", "/v1/queues/q:claim", {"wait_s": 5}))["jobs"]) == 1
+
+
+async def test_the_stragglers_of_a_burst_start_before_any_flexible_job():
+    async with open_node() as (calling, bench):
+        node, due_ms = calling.node, calling.node.clock.wall_ms() + 1_000
+        await create(node, TENANTS[:30], 2, at_ms=due_ms)
+        await create(node, TENANTS[30:], 5, at_ms=due_ms + 100, window_ms=1)
+        for tenant in TENANTS[:20] + TENANTS[30:]:
+            bench.work(node, tenant)
+        await bench.wait_for(40)
+        for tenant in TENANTS[20:30]:  # their workers come one by one
+            await asyncio.sleep(LINGER_S / 2)
+            bench.work(node, tenant)
+        await bench.wait_for(110)
+        assert [start.is_flexible for start in bench.starts] == [False] * 60 + [True] * 50
+
+
+async def test_a_slow_worker_with_a_backlog_does_not_prolong_a_burst():
+    async with open_node() as (calling, bench):
+        node, due_ms = calling.node, calling.node.clock.wall_ms() + 1_000
+        await create(node, TENANTS[:20], 2, at_ms=due_ms)
+        await create(node, ["slow"], 150, at_ms=due_ms)
+        await create(node, TENANTS[30:], 5, at_ms=due_ms + 100, window_ms=1)
+        for tenant in TENANTS:
+            bench.work(node, tenant)
+        bench.work(node, "slow", jobs_max=1)
+        await bench.wait_for(240)
+        assert max(start.at_s for start in bench.starts if start.is_flexible) - bench.starts[0].at_s < 2 * LINGER_S
+
+
+async def test_flexible_jobs_and_background_work_wait_for_the_end_of_a_pause():
+    async with open_node() as (calling, bench):
+        node, due_ms = calling.node, calling.node.clock.wall_ms() + 100
+        await create(node, TENANTS, 1, at_ms=due_ms, window_ms=1)
+        await create(node, ["steady"], 1, at_ms=due_ms + 1_000)
+        budget = node.dispatcher.budget
+        budget.pause()
+        background = bench.tasks.create_task(budget.wait_out_burst())
+        for _ in range(30):
+            budget.pause()
+            await asyncio.sleep(0.1)
+        assert (node.metrics.jobs_fired, background.done()) == (1, False)
+        assert await node.dispatcher.audit.sweep() == 0
+        await asyncio.sleep(LINGER_S + 3 * TICK_S)
+        assert (node.metrics.jobs_fired, background.done()) == (1 + len(TENANTS), True)
+
+
+async def test_a_new_queue_is_not_searched_for_expired_jobs_before_it_can_have_any(monkeypatch):
+    async with open_node() as (calling, _):
+        node, scan, families = calling.node, calling.node.store.scan, []
+        await asyncio.sleep(1)
+        await create(node, TENANTS, 1, at_ms=node.clock.wall_ms())
+        monkeypatch.setattr(node.store, "scan", lambda family, *rest: families.append(family) or scan(family, *rest))
+        await asyncio.sleep(3 * node.settings.scheduler.purge_interval_s)
+        assert families and keys.DONE not in families
+
+
+@pytest.mark.parametrize("is_saturated", [False, True])
+async def test_a_saturated_node_collects_commands_while_its_last_entries_are_pending_but_not_for_long(monkeypatch, is_saturated):
+    def slow_apply(self, item):
+        asyncio.get_running_loop()._now_us += 1_000 * APPLY_BUDGET_MS * is_saturated
+        apply(self, item)
+
+    apply = LogEntryApplier.apply
+    async with open_test_cluster(cluster={"group_count": 8}) as cluster:
+        node = cluster.face(cluster.leader_of(0))
+        with monkeypatch.context() as patch:
+            patch.setattr(LogEntryApplier, "apply", slow_apply)
+            await create(node, ["t"], 100, at_ms=node.clock.wall_ms() + 60_000)
+            await asyncio.sleep(0.2)  # the entries of several groups are applied together
+        cluster.isolate(cluster.leader_of(0))
+        before, batches = node.replicas.entry_count, []
+        for _ in range(20):
+            batches.append(node.replicas.propose(0, Fire(0)))
+            await asyncio.sleep(0.001)
+        assert node.replicas.entry_count - before == (WAVE_REST if is_saturated else 20)
+        await asyncio.sleep((WAVE_MS + node.replicas.settings.tick_ms) / 1000)
+        assert node.replicas.inbox_count == 0
+        cluster.heal()
+        await asyncio.gather(*(batch.future for batch in batches))

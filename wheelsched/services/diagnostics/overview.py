@@ -189,6 +189,7 @@ class OverviewService:
             step, within_ms = divmod(clock.wall_ms(), STEP_MS)
             await clock.sleep_until(clock.mono_ms() + STEP_MS - within_ms)
             for tenant in list(self._dispatcher.queues.hours):
+                await self._dispatcher.budget.wait_out_burst()
                 await self._record_totals(tenant, step)
                 await asyncio.sleep(0)
 

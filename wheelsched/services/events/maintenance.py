@@ -70,6 +70,7 @@ class EventFeedMaintenance:
         start = key_of(group, EVENTS)
         end = keys.prefix_end(start)
         while True:
+            await self._dispatcher.budget.wait_out_burst()
             oldest: dict[str, int] = {}  # time of each tenant's oldest event; one seek per tenant
             while len(oldest) < _TRIMMED_AT_ONCE and (rows := self._store.scan(keys.META, start, end, 1)):
                 tenant = events.name_in(rows[0][0], 0)
