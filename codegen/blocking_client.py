@@ -22,7 +22,8 @@ def files() -> GeneratedFiles:
 
     def blocking_class(kind: str) -> str:
         wrappers = (_wrapper(kind, method) for owner in _with_bases(classes[kind], classes) for method in _coroutines(owner))
-        return "\n    ".join([f"class Blocking{kind}(Blocking[{kind}]):", *dict.fromkeys(wrappers)])
+        blocks = (f"{name} = blocking_fan_out({kind}.{name})" for name in _fan_out_methods(classes[kind]))
+        return "\n    ".join([f"class Blocking{kind}(Blocking[{kind}]):", *dict.fromkeys(wrappers), *blocks])
 
     regions = {
         "classes": "\n\n\n".join(map(blocking_class, resources.values())),
@@ -54,6 +55,14 @@ def _coroutines(kind: ast.ClassDef) -> Iterator[ast.AsyncFunctionDef]:
     """Yield the public `async def` methods of a class. Of an overloaded method, yield only the implementation."""
     methods = {node.name: node for node in kind.body if isinstance(node, ast.AsyncFunctionDef)}
     return (method for name, method in methods.items() if name == "__call__" or not name.startswith("_"))
+
+
+def _fan_out_methods(kind: ast.ClassDef) -> Iterator[str]:
+    """Yield the names of the methods that return a `FanOut`, which has a blocking form of its own."""
+    for node in kind.body:
+        match node:
+            case ast.FunctionDef(name=name, returns=ast.Name(id="FanOut")):
+                yield name
 
 
 def _wrapper(kind: str, method: ast.AsyncFunctionDef) -> str:

@@ -114,6 +114,7 @@ class Writer:
             self._pace_a_key()
             self._pause_for_a_time()
             self._retry_for_a_period()
+            self._fan_out()
             self._acknowledge()
             self._checkpoint_and_log()
         for command in self._of_upkeep():
@@ -244,6 +245,41 @@ class Writer:
             self._run(job_id, Outcome.RETRYABLE_FAILURE)
         self.enter(DATA, c.Redrive(job_id, "a", 0, self._author()))
         self._run(job_id, Outcome.RETRYABLE_FAILURE)
+
+    def _fan_out(self) -> None:
+        """Run a parent after its children, cancel one in several steps, and redrive one that has missed its close deadline."""
+        spec = encode_spec(JobSpec())
+
+        def create(parent: bytes = b"", close_within_ms: int = 0) -> bytes:
+            job_id = self._rng.randbytes(14) + bytes(2)
+            self.enter(
+                DATA, c.CreateInFanOut(job_id, "a", "fan", 1, -1, 0, 0, 0, spec, b"1", parent=parent, close_within_ms=close_within_ms)
+            )
+            return job_id
+
+        parent = create(close_within_ms=MINUTE_MS)
+        first, second = create(parent), create(parent)
+        self._run(first, Outcome.FATAL_FAILURE)
+        self.enter(DATA, c.UpdateJob(parent, "a", delay_ms=0, priority=0), c.CloseParent(parent, "a", "ada"), c.RunNow(parent, "a"))
+        self.enter(DATA, c.PurgeFinishedJobs("a", "fan", Status.DEAD, self._now_ms + 1), c.DiscardJob(first, "a"))
+        self._run(second, Outcome.SUCCEEDED)
+        self._run(parent, Outcome.FATAL_FAILURE)
+        self.enter(DATA, c.Redrive(first, "a", 0, self._author()), c.Redrive(parent, "a", 0, self._author()))
+        self._run(first, Outcome.SUCCEEDED)
+        self._run(parent, Outcome.SUCCEEDED)
+        self.enter(DATA, c.PurgeFinishedJobs("a", "fan", Status.SUCCEEDED, self._now_ms + 1))
+
+        parent = create(close_within_ms=MINUTE_MS)
+        create(create(parent, MINUTE_MS))
+        for _ in range(110):
+            create(parent)
+        self.enter(DATA, c.Cancel(parent, "a", "ada"))
+        for _ in range(3):
+            self.enter(DATA, c.CancelChildren(b"", 6))
+
+        parent = create(close_within_ms=1_500)
+        self._now_ms += 1_500
+        self.enter(DATA, c.Fire(self._now_ms, [(parent, 1)]), c.Redrive(parent, "a", 0, self._author()), c.CloseParent(parent, "a"))
 
     def _resend_pause(self) -> None:
         """Apply a pause again after another operator's resume."""

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from tests.harness.fan_out_checks import FAN_OUT_LETTERS, check_fan_out_index
 from tests.harness.key_checks import KEY_LETTERS, check_key_index
 from tests.harness.node import DirectNode
 from wheelsched.core.ids import group_of, occurrence_id
@@ -77,6 +78,7 @@ def check_rows(store: Store, group_count: int) -> dict[bytes, JobState]:
     assert {key: decode_counts(row).cells for key, row in rows[keys.COUNTS].items()} == counted
     check_stored_bytes(rows)
     check_key_index(states.values(), rows[keys.SCHEDULES], group_count)
+    check_fan_out_index(states.values(), rows[keys.SCHEDULES], group_count)
     return states
 
 
@@ -128,7 +130,7 @@ def check_schedules(store: Store, group_count: int) -> None:
     (`one_job_per_occurrence`). A schedule counts exactly its unfinished runs, and no row is missing or orphaned.
     """
     rows = all_rows(store)
-    rows[keys.SCHEDULES] = {key: row for key, row in rows[keys.SCHEDULES].items() if key[2:3] not in KEY_LETTERS}
+    rows[keys.SCHEDULES] = {key: row for key, row in rows[keys.SCHEDULES].items() if key[2:3] not in KEY_LETTERS + FAN_OUT_LETTERS}
     runs = [state for row in rows[keys.STATE].values() if (state := decode_state(row)).run is not None]
     runs = [state for state in runs if state.status != Status.DISCARDED]
     wanted = {flow_key(group_of(s.job_id, group_count), s.job_id) for s in runs if is_flow(s) and s.first_started_at_ms}

@@ -297,6 +297,7 @@ _JOB_FILTER: Final = (
     ),
     RouteParameter("schedule", _NAME, "Only runs of this schedule."),
     RouteParameter("job_key", _JOB_KEY, "Only unfinished jobs with this key. Needs `queue`."),
+    RouteParameter("parent", _STRING, "Only the children of the job with this id, in order of creation instead of by `fire_at`."),
     RouteParameter("from", _INSTANT, "Only jobs with `fire_at` at or after this time."),
     RouteParameter("to", _INSTANT, "Only jobs with `fire_at` before this time."),
     RouteParameter(
@@ -412,7 +413,7 @@ _STALE_LEASE_NOTE: Final = " A token that does not belong to the job's current a
 ROUTES: Final = (
     Route(method="POST", path="/v1/jobs", scope=_PRODUCE, check_queue_scope=token_queue_scope.by_handler,
           handler=create_jobs.create, tag="jobs", operation_id="jobs_create", summary="Create (enqueue) a job.",
-          body=JobCreate, responses={201: Job, 200: Job}, errors=(409, 413, 415, 422, 429),
+          body=JobCreate, responses={201: Job, 200: Job}, errors=(404, 409, 413, 415, 422, 429),
           headers=(_KEY,), creates=True,
           description="A 201 means that the job has been fsynced on a majority of replicas. It is due now unless it has `run_at` or "
                       "`delay_s`. Send an `Idempotency-Key` to make retries safe: the same key and body return the original job with 200,"
@@ -482,6 +483,11 @@ ROUTES: Final = (
           body=Nothing, body_optional=True, responses={200: Job}, errors=(404, 409, 415), group=_of_job,
           description="Applies to a SCHEDULED or RETRYING job. A QUEUED or RUNNING job is returned unchanged, and any other gets 409 "
                       "`job-finished`."),
+    Route(method="POST", path="/v1/jobs/{job_id}:close", scope=_PRODUCE, check_queue_scope=token_queue_scope.check_job,
+          handler=jobs.close, tag="jobs", operation_id="jobs_close", summary="Say that a parent has all its children.",
+          body=Nothing, body_optional=True, responses={200: Job}, errors=(404, 409, 415), group=_of_job, since=3,
+          description="The parent becomes due once none of its children is unfinished, and accepts more children until then. It is safe "
+                      "to repeat. A parent that has finished without being closed gets 409 `job-finished`."),
     Route(method="POST", path="/v1/jobs/{job_id}:redrive", scope=_OPERATE, check_queue_scope=token_queue_scope.check_job,
           handler=jobs.redrive, tag="jobs", operation_id="jobs_redrive", summary="Run a DEAD job again.",
           body=Nothing, body_optional=True, responses={200: Job}, errors=(404, 409, 415), group=_of_job,

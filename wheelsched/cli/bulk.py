@@ -20,6 +20,7 @@ def filter_options(command: Any) -> Any:
     for option in (
         click.option("--to", "to_at", type=TIME, help="Only jobs due before this time."),
         click.option("--from", "from_at", type=TIME, help="Only jobs due at or after this time."),
+        click.option("--parent", metavar="JOB_ID", help="Only the children of this job."),
         click.option("--job-key", help="Only unfinished jobs with this key. Needs --queue."),
         click.option("--schedule", help="Only runs of this schedule."),
         click.option(

@@ -59,6 +59,9 @@ def _job_options(command: Any) -> Any:
 @click.option("--job-key", help="Names what the job is about, such as invoice-7. Several jobs may share it.")
 @click.option("--on-conflict", type=click.Choice(get_args(OnConflictName)), help="What to do if an unfinished job has the same --job-key.")
 @click.option("--max-delay", "max_delay_s", type=DURATION, help="With --on-conflict replace, the longest wait since the first request.")
+@click.option("--parent", metavar="JOB_ID", help="Make it a child of this job. With --from, this applies to every job in the file.")
+@click.option("--wait-for-children", is_flag=True, default=None, help="Make it a parent, which runs after `jobs close` and its children.")
+@click.option("--close-within", "close_within_s", type=DURATION, help="How soon a parent must be closed. The default is 1h.")
 @click.option("--idempotency-key", "--key", "key", type=KEY, help="Identifies this request, so that repeating it creates no second job.")
 @click.option(
     "--from",
@@ -80,16 +83,22 @@ def create(session: CommandContext, queue: str | None, key: str | None, source: 
       wheelsched jobs create reminders --delay 1h --job-key invoice-7 --on-conflict replace
       wheelsched jobs create --from jobs.jsonl
     """
-    given = given_options(options)
+    given = given_options(_with_full_parent(session, options))
     if source is not None:
-        if given or queue:
-            raise click.UsageError("--from cannot be combined with job options other than --key; put them in the file")
-        return _create_many(session, source, key)
+        if given.keys() - {"parent"} or queue:
+            raise click.UsageError("--from cannot be combined with job options other than --key and --parent; put them in the file")
+        return _create_many(session, source, key, given.get("parent"))
     if queue is None:
         raise click.UsageError("QUEUE is missing: wheelsched jobs create QUEUE")
     job = once(session, session.client.jobs.create, queue, key=key, **given)
-    session.output.result(job, f"{job['job_id']} {job['status']} for {job['fire_at']} in queue {job['queue']}{_conflict_words(job)}")
+    when = f"and must be closed by {job['close_by']}," if "close_by" in job else f"for {job['fire_at']}"
+    session.output.result(job, f"{job['job_id']} {job['status']} {when} in queue {job['queue']}{_conflict_words(job)}")
     return OK
+
+
+def _with_full_parent(session: CommandContext, options: dict[str, Any]) -> dict[str, Any]:
+    """Return `options`, with a shortened id in `--parent` replaced by the full one."""
+    return options | {"parent": full_id(session, options["parent"])} if options.get("parent") else options
 
 
 def _conflict_words(job: dict[str, Any]) -> str:
@@ -98,23 +107,42 @@ def _conflict_words(job: dict[str, Any]) -> str:
     return f", replacing {', '.join(job['replaced'])}" if job.get("replaced") else ""
 
 
-def _create_many(session: CommandContext, source: IO[bytes], key: str | None) -> int:
+def _create_many(session: CommandContext, source: IO[bytes], key: str | None, parent: str | None) -> int:
     run = key or uuid.uuid4().hex
-    items = ((line, _with_key(text, job, f"{run}-{line}")) for line, text, job in lines_of(source, "a queue"))
+    shared = {} if parent is None else {"parent": parent}
+    # The key ensures that neither a retry nor a repeated command creates a job twice.
+    items = (
+        (line, _with_defaults(text, job, {"idempotency_key": f"{run}-{line}", **shared})) for line, text, job in lines_of(source, "a queue")
+    )
     resume_hint = f"repeat the command with --key {run} to continue without creating duplicates"
     sent = send(session, "/v1/jobs:batch", "jobs", items, doing="creating jobs", done="jobs created", resume_hint=resume_hint)
     report_lines(session, sent, "jobs created", key=run)
     return FAILURE if sent.refused else OK
 
 
-def _with_key(text: bytes, job: dict[str, Any], key: str) -> bytes:
-    """Return a job's JSON `text` with `key` added as its idempotency key, unless it has one. `job` is the parsed form of `text`.
-
-    The key ensures that neither a retry nor a repeated command creates the job twice.
-    """
-    if "idempotency_key" in job:
+def _with_defaults(text: bytes, job: dict[str, Any], defaults: dict[str, str]) -> bytes:
+    """Return a job's JSON `text` with those of the fields in `defaults` that it lacks. `job` is the parsed form of `text`."""
+    missing = {name: value for name, value in defaults.items() if name not in job}
+    if not missing:
         return text
-    return b'{"idempotency_key":%b%b%b' % (json.dumps(key).encode(), b"," if job else b"", text[1:])
+    return b"%b%b%b" % (json.dumps(missing, separators=(",", ":")).encode()[:-1], b"," if job else b"", text[1:])
+
+
+@jobs.command()
+@click.argument("job_id")
+@remote_options
+def close(session: CommandContext, job_id: str) -> None:
+    """Close a parent, so that it runs after its children.
+
+    \b
+    Example:
+      wheelsched jobs close job_01j9x2m4r8t6v0c3e5g7k9n1p4
+    """
+    job = session.remote.call_json(session.client.jobs.close, full_id(session, job_id))
+    children = job["children"]
+    session.output.result(
+        job, f"{job['job_id']} {job['status']}, with {children['unfinished']:,} of {children['total']:,} children unfinished"
+    )
 
 
 @jobs.command()
@@ -190,6 +218,7 @@ def list_(session: CommandContext, newest_first: bool, recent: bool, limit: int,
     """
     if recent and newest_first:
         raise click.UsageError("--recent and --newest-first are different orders; give only one")
+    chosen = _with_full_parent(session, chosen)
     order = "activity" if recent else "desc" if newest_first else None
     found = list(session.remote.listed(session.client.jobs.list, key="jobs", limit=None if everything else limit, order=order, **chosen))
     session.output.listing("jobs", found, COLUMNS, map(job_cells, found))
@@ -227,7 +256,7 @@ def _change(session: CommandContext, verb: BulkVerb, job_ids: tuple[str, ...], o
     """Apply a change. Jobs given only by id are changed one by one, so that each gets a line of output; anything else is a bulk request."""
     job_ids = tuple(full_id(session, job_id) for job_id in job_ids)
     if not job_ids or any(value for name, value in options.items() if name not in ("yes", "finished")):
-        return change_many(session, verb, job_ids, **options)
+        return change_many(session, verb, job_ids, **_with_full_parent(session, options))
     act = partial(session.client.jobs.discard, finished=True) if options.get("finished") else getattr(session.client.jobs, verb)
     return each(session, job_ids, act, describe=lambda job: str((job or {}).get("status", "gone")), key="jobs", member="job_id")
 

@@ -22,12 +22,13 @@ retries, `access.py` handles authentication, `sync.py` is the blocking client, a
 """
 
 from wheelsched.client.aio import AsyncClient, Completion, Heartbeat
+from wheelsched.client.blocking_fan_out import BlockingFanOut
 from wheelsched.client.broadcasts import Broadcast, BroadcastPage
 from wheelsched.client.calls import BatchFailed
 from wheelsched.client.cluster import PromotedGroup, Promotion
 from wheelsched.client.events import FeedEvent, Sink
 from wheelsched.client.insight import BulkResult, DeadLetterGroup, DeadLetterSummary, History, JobMatches, Overview, Trouble, Waiting
-from wheelsched.client.jobs import JobFailed, JobOptions, NewJob, RetryPolicy
+from wheelsched.client.jobs import FanOut, JobFailed, JobOptions, NewJob, RetryPolicy
 from wheelsched.client.schedules import NewSchedule
 from wheelsched.client.sync import Client
 from wheelsched.client.tasks import TaskDuration, TaskSummary
@@ -36,6 +37,7 @@ from wheelsched.client.types import (
     Attempt,
     AttemptLog,
     Backfilled,
+    Children,
     ClaimedJob,
     Completed,
     DataInterval,
@@ -76,9 +78,11 @@ __all__ = [
     "Backfilled",
     "Backoff",
     "BatchFailed",
+    "BlockingFanOut",
     "Broadcast",
     "BroadcastPage",
     "BulkResult",
+    "Children",
     "ClaimedJob",
     "Client",
     "Completed",
@@ -87,6 +91,7 @@ __all__ = [
     "DeadLetterGroup",
     "DeadLetterSummary",
     "Event",
+    "FanOut",
     "FeedEvent",
     "FlowTask",
     "Forecast",

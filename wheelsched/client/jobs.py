@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
+from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict, Unpack
 
 import msgspec
 
@@ -22,7 +24,7 @@ from wheelsched.client.insight import BulkResult, JobMatches, Waiting
 from wheelsched.client.transport import Repeat
 from wheelsched.client.types import Attempt, AttemptLog, Event, Job, Page
 from wheelsched.core.error_line import error_line
-from wheelsched.core.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, WheelschedError
+from wheelsched.core.errors import InvalidRequest, JobFinished, NotFound, OutcomeUnknown, Unavailable, WheelschedError
 from wheelsched.core.limits import BATCH_ITEMS_MAX, PAGE_MAX, PAYLOAD_BYTES_DEFAULT
 from wheelsched.core.schemas.enums import BulkVerb, OnConflictName, PriorityName
 
@@ -103,6 +105,9 @@ class JobOptions(WorkOptions, total=False):
         on_conflict: What to do if an unfinished job has this `job_key`. `allow` (the default) adds another job, `keep` returns the existing
             one, `replace` cancels the waiting ones, and `replace_payload` also keeps their earliest `fire_at`.
         max_delay_s: With `on_conflict="replace"`, the job is due at most this long after the first request that it replaces.
+        parent: Makes the job a child of the job with this id. Its `idempotency_key` is then scoped to that parent.
+        wait_for_children: Makes the job a parent, which is due once it is closed and none of its children is unfinished.
+        close_within_s: A parent becomes DEAD unless it is closed within this many seconds. The default is 3,600.
     """
 
     run_at: datetime | str | None
@@ -111,6 +116,9 @@ class JobOptions(WorkOptions, total=False):
     job_key: str | None
     on_conflict: OnConflictName | None
     max_delay_s: Seconds | None
+    parent: str | None
+    wait_for_children: bool | None
+    close_within_s: Seconds | None
 
 
 class JobChanges(TypedDict, total=False):
@@ -148,6 +156,7 @@ class _Filter(TypedDict, total=False):
         labels: Only jobs that have all these labels.
         schedule: Only runs of this schedule.
         job_key: Only unfinished jobs with this key. Needs `queue`.
+        parent: Only the children of the job with this id. They are listed in order of creation.
         from_at: Only jobs whose `fire_at` is at or after this time.
         to_at: Only jobs whose `fire_at` is before this time.
     """
@@ -157,6 +166,7 @@ class _Filter(TypedDict, total=False):
     labels: Mapping[str, str] | None
     schedule: str | None
     job_key: str | None
+    parent: str | None
     from_at: datetime | str | None
     to_at: datetime | str | None
 
@@ -204,6 +214,9 @@ class _TimedWork(Work, frozen=True, kw_only=True):
     job_key: str | None = None
     on_conflict: OnConflictName | None = None
     max_delay_s: Seconds | None = None
+    parent: str | None = None
+    wait_for_children: bool | None = None
+    close_within_s: Seconds | None = None
 
 
 class NewJob(_TimedWork, frozen=True):
@@ -236,6 +249,8 @@ class NewJob(_TimedWork, frozen=True):
             members |= time_of(self.run_at, self.delay_s)
         if self.job_key is not None or self.on_conflict is not None or self.max_delay_s is not None:
             members |= given(job_key=self.job_key, on_conflict=self.on_conflict, max_delay_s=self.max_delay_s)
+        if self.parent is not None or self.wait_for_children or self.close_within_s is not None:
+            members |= given(parent=self.parent, wait_for_children=self.wait_for_children, close_within_s=self.close_within_s)
         if (work := _work_values(self)) != _NO_WORK:
             members |= work_of({name: value for name, value in zip(WORK, work, strict=True) if value is not None})
         return members
@@ -317,6 +332,68 @@ def _path(job_id: str) -> str:
     return "/v1/jobs/" + path_segment(job_id)
 
 
+class FanOut:
+    """A parent job and the means to add its children, for use in `async with`. `jobs.fan_out` and a task's `fan_out` return one.
+
+    Entering the block creates the parent, and leaving it closes the parent. An exception in the block cancels the parent and its children
+    instead.
+
+    Attributes:
+        job: The parent as it was created or, after the block, as it was closed.
+    """
+
+    job: Job
+
+    def __init__(self, parent: NewJob, send: Callable[[Callable[[Jobs], Coroutine[Any, Any, Any]]], Awaitable[Any]]) -> None:
+        """`send(call)` must run `call` with a `client.jobs`, and return its result."""
+        if parent.on_conflict == "keep":
+            raise ValueError("fan_out cannot be used with on_conflict='keep', because it might close or cancel another producer's parent")
+        self._parent = parent.replace(wait_for_children=True)
+        self._send = send
+
+    @property
+    def job_id(self) -> str:
+        """The parent's id. Any job that is created with it as its `parent` becomes a child."""
+        return self.job.job_id
+
+    async def __aenter__(self) -> Self:
+        self.job = await self._create(self._parent)
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if error is None:
+            self.job = await self._send(lambda jobs: jobs.close(self.job_id))
+            return
+        try:
+            await self._send(lambda jobs: jobs.cancel(self.job_id))
+        except JobFinished:
+            pass
+        except Exception as failure:  # the block's own exception matters more, and an open parent never runs
+            error.add_note(f"cancelling the parent {self.job_id} failed too, so it will become DEAD at its close deadline: {failure}")
+
+    async def add(self, child: NewJob) -> Job:
+        """Create one `child`, given as a `NewJob` or as the result of a task's `new`, and return it."""
+        return await self._create(child.replace(parent=self.job_id))
+
+    async def add_many(self, children: Iterable[NewJob | Mapping[str, Any]]) -> int:
+        """Create any number of `children`, and return how many. They are read and sent 1,000 at a time, so a generator needs little memory.
+
+        Raises `BatchFailed` if a child was not created.
+        """
+        count, remaining = 0, iter(children)
+        while batch := [self._as_child(child) for child in islice(remaining, BATCH_ITEMS_MAX)]:
+            await self._send(lambda jobs: jobs.create_many(batch))
+            count += len(batch)
+        return count
+
+    def _as_child(self, child: NewJob | Mapping[str, Any]) -> NewJob | Mapping[str, Any]:
+        return {**child, "parent": self.job_id} if isinstance(child, Mapping) else child.replace(parent=self.job_id)
+
+    async def _create(self, new: NewJob) -> Job:
+        job: Job = await self._send(lambda jobs: jobs.create(**{name: getattr(new, name) for name in new.__struct_fields__}))
+        return job
+
+
 class Jobs:
     """Create, inspect and change jobs. Available as `client.jobs`."""
 
@@ -379,6 +456,24 @@ class Jobs:
         if not return_errors and not {Job}.issuperset(map(type, results)):
             raise BatchFailed(results)
         return tuple(results)
+
+    def fan_out(self, queue: str, payload: Any = None, **options: Unpack[JobOptions]) -> FanOut:
+        """Return a block that creates a parent, which runs once all the children that are added in the block have finished.
+
+        Use it in `async with`, or in `with` on a blocking client. An exception in the block cancels the parent and its children.
+
+        Args:
+            queue: The parent's queue.
+            payload: The parent's payload.
+        """
+        return FanOut(NewJob(queue, payload, **options), lambda call: call(self))
+
+    async def close(self, job_id: str) -> Job:
+        """Say that the parent `job_id` has all its children, so that it is due once they have finished. It is safe to repeat.
+
+        Raises `JobFinished` if the parent was cancelled first, or has missed its `close_within_s`.
+        """
+        return await self._calls.ask("POST", _path(job_id) + ":close", Job)
 
     async def get(self, job_id: str, *, fetch_blob: bool = True) -> Job:
         """Return a job's current state, including every write acknowledged so far. Raises `NotFound` if there is no such job.
@@ -632,6 +727,7 @@ def _query(**listed: Unpack[Listed]) -> list[tuple[str, str]]:
     status, labels = listed.get("status") or (), listed.get("labels") or {}
     query = [("status", name) for name in ([status] if isinstance(status, str) else status)]
     query += [("label", f"{key}:{value}") for key, value in labels.items()]
-    query += [(name, value) for name in ("queue", "schedule", "job_key", "order", "view") if (value := listed.get(name)) is not None]  # type: ignore[misc]
+    names = ("queue", "schedule", "job_key", "parent", "order", "view")
+    query += [(name, str(value)) for name in names if (value := listed.get(name)) is not None]
     bounds = (("from", listed.get("from_at")), ("to", listed.get("to_at")))
     return query + [(name, format_instant(at)) for name, at in bounds if at is not None]

@@ -9,6 +9,7 @@ from typing import Any, Self, Unpack
 from wheelsched.client.access import Access, AccessOptions
 from wheelsched.client.aio import AsyncClient
 from wheelsched.client.blocking import BlockingTransport
+from wheelsched.client.blocking_fan_out import blocking_fan_out
 from wheelsched.client.broadcasts import Broadcasts
 from wheelsched.client.callbacks import SigningSecrets, Targets
 from wheelsched.client.durations import Seconds, seconds
@@ -28,6 +29,7 @@ from wheelsched.client.workers import Workers
 class BlockingJobs(Blocking[Jobs]):
     create = blocking(Jobs.create)
     create_many = blocking(Jobs.create_many)
+    close = blocking(Jobs.close)
     get = blocking(Jobs.get)
     wait = blocking(Jobs.wait)
     set = blocking(Jobs.set)
@@ -48,6 +50,7 @@ class BlockingJobs(Blocking[Jobs]):
     list = blocking(Jobs.list)
     search = blocking(Jobs.search)
     iterate = blocking_iterator(Jobs.iterate)
+    fan_out = blocking_fan_out(Jobs.fan_out)
 
 
 class BlockingEvents(Blocking[Events]):

@@ -56,6 +56,17 @@ class FlowTask(_Record, frozen=True, kw_only=True):
     finished_at: datetime | None = None
 
 
+class Children(_Record, frozen=True, kw_only=True):
+    """How many children a parent has: the `total`, those that are `unfinished`, and those with each final status."""
+
+    total: int = 0
+    unfinished: int = 0
+    succeeded: int = 0
+    dead: int = 0
+    cancelled: int = 0
+    skipped: int = 0
+
+
 # Jobs come by the thousand and hold only JSON values, so the garbage collector need not scan them.
 class Job(_Record, frozen=True, kw_only=True, gc=False):
     """A job's state at the time of the response.
@@ -70,6 +81,9 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
         trigger: Why a schedule created this run: `on_time`, `catch_up`, `manual` or `backfill`.
         flow_run: For a flow's task, the id of the flow's job.
         tasks: For a flow, the state of each task. It is empty in listings and batch results.
+        parent: For a child, the id of its parent.
+        children: For a parent, the counts of its children.
+        close_by: For a parent that has not been closed, when it becomes DEAD.
         conflict: `kept` if `create` returned this job because it already had the `job_key`.
         replaced: The ids of the jobs that `create` cancelled in favour of this one.
     """
@@ -112,6 +126,9 @@ class Job(_Record, frozen=True, kw_only=True, gc=False):
     job_key: str | None = None
     conflict: str | None = None
     replaced: tuple[str, ...] = ()
+    parent: str | None = None
+    children: Children | None = None
+    close_by: datetime | None = None
 
     @property
     def payload(self) -> Any:
@@ -314,6 +331,8 @@ class ClaimedJob(_Record, frozen=True, kw_only=True, gc=False):
     job_key: str | None = None
     traceparent: str | None = None
     redelivered: bool = False
+    parent: str | None = None
+    children: Children | None = None
     checkpoint_raw: msgspec.Raw = field(name="checkpoint", default=_NULL)
 
     @property

@@ -132,6 +132,24 @@ class TooManyToReplace(WheelschedError):
     code, status, title = "too-many-to-replace", 409, "Too many jobs to replace"
 
 
+class ParentNotWaiting(WheelschedError):
+    """The job is not a parent, or it no longer accepts children."""
+
+    code, status, title = "parent-not-waiting", 409, "Job does not wait for children"
+
+
+class ParentUnfinished(WheelschedError):
+    """A parent cannot be run before its children have finished, and its children cannot be deleted before it has finished."""
+
+    code, status, title = "parent-unfinished", 409, "Parent has not finished"
+
+
+class TooManyChildren(WheelschedError):
+    """The parent already has the most children that one job can have."""
+
+    code, status, title = "too-many-children", 409, "Too many children"
+
+
 class QueueInUse(WheelschedError):
     """The queue cannot be deleted because it has jobs, a schedule or waiting workers, or is private."""
 
@@ -226,6 +244,9 @@ BY_CODE: dict[str, type[WheelschedError]] = {
         ConcurrencyLimit,
         TaskRunning,
         TooManyToReplace,
+        ParentNotWaiting,
+        ParentUnfinished,
+        TooManyChildren,
         QueueInUse,
         VersionMismatch,
         PayloadTooLarge,

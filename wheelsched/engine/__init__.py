@@ -10,6 +10,7 @@ and the one definition of when a job is due (`settle_due`). The rules are groupe
 
 - `jobs.py`, `attempts.py`: what clients request, and what workers report.
 - `schedules/`, `flows.py`, `job_keys.py`: recurring jobs, jobs that consist of tasks, and jobs that have a key.
+- `fan_out.py`: parents, which wait for any number of children.
 - `queues.py`, `tenants.py`, `signing.py`, `cluster.py`: settings, which live in the meta group.
 - `events.py`, `purge.py`: the event feed, and the deletion of finished jobs.
 

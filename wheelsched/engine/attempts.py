@@ -27,6 +27,7 @@ from wheelsched.engine.context import (
     SUCCEEDED,
     ApplyContext,
 )
+from wheelsched.engine.fan_out_index import with_current_counts
 from wheelsched.engine.fast_path import claim_batch
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
@@ -121,6 +122,8 @@ def _claim_one(context: ApplyContext, job_id: bytes, version: int, command: Clai
     )
     if command.key_interval_ms and after.job_key:
         after = context.key_index().note_start(after, context.stamp_ms, command.key_interval_ms)
+    if after.run is not None:
+        after = with_current_counts(context.txn, after)
     context.change("claim", before, after)
     return after
 

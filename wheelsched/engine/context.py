@@ -10,13 +10,15 @@ from msgspec.structs import replace
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, order_at, serial_of, spread_hash
 from wheelsched.core.invariants import invariant
+from wheelsched.engine import fan_out_index
 from wheelsched.engine.blobs import free_blobs, keep_blobs
 from wheelsched.engine.job_key_index import JobKeyIndexUpdater
 from wheelsched.engine.transaction import Transaction
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import Create, Reply
-from wheelsched.model.effects import Effect, JobsChanged
+from wheelsched.model.effects import Effect, JobsChanged, ParentCancelled
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.flows import flow_key, is_flow
 from wheelsched.model.idempotency import is_extended, is_same_request
 from wheelsched.model.job_logs import attempt_log_key
@@ -58,6 +60,7 @@ _FLEXIBLE: Final = int(TimingLane.FLEXIBLE)
 _PRIORITIES: Final = 3
 _NOT_FOUND: Final = "not-found"
 _EXPIRED_ROWS_PER_WRITE: Final = 4
+_MAY_MAKE_DUE: Final = ("update", "run", "redrive", "close", "children_finished")  # causes
 
 
 class ApplyContext:
@@ -86,8 +89,8 @@ class ApplyContext:
     ) -> None:
         """Create the context for applying one log entry.
 
-        `on_run_end(context, state)` is called whenever one of these finishes: a run of a schedule, a flow, a task of a flow, or a job with
-        a job key. They are the jobs whose `state.run` is set.
+        `on_run_end(context, state)` is called whenever one of these finishes: a run of a schedule, a flow, a task of a flow, a job with a
+        job key, a parent or a child. They are the jobs whose `state.run` is set.
         """
         self._on_run_end = on_run_end
         self.group = group
@@ -198,8 +201,10 @@ class ApplyContext:
         This does not write the job row or the index row. If a waiting job gets a new version, call `put_job` as well.
         """
         self.txn.put_state(after.job_id, after)
-        if after.run is not None and after.job_key:
-            self.key_index().on_change(before, after)
+        if after.run is not None:
+            if after.job_key:
+                self.key_index().on_change(before, after)
+            fan_out_index.on_change(self.txn, before, after)
         counts = self.txn.counts(after.tenant, after.queue)
         if before is not None:
             counts.cells[before.status * _PRIORITIES + before.priority] -= 1
@@ -218,8 +223,10 @@ class ApplyContext:
             record = AttemptRow(self.time_ms, cause, int(self.visible_status(before)), DISCARDED, before.attempt, actor=actor)
             self.records[before.job_id, before.version, cause] = record
         self.txn.put_state(before.job_id, None)
-        if before.run is not None and before.job_key:
-            self.key_index().on_change(before, None)
+        if before.run is not None:
+            if before.job_key:
+                self.key_index().on_change(before, None)
+            fan_out_index.on_delete(self.txn, before)
         spec = split_job(job_row)[0]
         free_blobs(self.txn, before.job_id, spec)
         for fencing in decode_spec(spec).attempt_data.logs:
@@ -307,8 +314,13 @@ class ApplyContext:
     def cancel(self, before: JobState, *, actor: str, detail: str = "", error: bytes = b"") -> JobState:
         """Make a waiting job CANCELLED, or a leased job CANCEL_REQUESTED, and return its new state.
 
-        If a cancellation races with the job's completion, their order in the log decides the outcome.
+        If a cancellation races with the job's completion, their order in the log decides the outcome. The children of a parent are
+        cancelled later, in steps (`fan_out.py`).
         """
+        if link_of(before).stage and fan_out_index.request_cancellation(
+            self.txn, before, serial_of(self.group_state.order, before.job_id), actor
+        ):
+            self.effects.append(ParentCancelled())
         changes = {"version": before.version + 1, "updated_at_ms": self.time_ms}
         if before.status == RUNNING:
             after = replace(before, status=CANCEL_REQUESTED, **changes)
@@ -393,7 +405,7 @@ class ApplyContext:
     def record_event(self, cause: str, before: JobState, after: JobState, *, actor: str = "", error: bytes = b"", detail: str = "") -> None:
         """Write the history row for a transition that does not end an attempt, such as an update or a cancellation."""
         # An earlier command in this entry may already have reported the job as QUEUED, ahead of the `Fire` that makes it so.
-        is_reported = any((before.job_id, before.version - 1, earlier) in self.records for earlier in ("update", "run", "redrive"))
+        is_reported = any((before.job_id, before.version - 1, earlier) in self.records for earlier in _MAY_MAKE_DUE)
         row = AttemptRow(
             self.time_ms,
             cause,

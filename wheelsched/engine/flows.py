@@ -160,7 +160,7 @@ class FlowUpdater:
         self._key = flow_key(context.group, state.job_id)
         self._row = flow_row(state, self.graph, context.txn.get(keys.SCHEDULES, self._key))
         self.tasks = self._row.tasks
-        self._run_link = replace(state.run, schedule_id=b"", phase=_FREE, flow=0, flow_width=0, flow_run=state.job_id)
+        self._run_link = replace(state.run, schedule_id=b"", phase=_FREE, flow=0, flow_width=0, flow_run=state.job_id, payload_queue="")
 
     @property
     def is_over(self) -> bool:

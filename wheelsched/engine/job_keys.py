@@ -18,6 +18,7 @@ from wheelsched.engine.context import DISCARDED, RETRYING, SCHEDULED, ApplyConte
 from wheelsched.engine.idempotency import keep_answer
 from wheelsched.engine.rules import rule
 from wheelsched.model.commands import CreateWithKey, PutIdempotentBulkResponse, Reply
+from wheelsched.model.fan_out import is_open_parent
 from wheelsched.model.flows import is_flow
 from wheelsched.model.idempotency import is_same_request, kept_at_least_until, kept_until_ms
 from wheelsched.model.job_keys import JobKeySummary, OnConflict
@@ -136,6 +137,8 @@ def _inherited_times(context: ApplyContext, state: JobState, replaced: JobState)
     A job that has already run has used its own time. The new job then waits for both that job's backoff and its own delay. It starts again
     at attempt 1, so the backoff alone would stay short however long the handler keeps failing.
     """
+    if is_open_parent(replaced):
+        return replaced.run_at_ms, replaced.run_at_ms  # its `fire_at` is the deadline for closing it
     if replaced.status != RETRYING or context.group_state.format < 3:
         return replaced.fire_at_ms, replaced.run_at_ms
     return max((replaced.next_attempt_at_ms, replaced.next_attempt_at_ms), (state.fire_at_ms, state.run_at_ms))

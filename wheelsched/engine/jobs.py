@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from wheelsched.core import limits
 from wheelsched.core.ids import format_job_id, spread_hash
-from wheelsched.engine import flow_rerun, flows, schedules
+from wheelsched.engine import fan_out, flow_rerun, flows, schedules
 from wheelsched.engine.blobs import free_blobs, refuse_old_blobs
 from wheelsched.engine.context import (
     CANCEL_REQUESTED,
@@ -27,8 +27,21 @@ from wheelsched.engine.purge import drop_attempts
 from wheelsched.engine.quotas import count_due, minute_of
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
-from wheelsched.model.commands import Cancel, ClearTasks, Create, CreateFlow, DiscardJob, Fire, Redrive, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import (
+    Cancel,
+    ClearTasks,
+    Create,
+    CreateFlow,
+    CreateInFanOut,
+    DiscardJob,
+    Fire,
+    Redrive,
+    Reply,
+    RunNow,
+    UpdateJob,
+)
 from wheelsched.model.effects import JobsChanged, WatermarkAdvanced
+from wheelsched.model.fan_out import is_open_parent, is_waiting_parent, link_of
 from wheelsched.model.flows import awaits_slot, is_flow
 from wheelsched.model.rows import (
     FinishedJobRow,
@@ -92,6 +105,8 @@ def insert(context: ApplyContext, command: Create, state: JobState, tombstone: J
         context.txn.delete(keys.DONE, done_key_of(context.group, tombstone))
     if (spec := decode_spec(command.spec)).graph:
         state = flows.held(state, spec)
+    if type(command) is CreateInFanOut:
+        state = fan_out.linked(context, command, state)
     context.put_job(state, command.spec, command.payload)
     context.change("create", None, state)
     return state
@@ -135,7 +150,8 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
     new_spec = _changed_spec(spec, command)
     if refusal := refuse_old_blobs(context.stamp_ms, encode_spec(new_spec), before=spec_bytes):
         return refusal
-    after = _changed_state(context, before, spec, new_spec, command)
+    requested = _changed_state(context, before, spec, new_spec, command)
+    after = fan_out.updated(context, before, requested)
     waits_for_schedule = before.run is not None and before.run.phase <= _BUFFERED
     if waits_for_schedule or is_flow(before):
         # Stay held even if the time is unchanged. Otherwise the run would fire without a successor or an overlap check.
@@ -148,9 +164,9 @@ def update(context: ApplyContext, command: UpdateJob) -> Reply:
     # `max_due_per_minute` never rejects an occurrence of a schedule.
     is_manual = before.run is not None and before.run.cause == ScheduleRunCause.MANUAL and context.group_state.format >= 2
     is_counted = (
-        command.minute_max and (is_manual or not waits_for_schedule) and minute_of(after.fire_at_ms) != minute_of(before.fire_at_ms)
+        command.minute_max and (is_manual or not waits_for_schedule) and minute_of(requested.fire_at_ms) != minute_of(before.fire_at_ms)
     )
-    if is_counted and (refusal := count_due(context, command.tenant, after.fire_at_ms, command.minute_max)):
+    if is_counted and (refusal := count_due(context, command.tenant, requested.fire_at_ms, command.minute_max)):
         return refusal
     is_set = _has_moved(before, after) and (waits_for_schedule or after.fire_at_ms > context.stamp_ms)
     if is_set and before.run is not None and before.run.schedule_id:
@@ -242,7 +258,9 @@ def cancel(context: ApplyContext, command: Cancel) -> Reply:
         before = schedules.detach_ahead(context, before, _NEXT)
     elif not schedules.take_away(context, before, command.successor):
         return Reply(schedules.OUTDATED, state=before)
-    return Reply(state=schedules.cancel_job(context, before, actor=command.actor))
+    after = schedules.cancel_job(context, before, actor=command.actor)
+    fan_out.cancel_first_children(context, after)
+    return Reply(state=after)
 
 
 @rule(Fire)
@@ -274,6 +292,10 @@ def _fire_held(context: ApplyContext, before: JobState) -> None:
     if is_flow(before):
         flows.begin_if_due(context, before)
         return
+    if is_waiting_parent(before):
+        if is_open_parent(before):
+            fan_out.miss_close_deadline(context, before)
+        return
     after = replace(before, held=False)
     context.mark_held(before, after)
     context.txn.put_state(after.job_id, after)
@@ -292,6 +314,8 @@ def run_now(context: ApplyContext, command: RunNow) -> Reply:
         return Reply(state=before, replayed=True)
     if is_final(before) or context.visible_status(before) == CANCEL_REQUESTED:
         return finished(before, "run now")
+    if is_waiting_parent(before):
+        return fan_out.refuse_run_now(before)
     if context.visible_status(before) not in (Status.SCHEDULED, Status.RETRYING) or awaits_slot(before):
         return Reply(state=before, replayed=True)
     if schedules.is_ahead(context, before):
@@ -325,7 +349,9 @@ def redrive(context: ApplyContext, command: Redrive) -> Reply:
     if is_flow(before):
         return flow_rerun.clear(context, ClearTasks(before.job_id, before.tenant, author=command.author, dedup_id=command.dedup_id))
     after = replace(context.waiting_again(before, context.stamp_ms + command.delay_ms), change=command.dedup_id)
-    if before.run is not None and not before.job_key:
+    if (link := link_of(before)).parent or link.stage:
+        after = fan_out.redriven(context, after)
+    elif before.run is not None and not before.job_key:
         if not before.run.flow_run:
             after = schedules.redriven(context, after)
         elif (refusal := flow_rerun.task_redriven(context, before, command.author.name)) is not None:
@@ -349,6 +375,8 @@ def discard(context: ApplyContext, command: DiscardJob) -> Reply:
         return Reply("job-finished", detail, before)
     if before.status != DEAD and not command.finished:
         return finished(before, 'discarded without "finished": true' if is_final(before) else "discarded")
+    if (refusal := fan_out.refuse_discard(context, before)) is not None:
+        return refusal
     done = context.take_done(before)
     drop_attempts(context, before)
     context.forget("discard", before, done.job, actor=command.author.name)

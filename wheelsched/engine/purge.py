@@ -8,6 +8,7 @@ from wheelsched.engine.context import DISCARDED, SUCCEEDED, ApplyContext
 from wheelsched.engine.rules import rule
 from wheelsched.model import keys
 from wheelsched.model.commands import PurgeFinishedJobs, Reply
+from wheelsched.model.fan_out import link_of, needs_child
 from wheelsched.model.flows import is_flow, needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import FinishedJobRow, JobState, decode_done
@@ -22,8 +23,8 @@ _RANGE_ROWS_MIN: Final = 8
 def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
     """Examine up to `command.limit` finished jobs, and delete those that ended before `command.before_ms`.
 
-    A job stays while its idempotency key must be remembered, or its flow needs it. The reply's `cursor` says where to continue, and is
-    empty at the end.
+    A job stays while its idempotency key must be remembered, or its flow or parent needs it. The reply's `cursor` says where to continue,
+    and is empty at the end.
     """
     assert command.limit > 0
     prefix = keys.done_prefix(context.group, command.tenant, command.queue, command.status)
@@ -37,7 +38,7 @@ def purge(context: ApplyContext, command: PurgeFinishedJobs) -> Reply:
         state = done.state
         if state.finished_at_ms >= command.before_ms or kept_until_ms(state) > context.stamp_ms:
             continue
-        if _is_needed_by_flow(context, state):
+        if state.run is not None and (_is_needed_by_flow(context, state) or _is_needed_by_parent(context, state)):
             continue
         if only is not None and only.get(state.job_id) != state.version:
             continue
@@ -55,6 +56,11 @@ def _is_needed_by_flow(context: ApplyContext, state: JobState) -> bool:
     if run is None or not run.flow_run or context.group_state.format < 3:
         return False
     return needs_task_job(context.txn.state(run.flow_run), state)
+
+
+def _is_needed_by_parent(context: ApplyContext, state: JobState) -> bool:
+    parent_id = link_of(state).parent
+    return bool(parent_id) and state.status != DISCARDED and needs_child(context.txn.state(parent_id), state)
 
 
 def drop_attempts(context: ApplyContext, state: JobState) -> None:

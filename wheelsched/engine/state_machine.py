@@ -11,6 +11,8 @@ from wheelsched.engine import (  # noqa: F401 (importing a module registers its 
     claim_on_create,
     cluster,
     events,
+    fan_out,
+    fan_out_create,
     fast_path,
     flow_rerun,
     flows,
@@ -34,6 +36,7 @@ from wheelsched.model import commands as c
 from wheelsched.model.command_traits import ONE_JOB
 from wheelsched.model.commands import EntryPayload, Reply
 from wheelsched.model.effects import Effect
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
 from wheelsched.model.rows import GroupState, JobState
 
@@ -90,6 +93,8 @@ def _run_ended(context: ApplyContext, state: JobState) -> None:
         flows.task_ended(context, state)
     else:
         schedules.run_ended(context, state)
+    if link_of(state).parent:
+        fan_out.child_ended(context, state)
 
 
 def _unread(commands: Sequence[Any], cached_ids: Container[bytes]) -> list[bytes]:
@@ -97,7 +102,7 @@ def _unread(commands: Sequence[Any], cached_ids: Container[bytes]) -> list[bytes
     ids: list[bytes] = []
     for command in commands:
         kind = type(command)
-        if kind is c.Create or kind is c.CreateWithKey:
+        if kind is c.Create or kind is c.CreateWithKey or kind is c.CreateInFanOut:
             if command.fingerprint and command.job_id not in cached_ids:
                 ids.append(command.job_id)
         elif kind in ONE_JOB:

@@ -128,6 +128,34 @@ class CreateWithKey(CreateFlow, frozen=True, tag="key"):
     max_delay_ms: int = -1  # the job is due at most this long after the first request that it replaces; -1 for no limit (format 3)
 
 
+@traits(RepeatSafety.WITH_KEY, MakesJobDue.UNLESS_LATER, new_work=True, since=3)
+class CreateInFanOut(CreateWithKey, frozen=True, tag="fan-out"):
+    """Create a parent, a child, or a job that is both. A child's id is in its parent's partition, and only a parent may have a job key."""
+
+    parent: bytes = b""  # the id of the new job's parent, or empty
+    close_within_ms: int = 0  # makes the new job a parent, which must be closed within this time
+
+
+@traits(RepeatSafety.SAFE, one_job=True, constant_work=True, since=3)
+class CloseParent(Command, frozen=True, tag="close"):
+    """Say that a parent's producer has added all its children, so that the parent is due once none of them is unfinished."""
+
+    job_id: bytes
+    tenant: str
+    actor: str = ""
+
+
+@traits(RepeatSafety.SAFE, since=3)
+class CancelChildren(Command, frozen=True, tag="children"):
+    """Visit the next `limit` children of the group's cancelled parents, and cancel those that are unfinished.
+
+    `after` is the previous reply's `cursor`, or empty to begin with the first parent.
+    """
+
+    after: bytes
+    limit: int
+
+
 @traits(RepeatSafety.SAFE, one_job=True)
 class ClearTasks(Command, frozen=True, tag="clear"):
     """Run tasks of a flow again. If `tasks` is None, run all that ended without succeeding."""

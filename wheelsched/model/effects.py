@@ -91,6 +91,10 @@ class OverlapCancelDeferred(msgspec.Struct, frozen=True, gc=False):
     command: Cancel
 
 
+class ParentCancelled(msgspec.Struct, frozen=True, gc=False):
+    """A parent with unfinished children was cancelled, so the leader may have to propose `CancelChildren` commands."""
+
+
 class RestoreHoldReleased(msgspec.Struct, frozen=True, gc=False):
     """A restored cluster that was on hold (dispatching no jobs) may now start dispatching."""
 
@@ -138,6 +142,7 @@ Effect = (
     | OccurrencesSkipped
     | MissedRunCreated
     | OverlapCancelDeferred
+    | ParentCancelled
     | RestoreHoldReleased
     | StandbyNodesPromoted
     | FormatRaised

@@ -135,6 +135,7 @@ def queue_row_key(tenant: str, queue: str) -> bytes:
 # - `d`: a definition; `c`: a course; `r`: a run (an empty row); `k`: skipped occurrences; `f`: a flow's progress.
 # - `x`: a `Cancel` that `overlap: replace` has deferred; `g`: the slots of `engine/flow_concurrency.py` (both from format 2 on).
 # - `i`, `j` and `l`: the index of job keys (`job_keys.py`).
+# - `m`, `p` and `y`: parents and their children (`fan_out.py`).
 
 
 def definition_key(group: int, tenant: str, name: str) -> bytes:

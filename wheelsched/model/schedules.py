@@ -83,10 +83,30 @@ FLOW_IDLE, FLOW_RUNS, FLOW_CANCELLING = 1, 2, 3
 FLOW_PARKED: Final = -1
 
 
+class ChildCounts(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """How many children a parent has, in total and by status."""
+
+    total: int = 0
+    unfinished: int = 0
+    succeeded: int = 0
+    dead: int = 0
+    cancelled: int = 0
+    skipped: int = 0
+
+
+class FanOutLink(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A job's part in a fan-out, as a child, a parent or both (`fan_out.py`). Since format 3."""
+
+    parent: bytes = b""  # the id of the job's parent, or empty
+    stage: int = 0  # `OPEN`, `CLOSED` or `RELEASED` for a parent, and otherwise 0
+    close_within_ms: int = 0
+    claimed_counts: ChildCounts | None = None  # a parent's counts at its latest claim, so that they reach the worker with its state
+
+
 class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The part of a job's state that says which schedule or flow the job belongs to, or which job key it has.
 
-    Despite the name, it is not only for a schedule's runs: flows, their tasks and jobs with a key have one too.
+    Despite the name, it is not only for a schedule's runs: flows, their tasks, jobs with a key, parents and children have one too.
     """
 
     schedule_id: bytes  # empty unless the job itself is a schedule's run; a task copies the other fields from its flow
@@ -102,7 +122,9 @@ class Run(msgspec.Struct, array_like=True, frozen=True, gc=False):
     flow_run: bytes = b""  # for a task, the id of its flow's job
     flow_task: str = ""  # a task's name; without `flow_run`, `JobState.job_key`, so that jobs without a key need no extra field
     flow_size: int = 0  # for a flow and its tasks, the number of tasks in the flow
-    payload_queue: str = ""  # for a task that inherits its flow's payload, the flow's queue, which may be private
+    # For a task that inherits its flow's payload, the flow's queue, which may be private. A parent or a child is never a task, and keeps
+    # its link here, because an appended field would change the rows of earlier formats. Read that with `fan_out.link_of`.
+    payload_queue: str | FanOutLink = ""
 
 
 NO_RUN: Final = Run(b"", "", -1, int(ScheduleRunPhase.FREE))

@@ -108,4 +108,10 @@ FLOW_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
     *((before, "redrive", after) for before in (Status.CANCELLED, Status.SKIPPED) for after in (Status.SCHEDULED, Status.QUEUED)),
 )
 
+# Additional transitions, for parents.
+PARENT_MOVES: Final[tuple[tuple[Status, str, Status], ...]] = (
+    *((Status.SCHEDULED, cause, after) for cause in ("close", "children_finished") for after in (Status.SCHEDULED, Status.QUEUED)),
+    (Status.SCHEDULED, "close_deadline", Status.DEAD),
+)
+
 LEGAL: Final = frozenset((before, after) for before, _cause, after in MOVES)

@@ -49,6 +49,7 @@ from wheelsched.services.events.alerts import QueueProblemMonitor
 from wheelsched.services.events.maintenance import EventFeedMaintenance
 from wheelsched.services.events.reader import EventFeedReader
 from wheelsched.services.events.sinks import SinkService
+from wheelsched.services.fan_out import ChildLister
 from wheelsched.services.forecast import ForecastService
 from wheelsched.services.jobs import JobService
 from wheelsched.services.queue_deletion import QueueDeleter
@@ -164,6 +165,7 @@ class NodeComponents:
         )
         self.timed_pauses = TimedPauseResumer(dispatcher.queues, leaders, clock)
         self.queue_deleter = QueueDeleter(store, queues, jobs, leaders)
+        self.children = ChildLister(store, replicas, jobs, leaders)
         self.results = ResultWaiter(jobs, leaders)
         self.workers = WorkerRegistry(store, dispatcher.leases, leaders, clock)
         self.task_lister = TaskLister(dispatcher.tasks, leaders, clock)

@@ -26,6 +26,7 @@ from wheelsched.model.effects import (
     MissedRunCreated,
     OccurrencesSkipped,
     OverlapCancelDeferred,
+    ParentCancelled,
     QueueChanged,
     QueueDropped,
     RestoreHoldReleased,
@@ -62,6 +63,7 @@ from wheelsched.scheduler import claim_on_fire
 from wheelsched.scheduler.active_job_listing import ActiveJobLister
 from wheelsched.scheduler.backlog_inspector import QueueWaitInspector
 from wheelsched.scheduler.callback_queue import CallbackJobDispatcher
+from wheelsched.scheduler.child_cancellation import ChildCancellationLoop
 from wheelsched.scheduler.claim_on_create import ClaimOnCreate, claimed_on_create, without_serials
 from wheelsched.scheduler.claims import ClaimBroker
 from wheelsched.scheduler.concurrency_caps import ConcurrencyLimitRegistry, JobConcurrencyLimit
@@ -237,6 +239,7 @@ class Dispatcher:
             else make_purger(self.queues, self.led)
         )
         self.purger.wait_out_burst = self.budget.wait_out_burst
+        self._child_cancellations = ChildCancellationLoop(store, replicas, clock)
         self._tracker = Tracker(
             heads,
             self.queues,
@@ -278,6 +281,7 @@ class Dispatcher:
         self._count_rows(group, 1)
         self.occurrences.begin(group)
         self.purger.begin(group)
+        self._child_cancellations.begin(group)
         self.loader.start(group)
 
     def unlead(self, group: int) -> None:
@@ -288,6 +292,7 @@ class Dispatcher:
         self.timers.clear_group(group)
         self.occurrences.end(group)
         self.purger.end(group)
+        self._child_cancellations.end(group)
         ended = self.leases.end_group(lambda job_id: group_of(job_id, self._group_count) == group)
         self.tasks.forget_jobs(lease.job_id for lease in ended)
         self._suspended.suspend(group, self._led_terms.pop(group), ended)
@@ -357,6 +362,7 @@ class Dispatcher:
             tasks.create_task(self.key_pacer.run(), name="key rates")
             tasks.create_task(self.audit.run(), name="audit")
             tasks.create_task(self.purger.run(), name="purging")
+            tasks.create_task(self._child_cancellations.run(), name="cancelling children")
             tasks.create_task(self.callbacks.run(), name="callbacks")
 
     @property
@@ -406,6 +412,8 @@ class Dispatcher:
                     self._metrics.catch_up_runs += 1
                 case OverlapCancelDeferred():
                     self._propose(effect.command.job_id, effect.command)
+                case ParentCancelled():
+                    self._child_cancellations.begin(group)
                 case RestoreHoldReleased() | StandbyNodesPromoted():
                     self._refresh_hold()
                 case TenantChanged() if self._store.get(keys.META, tenant_key(effect.tenant)) is None:
@@ -638,6 +646,8 @@ class Dispatcher:
             pass
         self.leases.run_once()
         while self.key_pacer.run_once():
+            pass
+        while await self._child_cancellations.run_once():
             pass
         await self.purger.run_once()
         await self._replicas.wait_idle()

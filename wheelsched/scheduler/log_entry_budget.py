@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from wheelsched.cluster.replication.proposals import BatchedProposal, Proposal
 from wheelsched.core.ids import key_digest
-from wheelsched.core.limits import ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_JOBS_MAX
+from wheelsched.core.limits import CHILDREN_CANCELLED_AT_ONCE, ENTRY_COMMANDS_MAX, FLOW_TASKS_MAX, REPLACED_JOBS_MAX
 from wheelsched.engine import JobCache
 from wheelsched.model import commands as c
 from wheelsched.model import keys
@@ -22,7 +22,7 @@ from wheelsched.model.command_traits import CONSTANT_WORK, ONE_JOB
 from wheelsched.model.flows import task_queues
 from wheelsched.model.job_keys import FRESH, OnConflict, decode_key_row, key_row_key
 from wheelsched.model.rows import decode_course, decode_definition, decode_state
-from wheelsched.model.schedules import Definition, Overlap
+from wheelsched.model.schedules import Definition, FanOutLink, Overlap
 from wheelsched.scheduler.running_flows import RunningFlowTracker
 from wheelsched.store import Store
 
@@ -39,6 +39,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
     c.ClaimJobsOnCreate: lambda command: len(command.job_ids) * _ROW,
     c.Fire: lambda command: len(command.held) / 2,  # `FireLoop` limits the flows among them
     c.PurgeFinishedJobs: lambda command: command.limit / 2,
+    c.CancelChildren: lambda command: command.limit,
     c.WipeTenant: lambda command: command.limit,
     c.PurgeQueueRemnants: lambda command: command.limit / 2,
     c.TrimFeed: lambda command: len(command.tenants),
@@ -55,7 +56,7 @@ _BY_COMMAND: Final[dict[type[c.Command], Callable[[Any], float]]] = {
 _ENDS: Final = (c.Complete, c.ExpireAttempt, c.ReleaseLease)
 _OF_ONE_JOB: Final = ONE_JOB - CONSTANT_WORK
 _OF_A_SCHEDULE: Final = (c.StartManualRun, c.BackfillSchedule, c.ProcessOccurrence)
-WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey})
+WEIGHED: Final = frozenset({*_BY_COMMAND, *_OF_ONE_JOB, *_OF_A_SCHEDULE, c.PutSchedule, c.CreateWithKey, c.CreateInFanOut})
 # Ends of attempts come by the thousand, and they start nothing in a group where no flow runs.
 _WEIGHED_WITHOUT_FLOWS: Final = WEIGHED - {*_ENDS}
 
@@ -125,6 +126,8 @@ class LogEntryWorkBudget:
             run = None if row is None else decode_state(row).run
         if run is None or run.flow_run in counted:
             return 0
+        if isinstance(command, c.Cancel) and isinstance(run.payload_queue, FanOutLink) and run.payload_queue.stage:
+            return CHILDREN_CANCELLED_AT_ONCE
         if run.flow_run:
             counted.add(run.flow_run)
         elif isinstance(command, c.RunNow) and run.schedule_id:

@@ -19,6 +19,7 @@ from wheelsched.core.clock import Clock
 from wheelsched.core.limits import DEAD_RETENTION_MS, KEEP_KEYED_MS
 from wheelsched.model import keys
 from wheelsched.model.commands import PurgeFinishedJobs
+from wheelsched.model.fan_out import link_of, needs_child
 from wheelsched.model.flows import needs_task_job
 from wheelsched.model.idempotency import kept_until_ms
 from wheelsched.model.rows import JobState, decode_done, decode_state
@@ -35,7 +36,7 @@ SLICES_MAX = 10
 # Rows are ordered by `fire_at`, so a job that finishes very late lands among rows that were already scanned. Those are scanned again after
 # the retention period or this long, whichever is longer.
 STRETCH_MS_MIN: Final = 3_600_000
-# How often the expired tasks of a running flow are checked for whether that flow has finished.
+# How often the expired tasks of a running flow, or children of an unfinished parent, are checked for whether that job has finished.
 RUNNING_FLOW_RECHECK_MS: Final = 60_000
 # How long to wait for a purge to be applied. Purging is not urgent, so a slower group is skipped until it responds.
 PATIENCE_S: Final = 1.0
@@ -243,15 +244,16 @@ class JobPurger:
         return removed
 
     def _needed_until_ms(self, group: int, state: JobState, now_ms: int) -> int:
-        """Return when to look at an expired job again if it is a task that its flow still needs, or `now_ms` if it can be purged."""
+        """Return when to look at an expired job again if its flow or its parent still needs it, or `now_ms` if it can be purged."""
         run = state.run
-        if run is None or not run.flow_run or self._replicas.group_state(group).format < 3:
+        if run is None or self._replicas.group_state(group).format < 3:
             return now_ms
-        row = self._store.get(keys.STATE, keys.state_key(group, run.flow_run))
-        flow = None if row is None else decode_state(row)
-        if flow is None or not needs_task_job(flow, state):
+        owner_id = run.flow_run or (link_of(state).parent if state.status != Status.DISCARDED else b"")
+        row = self._store.get(keys.STATE, keys.state_key(group, owner_id)) if owner_id else None
+        owner = None if row is None else decode_state(row)
+        if owner is None or not (needs_task_job if run.flow_run else needs_child)(owner, state):
             return now_ms
-        return now_ms + (STRETCH_MS_MIN if flow.status == Status.DEAD else RUNNING_FLOW_RECHECK_MS)
+        return now_ms + (STRETCH_MS_MIN if owner.status == Status.DEAD else RUNNING_FLOW_RECHECK_MS)
 
     @staticmethod
     def _retention_ms(queue: QueueState, status: Status) -> int:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from wheelsched.model.fan_out import is_closed_parent
 from wheelsched.model.flows import is_parked_flow, is_running_flow
 from wheelsched.model.rows import KIND_HELD, KIND_JOB, KIND_NEXT, KIND_RETRY, TIMER, TIMER_BYTES, JobState, due_at_ms, timer_flags
 from wheelsched.model.schedules import ScheduleRunPhase
@@ -167,8 +168,8 @@ class Timers:
                 kind = KIND_HELD if state.held else KIND_RETRY
             if retry:
                 queue.retrying[state.priority] += 1
-            if (state.held and run is not None and run.phase == _BUFFERED) or is_parked_flow(state):
-                return  # it waits for other runs to end, not for a time
+            if state.held and run is not None and (run.phase == _BUFFERED or is_parked_flow(state) or is_closed_parent(state)):
+                return  # it waits for other jobs to end, not for a time
         wheel = self._wheel_of(group, state)
         wheel.add(due_ms, state.serial, state.version, timer_flags(queue.number, state.priority, kind, state.callback))
 

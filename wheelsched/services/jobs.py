@@ -20,6 +20,7 @@ from wheelsched.core.limits import PAYLOAD_PREVIEW_BYTES
 from wheelsched.engine.schedules import OUTDATED
 from wheelsched.model import keys
 from wheelsched.model.commands import Cancel, Fire, Reply, RunNow, UpdateJob
+from wheelsched.model.fan_out import decode_parent_row, link_of, parent_key
 from wheelsched.model.flows import STARTED, FlowTaskProgressRecord, decode_graph, flow_key, flow_row
 from wheelsched.model.job_logs import AttemptLogRow, attempt_log_key, decode_attempt_log
 from wheelsched.model.rows import (
@@ -38,7 +39,7 @@ from wheelsched.model.rows import (
     status_of,
     task_of,
 )
-from wheelsched.model.schedules import SuccessorOccurrence
+from wheelsched.model.schedules import ChildCounts, SuccessorOccurrence
 from wheelsched.model.states import FINAL, LEASED, Status
 from wheelsched.scheduler.dispatcher import Dispatcher
 from wheelsched.services.error_summary import error_group, error_pattern
@@ -170,7 +171,9 @@ class JobService:
         lease = self._dispatcher.leases.get(state.job_id)
         progress = lease.progress if lease is not None and state.status in LEASED else b""
         status = status_of(state, self._replicas.watermark_ms(group))
-        return JobRecord(state, status, decode_spec(spec), payload, self._last_error(group, state), b"", progress)
+        return JobRecord(
+            state, status, decode_spec(spec), payload, self._last_error(group, state), b"", progress, children=self._children(state)
+        )
 
     def flow_spec_here(self, task: JobState) -> JobSpec | None:
         """Return the spec of the flow that `task` belongs to, from this node's rows.
@@ -207,7 +210,14 @@ class JobService:
         if not error and state.status in (Status.DEAD, Status.CANCELLED):
             # The last attempt reported no error, or none was running, so fall back to the most recent earlier failure.
             error = self._last_error(group_of(state.job_id, self._group_count), state)
-        return JobRecord(state, Status(state.status), decode_spec(spec), payload, error, done.result)
+        return JobRecord(state, Status(state.status), decode_spec(spec), payload, error, done.result, children=self._children(state))
+
+    def _children(self, state: JobState) -> ChildCounts | None:
+        """Return the current counts of a parent's children, or None for any other job."""
+        if state.run is None or not link_of(state).stage:
+            return None
+        row = self._store.get(keys.SCHEDULES, parent_key(group_of(state.job_id, self._group_count), state.job_id))
+        return None if row is None else decode_parent_row(row).counts  # a listing may hold the row of a parent that was just purged
 
     def _last_error(self, group: int, state: JobState) -> bytes:
         """Return the error of the job's most recent failed attempt, or empty bytes if there is none."""
@@ -255,7 +265,9 @@ class JobService:
             return record
         spec, payload = (record.spec, record.payload) if reply.content is None else (decode_spec(reply.content[0]), reply.content[1])
         errors = [row.error for version, row in self.transitions(state.job_id) if row.error and version <= state.version]
-        return JobRecord(state, self.status_here(state), spec, payload, errors[-1] if errors else b"", tasks=record.tasks)
+        return JobRecord(
+            state, self.status_here(state), spec, payload, errors[-1] if errors else b"", tasks=record.tasks, children=record.children
+        )
 
     def _successor(self, group: int, state: JobState | None) -> SuccessorOccurrence | None:
         """Compute a schedule's occurrence after next. A command that may remove the next occurrence needs it as a replacement.
@@ -330,7 +342,7 @@ class JobService:
         its row, pass that as `done_row`.
         """
         record = self._at(wanted, place) if done_row is None else self._finished_record(decode_done(done_row))
-        if record is None or not _is_of_schedule(wanted, record.state):
+        if record is None or not _has_wanted_origin(wanted, record.state):
             return None
         if wanted.labels and any(record.spec.labels.get(name) != value for name, value in wanted.labels):
             return None
@@ -363,7 +375,7 @@ class JobService:
             return None
         if wanted.job_key and state.status in FINAL:
             return None
-        return self.record_of(state) if _is_of_schedule(wanted, state) else None
+        return self.record_of(state) if _has_wanted_origin(wanted, state) else None
 
 
 def schedule_busy() -> Unavailable:
@@ -371,7 +383,10 @@ def schedule_busy() -> Unavailable:
     return Unavailable("the schedule is being changed concurrently; retry shortly", retry_after_s=1)
 
 
-def _is_of_schedule(wanted: JobFilter, state: JobState) -> bool:
+def _has_wanted_origin(wanted: JobFilter, state: JobState) -> bool:
+    """Return whether a job belongs to the filter's parent and schedule."""
+    if wanted.parent and wanted.parent != format_job_id(link_of(state).parent):
+        return False
     return not wanted.schedule or (state.run is not None and state.run.schedule == wanted.schedule)
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from wheelsched.model.flows import FlowTaskProgressRecord
 from wheelsched.model.rows import JobSpec, JobState, QueueSettings
-from wheelsched.model.schedules import Course, Definition, SkipRow
+from wheelsched.model.schedules import ChildCounts, Course, Definition, SkipRow
 from wheelsched.model.states import Status
 from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.services.queue_problems import QueueBacklogReport, age_s
@@ -25,6 +25,7 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     result: bytes = b""
     progress: bytes = b""
     tasks: tuple[FlowTaskProgressRecord, ...] = ()  # a flow's tasks with their current statuses; not filled in listings
+    children: ChildCounts | None = None  # set for a parent
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,7 @@ class JobFilter:
     descending: bool = False
     is_basic: bool = False  # records come without result and progress, and with only enough of the payload for a preview
     job_key: str = ""  # only unfinished jobs with this key; needs `queue`
+    parent: str = ""  # only the children of the job with this id
 
 
 @dataclass(frozen=True, slots=True)

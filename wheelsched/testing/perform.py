@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wheelsched.client import ClaimedJob, Completion, DataInterval
+from wheelsched.client import Children, ClaimedJob, Completion, DataInterval
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.encoding import decode_json, encode_json
 from wheelsched.core.schemas.enums import OutcomeName
@@ -72,12 +72,14 @@ async def perform(
     flow_run: str | None = None,
     flow_task: str | None = None,
     job_key: str | None = None,
+    parent: str | None = None,
+    children: Children | None = None,
 ) -> Ended:
     """Run one handler on a made-up job, without a node, and return the outcome. Exceptions become outcomes, as in a worker.
 
     A plain function runs in a thread, even with `processes=True`, so that a test's patches apply. The arguments `attempt`, `max_attempts`,
-    `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run`, `flow_task` and
-    `job_key` set the `Job` properties of the same names.
+    `queue`, `labels`, `cancel_requested`, `schedule`, `scheduled_for`, `data_interval`, `trigger`, `flow_run`, `flow_task`,
+    `job_key`, `parent` and `children` set the `Job` properties of the same names.
 
     Args:
         handler: A `Task`, any function that takes a `Job`, or a `Function`, whose payload is `{"args": [...], "kwargs": {...}}`.
@@ -111,6 +113,8 @@ async def perform(
         flow_run=flow_run,
         flow_task=flow_task,
         job_key=job_key,
+        parent=parent,
+        children=children,
     )
     return await run_attempt(task, claimed, cancel_requested=cancel_requested)
 

@@ -6,15 +6,16 @@ import asyncio
 import contextvars
 import sys
 import uuid
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any, Final, NoReturn
 
 import msgspec
+from msgspec.structs import replace
 
 from wheelsched import client
-from wheelsched.client import ClaimedJob, NewJob
+from wheelsched.client import Children, ClaimedJob, NewJob
 from wheelsched.client.encoding import encode_json
 from wheelsched.core.errors import NotFound
 from wheelsched.worker.hooks import Hooks
@@ -33,6 +34,8 @@ class Eager:
     def __init__(self, tasks: Mapping[str, Task[Any]], hooks: Hooks) -> None:
         self.tasks, self.hooks = tasks, hooks
         self.finished: dict[str, client.Job] = {}
+        self.open_parents: dict[str, ClaimedJob] = {}
+        self.children: dict[str, list[client.Job]] = {}  # by the id of a parent that has not finished
 
     def __call__(self, is_blocking: bool) -> Any:
         return _EagerClient(self, is_blocking)
@@ -51,16 +54,50 @@ class _EagerClient:
         new = NewJob(queue, payload, **options)
         if queue not in self._eager.tasks or new.tasks or new.target or new.payload_ref:
             raise RuntimeError(f"eager mode cannot run this job in queue {queue!r}: it needs a handler, and no flow, callback or blob")
+        if new.parent is not None and new.parent not in self._eager.open_parents:
+            raise NotFound(f"{new.parent} is not an open parent, and in eager mode a parent runs as soon as it is closed")
         claimed = _claim(new)
-        task, job = self._eager.tasks[queue]._for_job(claimed), Job(claimed, Signs(on_progress=lambda _: None))
+        if not new.wait_for_children:
+            return await self._finish(claimed)
+        self._eager.open_parents[claimed.job_id], self._eager.children[claimed.job_id] = claimed, []
+        return client.Job(job_id=claimed.job_id, queue=queue, status="SCHEDULED", fire_at=datetime.now(UTC), children=Children())
+
+    async def create_many(self, jobs: Iterable[NewJob | Mapping[str, Any]]) -> tuple[client.Job, ...]:
+        return tuple([await self.create(**(msgspec.structs.asdict(job) if isinstance(job, NewJob) else job)) for job in jobs])
+
+    async def close(self, job_id: str) -> client.Job:
+        """Run a parent, whose children have already run."""
+        if (claimed := self._eager.open_parents.pop(job_id, None)) is None:
+            return await self.wait(job_id)
+        statuses = [child.status for child in self._eager.children[job_id]]
+        counts = Children(total=len(statuses), succeeded=statuses.count("SUCCEEDED"), dead=statuses.count("DEAD"))
+        try:
+            return await self._finish(replace(claimed, children=counts))
+        finally:
+            del self._eager.children[job_id]
+
+    async def cancel(self, job_id: str) -> None:
+        self._eager.open_parents.pop(job_id, None)
+        self._eager.children.pop(job_id, None)
+
+    async def list(self, *, parent: str, status: str | None, queue: str | None, **_: Any) -> client.Page[client.Job]:
+        children = (job for job in self._eager.children[parent] if status in (None, job.status) and queue in (None, job.queue))
+        return client.Page(items=tuple(children), next_cursor=None)
+
+    async def _finish(self, claimed: ClaimedJob) -> client.Job:
+        task, job = self._eager.tasks[claimed.queue]._for_job(claimed), Job(claimed, Signs(on_progress=lambda _: None))
         end = succeeded(claimed.lease_token, await self._run(task, job))
         finished = self._eager.finished
         finished[job.job_id] = done = client.Job(
             **{name: getattr(claimed, name) for name in ("job_id", "queue", "attempt", "fire_at", "payload_raw", "labels", "job_key")},
+            parent=claimed.parent,
+            children=claimed.children,
             status="SUCCEEDED" if end.outcome == "succeeded" else "DEAD",
             result_raw=msgspec.Raw(encode_json(end.result)),
             last_error_raw=msgspec.Raw(encode_json(end.error)),
         )
+        if claimed.parent in self._eager.children:
+            self._eager.children[claimed.parent].append(done)
         if len(finished) > _JOBS_KEPT_MAX:
             del finished[next(iter(finished))]
         return done
@@ -107,6 +144,7 @@ def _claim(new: NewJob) -> ClaimedJob:
         fire_at=now,
         labels=dict(new.labels or {}),
         job_key=new.job_key,
+        parent=new.parent,
     )
 
 

@@ -7,7 +7,7 @@ import concurrent.futures
 import multiprocessing.pool
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Generic, overload
@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, overload
 from msgspec import Raw
 from msgspec.structs import replace
 
-from wheelsched.client import ClaimedJob, DataInterval
+from wheelsched import client
+from wheelsched.client import Children, ClaimedJob, DataInterval
 from wheelsched.client.encoding import encode_json
-from wheelsched.core.limits import PROGRESS_BYTES_MAX
+from wheelsched.core.limits import PAGE_MAX, PROGRESS_BYTES_MAX
 from wheelsched.worker.outcomes import SoftTimeout, Stopped
 from wheelsched.worker.producer import Call, Producer
 from wheelsched.worker.results import upstream_result
@@ -234,6 +235,16 @@ class Job(Generic[P_co]):
         return self._claimed.job_key
 
     @property
+    def parent(self) -> str | None:
+        """The id of the job's parent, or None. Pass it as `parent` when you create a job, and the parent waits for that job too."""
+        return self._claimed.parent
+
+    @property
+    def children(self) -> Children | None:
+        """How many children the job has, by status, or None if it is not a parent."""
+        return self._claimed.children
+
+    @property
     def traceparent(self) -> str | None:
         """The W3C trace context of the request that created the job, or None."""
         return self._claimed.traceparent
@@ -340,6 +351,36 @@ class Job(Generic[P_co]):
         """Return the result of the flow's `task` as a `kind`, like `upstream`, in a plain function."""
         producer, call = self._upstream(task, kind)
         return producer.call_blocking("upstream", call)
+
+    async def iterate_children(self, *, status: str | None = None, queue: str | None = None) -> AsyncIterator[client.Job]:
+        """Iterate over this parent's children in order of creation, with their `result` and `last_error`. This needs the `read` scope.
+
+        Args:
+            status: Only children with this status, such as `DEAD`.
+            queue: Only children in this queue. A token that is restricted to some queues must pass it.
+        """
+        page = None
+        while page is None or page.next_cursor is not None:
+            producer, call = self._next_children(status, queue, page)
+            page = await producer.call(call)
+            for child in page.items:
+                yield child
+
+    def iterate_children_blocking(self, *, status: str | None = None, queue: str | None = None) -> Iterator[client.Job]:
+        """Iterate over this parent's children with the given `status` and `queue`, like `iterate_children`, in a plain function."""
+        page = None
+        while page is None or page.next_cursor is not None:
+            producer, call = self._next_children(status, queue, page)
+            page = producer.call_blocking("iterate_children", call)
+            yield from page.items
+
+    def _next_children(
+        self, status: str | None, queue: str | None, previous: client.Page[client.Job] | None
+    ) -> tuple[Producer, Call[client.Page[client.Job]]]:
+        if self.children is None or self._producer is None:
+            raise RuntimeError(f"{self.job_id} is not running as a parent, so it has no children")
+        cursor = None if previous is None else previous.next_cursor
+        return self._producer, lambda sdk: sdk.jobs.list(parent=self.job_id, status=status, queue=queue, limit=PAGE_MAX, cursor=cursor)
 
     def _upstream(self, task: str, kind: Any) -> tuple[Producer, Call[Any]]:
         if (flow_run := self.flow_run) is None or self._producer is None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Unpack, overload
 
 from msgspec.structs import replace
 
-from wheelsched.client import AsyncClient, ClaimedJob, JobOptions, NewJob, NewSchedule
+from wheelsched.client import AsyncClient, BlockingFanOut, ClaimedJob, FanOut, JobOptions, NewJob, NewSchedule
 from wheelsched.client.blocking import finished
 from wheelsched.client.durations import Seconds, seconds
 from wheelsched.client.jobs import work_of
@@ -250,6 +250,17 @@ class Task(Generic[R, P]):
             add_to_transaction(new, using=using)
         else:
             call_on_commit(lambda: finished(self._creating(new)(eager(True))), using=using)
+
+    def fan_out(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> FanOut:
+        """Return an `async with` block that enqueues a job for this task as a parent, like `client.jobs.fan_out`.
+
+        The job runs with the given `payload` once the children that the block adds have finished. `queue` and the options are as for `new`.
+        """
+        return self._producer.fan_out(self.new(payload, queue=queue, **options))
+
+    def fan_out_blocking(self, payload: P = _NO_PAYLOAD, *, queue: str | None = None, **options: Unpack[JobOptions]) -> BlockingFanOut:
+        """Return a `with` block that enqueues a parent with the given `payload` and `queue`, like `fan_out`, in synchronous code."""
+        return self._producer.fan_out_blocking(self.new(payload, queue=queue, **options))
 
     @staticmethod
     def _creating(new: NewJob) -> Call[client.Job]:

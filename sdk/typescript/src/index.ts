@@ -7,6 +7,7 @@ export type { Blobs } from "./blobs.js";
 export { Client, type RequestOptions } from "./client.js";
 export { type ErrorCode, WheelschedError } from "./error.js";
 export { BatchFailedError, JobFailedError, UnreachableError, WaitTimeoutError } from "./errors.js";
+export type { FanOut } from "./fan-out.js";
 export * from "./generated/errors.js";
 export type * as api from "./generated/models.js";
 export type { AnyPayloads, Job, JobFilter, JobOptions, JobRef, JobStatus, Jobs, NewJob, PageOptions, WaitOptions } from "./jobs.js";

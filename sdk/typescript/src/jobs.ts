@@ -6,6 +6,7 @@ import { encode } from "./codec.js";
 import { CreateBatcher } from "./create-batcher.js";
 import { WheelschedError } from "./error.js";
 import { BatchFailedError, JobFailedError, WaitTimeoutError } from "./errors.js";
+import { addAllChildren, type FanOut } from "./fan-out.js";
 import { InvalidRequestError, OutcomeUnknownError, UnavailableError } from "./generated/errors.js";
 import type * as api from "./generated/models.js";
 import { parse } from "./json.js";
@@ -132,6 +133,36 @@ export class Jobs<Payloads = AnyPayloads> {
     );
     if (results.some((result) => result instanceof WheelschedError)) throw new BatchFailedError(results);
     return results as Job[];
+  }
+
+  /**
+   * Creates a parent, calls `addChildren`, and closes the parent, which then runs once all its children have finished. Returns the parent.
+   *
+   * If `addChildren` throws or a child is not created, the parent and its children are cancelled, and the error is thrown.
+   */
+  async fanOut<Queue extends keyof Payloads & string>(
+    queue: Queue,
+    payload: Payloads[Queue],
+    addChildren: (parent: FanOut<Payloads>) => unknown,
+    options: JobOptions = {},
+  ): Promise<Job> {
+    if (typeof addChildren !== "function") throw new TypeError(`addChildren must be a function, not ${typeof addChildren}`);
+    if (options.onConflict === "keep") {
+      throw new TypeError("fanOut cannot be used with onConflict keep, because it might close or cancel another producer's parent");
+    }
+    const { jobId } = await this.create(queue, payload, { ...options, waitForChildren: true });
+    try {
+      await addAllChildren(this, jobId, addChildren);
+    } catch (error) {
+      await this.cancel(jobId).catch(() => {}); // A parent that stays open never runs, and becomes DEAD at its close deadline.
+      throw error;
+    }
+    return this.close(jobId);
+  }
+
+  /** Says that a parent has all its children, so that it is due once they have finished. It is safe to repeat. */
+  async close(parent: JobRef): Promise<Job> {
+    return this.#transport.json("POST", `${pathOf(parent)}:close`);
   }
 
   /** Returns a job's current state. A payload that is a JSON blob is downloaded too, unless `fetchBlob` is false. */

@@ -30,6 +30,7 @@ SAMPLES: dict[str, tuple[str, Any]] = {
     "PATCH /v1/jobs/{job_id}": ("waiting", {"delay_s": 60}),
     "DELETE /v1/jobs/{job_id}": ("waiting", None),
     "POST /v1/jobs/{job_id}:run": ("waiting", None),
+    "POST /v1/jobs/{job_id}:close": ("parent", None),
     "POST /v1/jobs/{job_id}:redrive": ("dead", None),
     "POST /v1/jobs/{job_id}:clear": ("dead flow", None),
     "POST /v1/jobs/{job_id}:discard": ("dead", None),
@@ -102,6 +103,8 @@ async def prepare(node: Any, route: str) -> tuple[str, str, Any]:
             await call(node, "POST", f"/v1/schedules/{named}:pause")
     elif named == "old":
         await call(node, "PUT", route.split()[1].split("{")[0] + named, SAMPLES[route.replace("DELETE", "PUT")][1])
+    elif named == "parent":
+        named = (await call(node, "POST", "/v1/jobs", {"queue": "q", "wait_for_children": True}))["job_id"]
     elif named == "dead flow":
         named = (await call(node, "POST", "/v1/jobs", {"queue": "f", "tasks": {"a": {"queue": "d"}}}))["job_id"]
         await die(node, "d")

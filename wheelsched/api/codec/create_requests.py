@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec import UnsetType
 from msgspec.structs import astuple, replace
 
-from wheelsched.api.codec import blob_ref_checks, credential_detection, fast_path, job_keys
+from wheelsched.api.codec import blob_ref_checks, credential_detection, fan_out, fast_path, job_keys
 from wheelsched.api.codec.batch_items import decode_envelope, enumerate_yielding
 from wheelsched.api.codec.idempotency import checked_key, digest, fingerprint, header_key, job_exists, lifetime_mark, unquoted_key
 from wheelsched.api.codec.job_spec import (
@@ -58,6 +58,8 @@ async def parse_job(node: Node, request: Request) -> ValidatedJobCreate:
     model = strict_json.decode(JobCreate, body)
     draft = _from_model(node, request, model, body, key, spread_ms=0, order=order)
     await blob_ref_checks.check(node, request.tenant, draft.spec.row)
+    if request.caller.queues is not None and (errors := await fan_out.parent_errors(node, request, [draft])):
+        raise errors[0]
     if item is not None and item[1]:
         _cache_spec(item[1], draft.spec)
     return draft
@@ -132,6 +134,9 @@ async def _decode_batch(node: Node, request: Request) -> list[ValidatedJobCreate
         if b'"tasks"' in body:
             await asyncio.sleep(0)
     await _check_blobs(node, request, drafts, range(len(drafts)))
+    if request.caller.queues is not None:
+        for index, error in (await fan_out.parent_errors(node, request, drafts)).items():
+            drafts[index] = error
     return drafts
 
 
@@ -175,7 +180,7 @@ def _from_model(node: Node, request: Request, model: JobCreate, body: bytes, key
     if faults:
         raise refuse(faults)
     draft = _from_fields(node, request, (model.queue, priority, run_at_ms, delay_ms, payload, spec), body, key, spread_ms, order)
-    draft.command = job_keys.with_key(node, request, model, draft.command, key)
+    draft.command = fan_out.with_fan_out(node, model, job_keys.with_key(node, request, model, draft.command, key), key)
     return draft
 
 

@@ -51,7 +51,7 @@ async def cached(node: Node, request: Request, key: Hashable, ttl_s: float, make
 def hides_inherited_payload(node: Node, request: Request, record: JobRecord) -> bool:
     """Return whether to hide a flow task's payload because it was inherited from a flow whose content the caller may not see."""
     run = record.state.run
-    if run is None or not run.payload_queue or sees_all(request):
+    if run is None or not isinstance(run.payload_queue, str) or not run.payload_queue or sees_all(request):
         return False
     spec = node.jobs.flow_spec_here(record.state)
     if spec is None:  # the flow is unavailable, so assume that any private queue may belong to one of its tasks

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any, Final, cast
 
 from msgspec import UNSET, Raw, UnsetType
+from msgspec.structs import asdict
 
 from wheelsched.api.codec.settings import QUEUE_SETTINGS
 from wheelsched.core.ids import format_job_id, format_schedule_id, format_token
@@ -20,11 +21,12 @@ from wheelsched.core.schemas import schedules as schedule_schemas
 from wheelsched.core.schemas.attempts import ClaimedJobInfo
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.core.schemas.enums import MissedPolicy, OutcomeShown, OverlapPolicy, PriorityName, StatusName, TaskStatusName, TriggerName
-from wheelsched.core.schemas.jobs import Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, RetryInfo, Timing
+from wheelsched.core.schemas.jobs import ChildrenInfo, Flexible, FlowTaskInfo, IntervalInfo, Job, Precise, RetryInfo, Timing
 from wheelsched.core.schemas.queues import LatenessInfo, PauseInfo, Queue
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.cron.holidays import format_day
 from wheelsched.model.audit import PauseAuditInfo
+from wheelsched.model.fan_out import is_open_parent, link_of
 from wheelsched.model.flows import (
     BLOCKED,
     NOT_NEEDED,
@@ -35,7 +37,16 @@ from wheelsched.model.flows import (
     decode_graph,
 )
 from wheelsched.model.rows import ClaimedJob, JobSpec, JobState, decode_spec, idempotency_instant_ms
-from wheelsched.model.schedules import REASONS, Definition, MissedRunPolicy, Overlap, ScheduleRunCause, ScheduleRunPhase, SkipRow
+from wheelsched.model.schedules import (
+    REASONS,
+    ChildCounts,
+    Definition,
+    MissedRunPolicy,
+    Overlap,
+    ScheduleRunCause,
+    ScheduleRunPhase,
+    SkipRow,
+)
 from wheelsched.model.states import Outcome, Status
 from wheelsched.scheduler.queue_stats import Quantiles
 from wheelsched.services.queue_problems import trouble_of
@@ -72,6 +83,8 @@ def job(record: JobRecord) -> Job:
         rendered.checkpoint = Raw(checkpoint)
     if record.tasks:
         rendered.tasks = tasks(record.spec, record.tasks)
+    if record.children is not None:
+        rendered.children = _children(record.children)
     return rendered
 
 
@@ -179,7 +192,10 @@ def _retry(max_attempts: int, initial_ms: int, max_ms: int, for_ms: int) -> Retr
 
 
 def _origin_fields(state: JobState) -> dict[str, Any]:
-    """Return the response fields that link a job to its schedule, its flow and its job key."""
+    """Return the response fields that link a job to its schedule, its flow, its job key, its parent and its children.
+
+    A parent's counts are those of its latest claim, or zero. `job` replaces them with the current ones.
+    """
     run = state.run
     if run is None:
         return {}
@@ -197,7 +213,18 @@ def _origin_fields(state: JobState) -> dict[str, Any]:
         fields["data_interval"] = IntervalInfo(from_=format_instant(run.from_ms), to=format_instant(to_ms))
     if run.nominal:
         fields["scheduled_local"] = run.nominal
+    link = link_of(state)
+    if link.parent:
+        fields["parent"] = format_job_id(link.parent)
+    if link.stage:
+        fields["children"] = _children(link.claimed_counts or ChildCounts())
+        if is_open_parent(state):
+            fields["close_by"] = format_instant(state.fire_at_ms)
     return fields
+
+
+def _children(counts: ChildCounts) -> ChildrenInfo:
+    return ChildrenInfo(**asdict(counts))
 
 
 def spec_fragments(spec: JobSpec) -> tuple[bytes, bytes, bytes]:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import cursors, job_keys
+from wheelsched.api.codec import cursors, fan_out, job_keys
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core import ids, instants
@@ -246,6 +246,7 @@ def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter
         given(model.error_group, ""),
         is_basic=True,
         job_key=job_keys.checked_filter(node, model.job_key, given(model.queue, ""), "/filter/job_key"),
+        parent=fan_out.checked_filter(node, model.parent, "/filter/parent"),
     )
 
 

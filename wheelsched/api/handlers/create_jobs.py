@@ -162,7 +162,7 @@ def _task_count(creates: list[Create]) -> int:
 async def _create_in_chunks(
     node: Node, request: Request, drafts: list[ValidatedJobCreate | WheelschedError], creates: list[Create]
 ) -> Response:
-    """Create a batch that contains flows or job keys, and return the response."""
+    """Create a batch that contains flows, job keys, parents or children, and return the response."""
     replies = iter(await _propose(node, request, creates, in_chunks=True))
     results, budget = [], _ExistingJobBudget()
     for draft in drafts:
@@ -254,7 +254,7 @@ async def _created(node: Node, request: Request, draft: ValidatedJobCreate, repl
             spec,
             [FlowTaskProgressRecord(status_of(task, now_ms), task.job_id) if task else FlowTaskProgressRecord() for task in reply.states],
         )
-    if type(draft.command) is CreateWithKey and draft.command.on_conflict >= OnConflict.REPLACE:
+    if isinstance(draft.command, CreateWithKey) and draft.command.on_conflict >= OnConflict.REPLACE:
         job.replaced = [ids.format_job_id(job_id) for job_id in reply.others]
     return Response(201, encode(job), headers=(_location(job.job_id), responses.etag(job.version)))
 

@@ -1,4 +1,4 @@
-"""Handlers for existing jobs: get, wait for, list, update, cancel, run, redrive, clear and discard."""
+"""Handlers for existing jobs: get, wait for, list, update, cancel, run, close, redrive, clear and discard."""
 
 from __future__ import annotations
 
@@ -11,7 +11,17 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from wheelsched.api.codec import blob_ref_checks, credential_detection, cursors, job_history, job_keys, preconditions, redaction, responses
+from wheelsched.api.codec import (
+    blob_ref_checks,
+    credential_detection,
+    cursors,
+    fan_out,
+    job_history,
+    job_keys,
+    preconditions,
+    redaction,
+    responses,
+)
 from wheelsched.api.codec.job_spec import PRIORITIES, check_queues, payload_of, spec_fields, task_only_faults, time_of
 from wheelsched.api.codec.query_params import bound_of, choice_in, name_in
 from wheelsched.api.context.long_polls import TIMER_SLACK_S, wait_at_leader
@@ -31,7 +41,7 @@ from wheelsched.core.schemas.jobs import Flexible
 from wheelsched.core.schemas.problem import Fault, invalid, refusal, refuse
 from wheelsched.core.schemas.queues import Discarded
 from wheelsched.core.schemas.strict_json import encode
-from wheelsched.model.commands import Cancel, ClearTasks, DiscardJob, Redrive, Reply, RunNow, UpdateJob
+from wheelsched.model.commands import Cancel, ClearTasks, CloseParent, DiscardJob, Redrive, Reply, RunNow, UpdateJob
 from wheelsched.model.flows import decode_graph
 from wheelsched.model.rows import AttemptRow, encode_spec, status_of
 from wheelsched.model.states import Status
@@ -106,7 +116,8 @@ async def list_jobs(node: Node, request: Request) -> Response:
     by_activity = _order(request) == "activity"
     codec = cursors.CursorCodec(node.settings.cluster.name, "activity" if by_activity else "jobs", wanted)
     position = cursors.position_of(query, codec)
-    found = await (node.recent_jobs if by_activity else node.jobs).page(wanted, cursor=position, limit=limit)
+    lister = node.recent_jobs if by_activity else node.children if wanted.parent else node.jobs
+    found = await lister.page(wanted, cursor=position, limit=limit)
     return await page_of(node, request, found, codec, view=_view(request))
 
 
@@ -150,6 +161,7 @@ def _filter(node: Node, request: Request) -> JobFilter:
         descending=_order(request) == "desc",
         is_basic=_view(request) != "full",
         job_key=job_keys.checked_filter(node, query["job_key"][0] if "job_key" in query else UNSET, name_in(request, "queue"), "?job_key"),
+        parent=fan_out.checked_filter(node, query["parent"][0] if "parent" in query else UNSET, "?parent"),
     )
 
 
@@ -265,6 +277,11 @@ async def run(node: Node, request: Request) -> Response:
         return response
     command = RunNow(job_id, request.tenant, request.actor, dedup_id=request.dedup_id)
     return await _changed(node, request, job_id, await node.jobs.change(command))
+
+
+async def close(node: Node, request: Request) -> Response:
+    job_id = job_id_of(request)
+    return await _changed(node, request, job_id, await node.propose(CloseParent(job_id, request.tenant, request.actor)))
 
 
 async def redrive(node: Node, request: Request) -> Response:

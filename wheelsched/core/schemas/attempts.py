@@ -19,7 +19,7 @@ from wheelsched.core.schemas.base import (
     batch_item,
 )
 from wheelsched.core.schemas.enums import LogLevelName, OutcomeName, OutcomeShown, StatusName, TriggerName
-from wheelsched.core.schemas.jobs import IntervalInfo, NominalReading
+from wheelsched.core.schemas.jobs import ChildrenInfo, IntervalInfo, NominalReading
 
 _Completions = list[Annotated[Raw, batch_item("BatchCompletion")]]
 _UP_TO_A_BATCH: Final = {"maxItems": limits.BATCH_ITEMS_MAX}
@@ -188,6 +188,8 @@ class ClaimedJobInfo(ResponseModel, kw_only=True):
     flow_run: str | UnsetType = UNSET
     flow_task: str | UnsetType = UNSET
     job_key: str | UnsetType = UNSET
+    parent: str | UnsetType = UNSET
+    children: ChildrenInfo | UnsetType = UNSET
     traceparent: str | UnsetType = UNSET
     checkpoint: Json | UnsetType = UNSET
     redelivered: Annotated[bool, Meta(description="True if the job was delivered before, and otherwise absent.")] | UnsetType = UNSET

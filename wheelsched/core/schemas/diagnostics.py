@@ -169,6 +169,7 @@ class BulkFilter(RequestModel, kw_only=True):
         Annotated[str, Meta(min_length=1, max_length=64, description="An `error_group` from `GET /v1/dead-letters`.")] | UnsetType
     ) = UNSET
     job_key: JobKey | UnsetType = UNSET
+    parent: Annotated[str, Meta(description="Selects the children of the job with this id.")] | UnsetType = UNSET
 
 
 class BulkRequest(RequestModel, kw_only=True):

@@ -79,6 +79,8 @@ WaitCode = Literal[
     "key-busy",
     "key-rate",
     "overlap",
+    "not-closed",
+    "children",
     "behind-others",
     "held",
     "no-leader",

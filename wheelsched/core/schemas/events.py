@@ -32,6 +32,7 @@ class JobEventData(ResponseModel, kw_only=True):
     flow_run: str | UnsetType = UNSET
     flow_task: Name | UnsetType = UNSET
     job_key: str | UnsetType = UNSET
+    parent: str | UnsetType = UNSET
 
 
 class TroubleEventData(ResponseModel, kw_only=True):

@@ -196,6 +196,20 @@ class JobCreate(JobTemplate, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
+    parent: (
+        Annotated[str, Meta(description="Makes the job a child of the job with this id, which must be waiting for children.")] | UnsetType
+    ) = UNSET
+    wait_for_children: (
+        Annotated[bool, Meta(description="Makes the job a parent, which is due once it is closed and none of its children is unfinished.")]
+        | UnsetType
+    ) = UNSET
+    close_within_s: (
+        Annotated[
+            float,
+            Meta(ge=1, le=limits.DELAY_S_MAX, description="A parent becomes DEAD unless it is closed this soon. The default is one hour."),
+        ]
+        | UnsetType
+    ) = UNSET
 
 
 def check_max_delay(job: JobCreate) -> None:
@@ -262,6 +276,17 @@ class FlowTaskInfo(ResponseModel, kw_only=True):
     finished_at: Instant | UnsetType = UNSET
 
 
+class ChildrenInfo(ResponseModel, kw_only=True):
+    """How many children a parent has, in total and by status."""
+
+    total: int
+    unfinished: int
+    succeeded: int
+    dead: int
+    cancelled: int
+    skipped: int
+
+
 class Job(ResponseModel, kw_only=True):
     job_id: str
     queue: str
@@ -299,6 +324,9 @@ class Job(ResponseModel, kw_only=True):
     flow_task: str | UnsetType = UNSET
     tasks: Annotated[dict[str, FlowTaskInfo], Meta(description="A flow's tasks. Omitted in lists and batches.")] | UnsetType = UNSET
     job_key: str | UnsetType = UNSET
+    parent: str | UnsetType = UNSET
+    children: ChildrenInfo | UnsetType = UNSET
+    close_by: Annotated[Instant, Meta(description="The deadline for closing a parent. Present only while it is open.")] | UnsetType = UNSET
     conflict: Annotated[Literal["kept"], Meta(description="With `on_conflict: keep`: this job already had the key.")] | UnsetType = UNSET
     replaced: Annotated[list[str], Meta(description="The ids of the jobs that this create replaced, oldest first.")] | UnsetType = UNSET
 

@@ -14,6 +14,7 @@ import msgspec
 
 from wheelsched.cluster.replication.snapshots import SnapshotRowsChunk
 from wheelsched.model import audit, cluster, events, keys, tenants
+from wheelsched.model.fan_out import decode_cancellation_row, decode_child_id, decode_parent_row
 from wheelsched.model.flows import decode_flow
 from wheelsched.model.job_keys import decode_key_row, decode_links
 from wheelsched.model.job_logs import LOG_LETTER, decode_attempt_log
@@ -52,6 +53,9 @@ _READ_BY_LETTER: Final[Mapping[str, Mapping[bytes, Callable[[bytes], Any]]]] = {
         b"f": decode_flow,
         b"j": decode_key_row,
         b"l": decode_links,
+        b"m": decode_child_id,
+        b"p": decode_parent_row,
+        b"y": decode_cancellation_row,
     },
     keys.META: {
         b"q": decode_queue,

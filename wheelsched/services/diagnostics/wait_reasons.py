@@ -16,6 +16,7 @@ from wheelsched.core.ids import group_of
 from wheelsched.core.instants import format_instant
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.enums import WaitCode
+from wheelsched.model.fan_out import is_open_parent, is_waiting_parent
 from wheelsched.model.flows import is_parked_flow
 from wheelsched.model.rows import JobState, due_at_ms
 from wheelsched.model.schedules import ScheduleRunPhase
@@ -87,7 +88,9 @@ class WaitExplainer:
         if status in FINAL or status in LEASED:
             return _wait(state, status, [] if status in FINAL else [("running", self._format_lease(record))])
         reasons: list[_Reason] = [("held", HELD)] if self._dispatcher.on_hold else []
-        if status is not Status.QUEUED:
+        if is_waiting_parent(state):
+            reasons += _parent_reasons(record)
+        elif status is not Status.QUEUED:
             reasons += self._timing_reasons(state, status)
         if (settings := self._queues.settings(tenant, state.queue)).paused:
             reasons.append(("queue-paused", format_pause(settings)))
@@ -164,6 +167,15 @@ class WaitExplainer:
             yield "quota", f"the tenant is at its concurrency limit, with {tenant_running:,} of {limit:,} jobs running (max_concurrency)"
 
 
+def _parent_reasons(record: JobRecord) -> Iterator[_Reason]:
+    """Yield what a parent waits for: to be closed, its children, or both."""
+    counts = record.children
+    if is_open_parent(record.state):
+        yield "not-closed", f"it has not been closed, and becomes DEAD unless it is closed by {format_instant(record.state.fire_at_ms)}"
+    if counts is not None and counts.unfinished:
+        yield "children", f"it is waiting for {counts.unfinished:,} of its {counts.total:,} children"
+
+
 def _backlog_reasons(state: JobState, view: QueueView, ahead: int) -> Iterator[_Reason]:
     """Yield the reasons why a queued job waits although no limit blocks it: there is no worker, or other jobs are ahead."""
     load = view.load
@@ -191,5 +203,6 @@ def _wait(state: JobState, status: Status, reasons: list[_Reason], ahead: int = 
         since_ms = state.started_at_ms or since_ms
     elif status is Status.SCHEDULED and not state.attempt:
         since_ms = state.created_at_ms
-    has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not _is_buffered(state) and not is_parked_flow(state)
+    waits_for_jobs = _is_buffered(state) or is_parked_flow(state) or is_waiting_parent(state)
+    has_instant = status in (Status.SCHEDULED, Status.RETRYING) and not waits_for_jobs
     return JobWaitExplanation(state.queue, status, since_ms, due_at_ms(state) if has_instant else None, reasons, ahead)

@@ -13,6 +13,7 @@ from wheelsched.core.schemas.enums import StatusName
 from wheelsched.core.schemas.events import CloudEvent, JobEventData, TroubleEventData
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.events import EventFeedRow, EventFilter, Position, QueueTroubleRow
+from wheelsched.model.fan_out import link_of
 from wheelsched.model.rows import AttemptRow, JobState
 from wheelsched.model.schedules import Run
 from wheelsched.model.states import Status
@@ -31,7 +32,14 @@ _TYPE_BY_STATUS: Final = (
     "skipped",
     "removed",
 )
-_TYPE_BY_CAUSE: Final = {"update": "changed", "run": "changed", "redrive": "redriven", "release": "released"}
+_TYPE_BY_CAUSE: Final = {
+    "update": "changed",
+    "run": "changed",
+    "redrive": "redriven",
+    "release": "released",
+    "close": "changed",
+    "children_finished": "changed",
+}
 # (previous status, detail) for the event types that may have no history row.
 _PLAIN: Final[dict[str, tuple[StatusName | None, str | None]]] = {
     "created": (None, None),
@@ -123,6 +131,8 @@ def _job_data(event: FeedEvent, *, with_error: bool) -> JobEventData:
     if state.run is not None:
         _add_run_fields(data, state.run)
         data.job_key = state.job_key or msgspec.UNSET
+        if parent_id := link_of(state).parent:
+            data.parent = format_job_id(parent_id)
     return data
 
 

@@ -114,6 +114,27 @@ export class TooManyToReplaceError extends WheelschedError {
   override readonly status = 409;
 }
 
+/** The job is not a parent, or it no longer accepts children. */
+export class ParentNotWaitingError extends WheelschedError {
+  override readonly name = "ParentNotWaitingError";
+  override readonly code = "parent-not-waiting";
+  override readonly status = 409;
+}
+
+/** A parent cannot be run before its children have finished, and its children cannot be deleted before it has finished. */
+export class ParentUnfinishedError extends WheelschedError {
+  override readonly name = "ParentUnfinishedError";
+  override readonly code = "parent-unfinished";
+  override readonly status = 409;
+}
+
+/** The parent already has the most children that one job can have. */
+export class TooManyChildrenError extends WheelschedError {
+  override readonly name = "TooManyChildrenError";
+  override readonly code = "too-many-children";
+  override readonly status = 409;
+}
+
 /** The queue cannot be deleted because it has jobs, a schedule or waiting workers, or is private. */
 export class QueueInUseError extends WheelschedError {
   override readonly name = "QueueInUseError";
@@ -201,6 +222,9 @@ export const ERROR_BY_CODE = new Map<string, typeof WheelschedError>([
   ["concurrency-limit", ConcurrencyLimitError],
   ["task-running", TaskRunningError],
   ["too-many-to-replace", TooManyToReplaceError],
+  ["parent-not-waiting", ParentNotWaitingError],
+  ["parent-unfinished", ParentUnfinishedError],
+  ["too-many-children", TooManyChildrenError],
   ["queue-in-use", QueueInUseError],
   ["version-mismatch", VersionMismatchError],
   ["payload-too-large", PayloadTooLargeError],

@@ -177,6 +177,12 @@ export interface BatchJob {
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
   /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
   maxDelayS?: number | undefined;
+  /** Makes the job a child of the job with this id, which must be waiting for children. */
+  parent?: string | undefined;
+  /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. */
+  waitForChildren?: boolean | undefined;
+  /** A parent becomes DEAD unless it is closed this soon. The default is one hour. */
+  closeWithinS?: number | undefined;
   /** 1 to 255 visible ASCII characters, or a placed key. */
   idempotencyKey?: string | undefined;
 }
@@ -236,6 +242,8 @@ export interface BulkFilter {
   errorGroup?: string | undefined;
   /** Your name for what the job is about, scoped to its queue: 1 to 255 characters, and no control characters. */
   jobKey?: string | undefined;
+  /** Selects the children of the job with this id. */
+  parent?: string | undefined;
 }
 
 export interface BulkRedrive {
@@ -276,6 +284,16 @@ export interface BulkResult {
 export interface CheckpointRequest {
   /** Any JSON value, up to the limit for a payload. Null deletes the checkpoint. */
   state: unknown;
+}
+
+/** How many children a parent has, in total and by status. */
+export interface ChildrenInfo {
+  total: number;
+  unfinished: number;
+  succeeded: number;
+  dead: number;
+  cancelled: number;
+  skipped: number;
 }
 
 export interface ClaimMany {
@@ -338,6 +356,8 @@ export interface ClaimedJobInfo {
   flowRun?: string;
   flowTask?: string;
   jobKey?: string;
+  parent?: string;
+  children?: ChildrenInfo;
   traceparent?: string;
   /** Any JSON value. It is returned byte for byte. */
   checkpoint?: unknown;
@@ -843,6 +863,10 @@ export interface Job {
   /** A flow's tasks. Omitted in lists and batches. */
   tasks?: Record<string, FlowTaskInfo>;
   jobKey?: string;
+  parent?: string;
+  children?: ChildrenInfo;
+  /** The deadline for closing a parent. Present only while it is open. */
+  closeBy?: string;
   /** With `on_conflict: keep`: this job already had the key. */
   conflict?: "kept";
   /** The ids of the jobs that this create replaced, oldest first. */
@@ -884,6 +908,12 @@ export interface JobCreate {
   onConflict?: "allow" | "keep" | "replace" | "replace_payload" | undefined;
   /** With `on_conflict: replace`, the job is due at most this long after the first request that it replaces. */
   maxDelayS?: number | undefined;
+  /** Makes the job a child of the job with this id, which must be waiting for children. */
+  parent?: string | undefined;
+  /** Makes the job a parent, which is due once it is closed and none of its children is unfinished. */
+  waitForChildren?: boolean | undefined;
+  /** A parent becomes DEAD unless it is closed this soon. The default is one hour. */
+  closeWithinS?: number | undefined;
 }
 
 /** A job's transition. `from` is null if the job was created, and `to` is null if it was removed. */
@@ -912,6 +942,7 @@ export interface JobEventData {
   /** 1 to 128 characters from A-Z a-z 0-9 . _ -, starting with a letter or digit. */
   flowTask?: string;
   jobKey?: string;
+  parent?: string;
 }
 
 export interface JobLogs {
@@ -1152,7 +1183,7 @@ export interface Problem {
   status: number;
   detail: string;
   /** Identifies the error. A later release may add codes; handle an unknown one by its `status`. */
-  code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch";
+  code: "concurrency-limit" | "credential-in-payload" | "cursor-expired" | "forbidden" | "idempotency-key-reused" | "internal" | "invalid-request" | "invalid-schedule" | "job-finished" | "job-not-scheduled" | "method-not-allowed" | "name-taken" | "not-acceptable" | "not-found" | "parent-not-waiting" | "parent-unfinished" | "payload-too-large" | "queue-in-use" | "quota-exceeded" | "run-at-too-far" | "stale-lease" | "task-running" | "timeout" | "too-many-children" | "too-many-to-replace" | "unauthenticated" | "unavailable" | "unsupported-media-type" | "unsupported-transfer-coding" | "version-mismatch";
   errors?: Array<FaultInfo>;
   quota?: string;
   requestId: string;
@@ -1852,7 +1883,7 @@ export interface TroubleInfo {
 }
 
 export interface WaitReason {
-  code: "backoff" | "behind-others" | "breaker-open" | "held" | "key-busy" | "key-rate" | "no-leader" | "no-worker" | "not-due" | "overlap" | "queue-cap" | "queue-paused" | "queue-rate" | "quota" | "running" | "schedule-cap" | "window";
+  code: "backoff" | "behind-others" | "breaker-open" | "children" | "held" | "key-busy" | "key-rate" | "no-leader" | "no-worker" | "not-closed" | "not-due" | "overlap" | "queue-cap" | "queue-paused" | "queue-rate" | "quota" | "running" | "schedule-cap" | "window";
   detail: string;
 }
 

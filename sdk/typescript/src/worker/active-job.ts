@@ -2,7 +2,7 @@
 
 import { PROGRESS_BYTES_MAX } from "../generated/limits.js";
 import type { ClaimedJobInfo } from "../generated/models.js";
-import { type AnyPayloads, NAME_LABEL } from "../jobs.js";
+import { type AnyPayloads, type Job, type JobFilter, NAME_LABEL } from "../jobs.js";
 import { stringify } from "../json.js";
 
 /** One attempt of a job. */
@@ -17,6 +17,8 @@ export interface ActiveJob<Payload = unknown> extends Readonly<Omit<ClaimedJobIn
   updateProgress(progress: unknown): void;
   /** In a flow, returns the result of another task, or `undefined` unless that task has succeeded. It needs the `read` scope. */
   upstream<Result = unknown>(task: string): Promise<Result | undefined>;
+  /** For a parent, iterates over its children in order of creation, with their results. It needs the `read` scope. */
+  iterateChildren<Result = unknown>(filter?: Pick<JobFilter, "status" | "queue">): AsyncIterable<Job<unknown, Result>>;
 }
 
 /**
@@ -33,6 +35,7 @@ export type Handlers<Payloads = AnyPayloads> = { [Queue in keyof Payloads]?: Han
 export interface JobServices {
   reportProgress(token: string, json: string): void;
   taskResult(flowRun: string, task: string): Promise<unknown>;
+  iterate(filter: JobFilter): AsyncIterable<Job>;
 }
 
 export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): ActiveJob {
@@ -50,6 +53,10 @@ export function activeJobOf(claimed: ClaimedJobInfo, services: JobServices): Act
     async upstream<Result>(task: string) {
       if (claimed.flowRun === undefined) throw new TypeError(`${claimed.jobId} is not part of a flow, so it has no upstream tasks`);
       return (await services.taskResult(claimed.flowRun, task)) as Result | undefined;
+    },
+    iterateChildren<Result>(filter: JobFilter = {}) {
+      if (claimed.children === undefined) throw new TypeError(`${claimed.jobId} is not a parent, so it has no children`);
+      return services.iterate({ ...filter, parent: claimed.jobId }) as AsyncIterable<Job<unknown, Result>>;
     },
   });
 }

@@ -96,6 +96,7 @@ export class Worker<Payloads = AnyPayloads> extends EventEmitter<WorkerEvents> {
     this.#services = {
       reportProgress: (token, json) => this.#heartbeats?.handle({ type: "progress", token, json }),
       taskResult: (flowRun, task) => client.jobs.taskResult(flowRun, task),
+      iterate: (filter) => client.jobs.iterate(filter),
     };
   }
 

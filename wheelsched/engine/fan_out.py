@@ -1,0 +1,204 @@
+"""The rules that take a parent from open to closed to due, and that cancel its children in bounded steps.
+
+`fan_out_create.py` creates parents and children, and `fan_out_index.py` counts the children. The rules in `jobs.py` call this module
+wherever a parent differs from other jobs.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from wheelsched.core import limits
+from wheelsched.core.ids import format_job_id
+from wheelsched.engine import schedules
+from wheelsched.engine.context import CANCEL_REQUESTED, DEAD, ApplyContext, finished, not_found, placed
+from wheelsched.engine.fan_out_index import counts_of, parent_row
+from wheelsched.engine.rules import rule
+from wheelsched.model import fan_out, keys
+from wheelsched.model.commands import CancelChildren, CloseParent, CreateInFanOut, Reply
+from wheelsched.model.fan_out import CLOSED, OPEN, RELEASED, is_closed_parent, is_open_parent, is_waiting_parent, link_of, with_link
+from wheelsched.model.rows import SCHEDULER, JobState, decode_spec, is_final, split_job
+from wheelsched.model.schedules import FanOutLink
+
+
+def linked(context: ApplyContext, command: CreateInFanOut, state: JobState) -> JobState:
+    """Return the first state of a parent or a child, given the state that it would have as an ordinary job."""
+    state = with_link(state, FanOutLink(command.parent, 0, command.close_within_ms))
+    if not command.close_within_ms:
+        return state
+    # Replacing an overdue job extends the start deadline, which a parent does not need, because it gets a new `fire_at`.
+    return _opened(context, replace(state, start_deadline_ms=decode_spec(command.spec).start_deadline_ms))
+
+
+def _at_stage(parent: JobState, stage: int) -> JobState:
+    return with_link(parent, replace(link_of(parent), stage=stage))
+
+
+def _opened(context: ApplyContext, parent: JobState) -> JobState:
+    return replace(_at_stage(parent, OPEN), held=True, fire_at_ms=context.stamp_ms + link_of(parent).close_within_ms)
+
+
+# Closing a parent, and making it due.
+
+
+@rule(CloseParent)
+def close(context: ApplyContext, command: CloseParent) -> Reply:
+    """Close a parent, and make it due if no child is unfinished. A parent that was closed before is left unchanged in any status."""
+    before = context.find(command.job_id, command.tenant)
+    if before is None:
+        return not_found(command.job_id)
+    if not (stage := link_of(before).stage):
+        return not_a_parent(before, "be closed")
+    if stage != OPEN:
+        return Reply(state=before, replayed=True)
+    if is_final(before):
+        return finished(before, "closed")
+    after = replace(_at_stage(before, CLOSED), fire_at_ms=max(before.run_at_ms, context.stamp_ms))
+    if not counts_of(context.txn, before).unfinished:
+        after = _released(context, before, after)
+    return Reply(state=_move(context, "close", before, after, command.actor))
+
+
+def not_a_parent(job: JobState, verb: str) -> Reply:
+    return Reply("parent-not-waiting", f"{format_job_id(job.job_id)} was created without wait_for_children, so it cannot {verb}", job)
+
+
+def child_ended(context: ApplyContext, child: JobState) -> None:
+    """Make a closed parent due if `child`, which has just finished, was its last unfinished child."""
+    parent_id = link_of(child).parent
+    row = parent_row(context.txn, parent_id)
+    if row is None or row.counts.unfinished:
+        return
+    parent = context.txn.state(parent_id)
+    if parent is not None and is_closed_parent(parent):
+        _move(context, "children_finished", parent, _released(context, parent, parent), SCHEDULER)
+
+
+def _released(context: ApplyContext, stored: JobState, closed: JobState) -> JobState:
+    """Return a closed parent's state as an ordinary job, whose start window begins now or at its own time if that is later."""
+    window_ms = decode_spec(split_job(context.job_row(stored))[0]).window_ms
+    _, due_ms = placed(closed.job_id, max(closed.fire_at_ms, context.stamp_ms), window_ms)
+    fire_at_ms, held = context.settle_due(due_ms)
+    context.wants_fire |= fire_at_ms <= context.stamp_ms
+    return replace(_at_stage(closed, RELEASED), fire_at_ms=fire_at_ms, held=held)
+
+
+def _move(context: ApplyContext, cause: str, before: JobState, after: JobState, actor: str) -> JobState:
+    """Store a waiting parent's new state under its next version, and move its rows to its new `fire_at`."""
+    after = replace(after, version=before.version + 1, updated_at_ms=context.time_ms)
+    spec, payload = split_job(context.job_row(before))
+    context.drop_job(before)
+    context.put_job(after, spec, payload)
+    context.record_event(cause, before, after, actor=actor)
+    context.change(cause, before, after)
+    return after
+
+
+def miss_close_deadline(context: ApplyContext, before: JobState) -> None:
+    """Make an open parent DEAD, because the deadline for closing it has come. Its children are left to finish."""
+    seconds, milliseconds = divmod(link_of(before).close_within_ms, 1_000)
+    limit = f"{seconds}.{milliseconds:03d}".rstrip("0").rstrip(".")
+    message = f"not closed within close_within_s {limit}; its producer may have crashed before it had added every child"
+    error = msgspec.json.encode({"code": "close_deadline", "message": message})
+    now_ms = context.time_ms
+    after = replace(before, status=DEAD, version=before.version + 1, held=False, finished_at_ms=now_ms, updated_at_ms=now_ms)
+    context.record_event("close_deadline", before, after, actor=SCHEDULER, error=error)
+    context.finish("close_deadline", before, after, error=error)
+
+
+# What the commands for all jobs do differently to a parent or a child.
+
+
+def updated(context: ApplyContext, before: JobState, after: JobState) -> JobState:
+    """Return the state that an update gives a job. A waiting parent keeps waiting, and a new time is only its earliest start."""
+    if not is_waiting_parent(before):
+        return after
+    if is_open_parent(before) or after.run_at_ms == before.run_at_ms:
+        return replace(after, held=True, fire_at_ms=before.fire_at_ms)
+    return replace(after, held=True, fire_at_ms=max(after.run_at_ms, context.stamp_ms))
+
+
+def redriven(context: ApplyContext, state: JobState) -> JobState:
+    """Return the state that a redrive gives a parent or a child.
+
+    A parent that was never closed is open again, with a new deadline. Any other parent waits for the children that are unfinished now.
+    """
+    stage = link_of(state).stage
+    if stage == OPEN:
+        return _opened(context, state)
+    if stage and counts_of(context.txn, state).unfinished:
+        return replace(_at_stage(state, CLOSED), held=True)
+    return state
+
+
+def refuse_run_now(parent: JobState) -> Reply:
+    what = "waits to be closed" if is_open_parent(parent) else "waits for its children"
+    detail = (
+        f"{format_job_id(parent.job_id)} {what}, so it cannot be run now; close it, and cancel any children that it should not wait for"
+    )
+    return Reply("parent-unfinished", detail, parent)
+
+
+def refuse_discard(context: ApplyContext, job: JobState) -> Reply | None:
+    """Return a rejection if a job is the child of an unfinished parent, which may still read it. Otherwise return None."""
+    parent_id = link_of(job).parent
+    parent = context.txn.state(parent_id) if parent_id else None
+    if parent is None or is_final(parent) or not fan_out.needs_child(parent, job):
+        return None
+    detail = f"{format_job_id(job.job_id)} is kept until its parent {format_job_id(parent_id)} has finished; wait, or cancel the parent"
+    return Reply("parent-unfinished", detail, job)
+
+
+# Cancelling children.
+
+
+def cancel_first_children(context: ApplyContext, parent: JobState) -> None:
+    """Take the first step of cancelling the children of a job that has just been cancelled, so that a small fan-out needs no other."""
+    if link_of(parent).stage:
+        key = fan_out.cancellation_key(context.group, parent)
+        if (row := context.txn.get(keys.SCHEDULES, key)) is not None:
+            _cancel_children(context, key, row, limits.CHILDREN_CANCELLED_AT_ONCE)
+
+
+@rule(CancelChildren)
+def cancel_children(context: ApplyContext, command: CancelChildren) -> Reply:
+    """Take the next step of cancelling children, beginning with the first cancelled parent after `command.after`.
+
+    The reply's `cursor` is the `after` for the next command, so that the parents take turns.
+    """
+    prefix = fan_out.cancellations_prefix(context.group)
+    start, cursor, work_left = prefix + command.after + b"\0", b"", command.limit
+    while work_left > 0:
+        rows = context.txn.scan(keys.SCHEDULES, start, keys.prefix_end(prefix), 1)
+        if not rows:
+            return Reply()
+        ((key, row),) = rows
+        work_left -= _cancel_children(context, key, row, work_left)
+        start, cursor = key + b"\0", key[len(prefix) :]
+    return Reply(cursor=cursor)
+
+
+def _cancel_children(context: ApplyContext, key: bytes, row: bytes, work_max: int) -> int:
+    """Cancel the unfinished ones among a parent's next children, and return the work done, in jobs visited.
+
+    A child that is a parent itself only gets its own cancellation row, so the depth of the tree does not matter.
+    """
+    txn, parent_id, pending = context.txn, fan_out.parent_id_in(key), fan_out.decode_cancellation_row(row)
+    start, end = (fan_out.child_key(context.group, parent_id, serial + 1) for serial in (pending.after, pending.until))
+    children = txn.scan(keys.SCHEDULES, start, end, work_max)
+    work = 0
+    for _, entry in children:
+        child = txn.state(fan_out.decode_child_id(entry))
+        assert child is not None and child.run is not None
+        if not is_final(child) and context.visible_status(child) != CANCEL_REQUESTED:
+            schedules.cancel_job(context, child, actor=pending.actor, detail="its parent was cancelled")
+            work += child.run.flow_size
+        work += 1
+        pending = replace(pending, after=child.serial)
+        if work >= work_max:
+            break
+    parent = parent_row(txn, parent_id)
+    has_none_left = parent is not None and parent.serial == fan_out.serial_in(key) and not parent.counts.unfinished
+    txn.put(keys.SCHEDULES, key, None if work < work_max or has_none_left else fan_out.encode(pending))
+    return max(work, 1)
