@@ -115,7 +115,7 @@ async def count(node: TestNode, queue: str, status: str) -> int:
 
 
 async def test_see_what_is_late_and_since_when(user: User) -> None:
-    await user.sees("4 problems", "thumbnails no worker 56 jobs queued", "since 08:58:02 (3 min ago)", "Late now 3 min")
+    await user.sees("4 problems", "thumbnails no worker 56 jobs queued", "since 08:58:02 (3 min ago)", "Longest wait 3 min")
     fetched = await user.page.evaluate("performance.getEntriesByType('resource').map(entry => entry.name)")
     assert 1 + len(set(fetched)) <= 13
 
@@ -186,7 +186,7 @@ async def test_learn_why_a_job_still_waits(user: User, node: TestNode) -> None:
 
 async def test_learn_why_a_schedule_did_not_run_and_when_it_does_next(user: User) -> None:
     await user.follow("Schedules")
-    await user.sees("At 07:30, Monday through Friday", "12:30:00 here", "it runs at 03:00 instead", "● ▲ ● ○")
+    await user.sees("At 07:30, Monday through Friday", "12:30:00 your time", "it runs at 03:00 instead", "● ▲ ● ○")
     await user.follow("nightly-rollup")
     await user.sees("the schedule was paused", "25 Mar 02:30:00", "28 Mar 03:00:00 +02:00")
     await user.press("Backfill")

@@ -144,13 +144,13 @@ async def test_a_flow_is_a_graph_whose_statuses_can_be_read_without_colour(node:
     await expect(graph.locator(".dense .task")).to_have_count(197)
 
 
-async def test_workers_are_busy_idle_or_not_polling(node: TestNode, page: Page) -> None:
+async def test_workers_are_working_idle_or_not_polling(node: TestNode, page: Page) -> None:
     await node.client.jobs.create("mail")
     await node.client.claim("mail", worker="a", lease_s=3_600)
     await node.client.claim("exports", worker="b")
     await node.advance(s=300)
     await node.client.claim("mail", worker="c")
-    user = await visit(page, node, "workers", "a busy 1", "b not polling 0 09:01:05 (5 min ago) exports", "c idle 0")
+    user = await visit(page, node, "workers", "a working 1", "b not polling 0 09:01:05 (5 min ago) exports", "c idle 0")
     await user.follow("View running jobs")
     await user.sees("mail RUNNING")
 

@@ -21,6 +21,7 @@ _TABS_MAX: Final = 300
 EMPTY_PAGES: Final = {
     "": "Create the first one",
     "jobs": "Jobs of all queues",
+    "tasks": "No task has run",
     "schedules": "No schedules found",
     "queues": "No queues found",
     "workers": "No workers seen",
@@ -149,7 +150,7 @@ async def every_page(node: TestNode) -> dict[str, str]:
         "jobs?queue=exports": "exports:2",
         f"jobs/{job.job_id}": '"order"',
         "schedules": "digest",
-        "queues": "p99 late",
+        "queues": "99% start within",
         "schedules/nightly-rollup": "Next runs",
         "queues/mail": "Attempts per second",
         "forecast": "Busiest",

@@ -94,3 +94,41 @@ async def developer_pages(node: TestNode) -> dict[str, tuple[str, str]]:
         "workers": ("workers", "risk-0"),
         "callbacks": ("callbacks", "oncall"),
     }
+
+
+TRACEBACK: Final = (
+    "Traceback (most recent call last):\n"
+    + "".join(
+        f'  File "/srv/shop/shop/billing/steps.py", line {12 + 9 * n}, in step_{n}\n    return step_{n + 1}(order)\n' for n in range(14)
+    )
+    + '  File "/srv/shop/shop/billing/invoices.py", line 88, in render_invoice\n    vat_id = customer["vat_id"]\nKeyError: \'vat_id\'\n'
+)
+
+
+async def named_tasks(node: TestNode) -> dict[str, tuple[str, str]]:
+    """Run an application's named tasks on one queue, where one fails and one is still running. Return pages as `developer_pages` does."""
+    client, error = node.client, {"type": "KeyError", "message": "'vat_id'", "traceback": TRACEBACK}
+    for task, count, took_s, failures in (
+        ("shop.send_receipt", 40, 0.12, 0),
+        ("shop.render_invoice", 12, 2.4, 3),
+        ("shop.export", 2, 41, 0),
+    ):
+        labels = {"task": task, "wheelsched.app": "shop", "region": "eu"}
+        await client.jobs.create_many({"queue": "default", "labels": labels, "payload": {"args": [number]}} for number in range(count))
+        claimed = await client.claim("default", jobs_max=count, worker="shop-1", slots=6)
+        await node.advance(s=took_s)
+        for job in claimed[failures:]:
+            await client.complete(job.lease_token, "succeeded")
+        for job in claimed[:failures]:
+            await client.complete(job.lease_token, "fatal_failure", error=error)
+    await client.jobs.create("default", labels={"task": "shop.export"})
+    (running,) = await client.claim("default", worker="shop-1", slots=6, lease_s=3_600)
+    await client.heartbeat(running.lease_token, progress={"done": 1_200, "total": 5_000, "file": "orders-2026.csv"})
+    dead = (await client.jobs.list(queue="default", status=["DEAD"])).items[0]
+    return {
+        "tasks": ("tasks", "shop.send_receipt"),
+        "task-jobs": ("jobs?task=shop.render_invoice", "All that match task shop.render_invoice"),
+        "failed-task": (f"jobs/{dead.job_id}", "in render_invoice"),
+        "running-task": (f"jobs/{running.job_id}", "1,200 of 5,000"),
+        "task-dead-letters": ("dead-letters?queue=default", "shop.render_invoice"),
+    }

@@ -34,6 +34,7 @@ class TaskTotals(msgspec.Struct, array_like=True):
     failed: int = 0
     dead: int = 0
     total_ms: int = 0
+    shortest_ms: int = 1 << 62
     longest_ms: int = 0
     last_at_ms: int = 0
     durations: dict[int, int] = {}
@@ -43,6 +44,7 @@ class TaskTotals(msgspec.Struct, array_like=True):
         self.failed += other.failed
         self.dead += other.dead
         self.total_ms += other.total_ms
+        self.shortest_ms = min(self.shortest_ms, other.shortest_ms)
         self.longest_ms = max(self.longest_ms, other.longest_ms)
         self.last_at_ms = max(self.last_at_ms, other.last_at_ms)
         for index, count in other.durations.items():
@@ -54,7 +56,8 @@ class TaskTotals(msgspec.Struct, array_like=True):
         for index, count in sorted(self.durations.items()):
             left -= count
             if left <= 0:
-                return min(round(2 ** ((index + 0.5) / _BINS_PER_DOUBLING)), self.longest_ms) if index >= 0 else 0
+                middle_ms: float = 2 ** ((index + 0.5) / _BINS_PER_DOUBLING) if index >= 0 else 0
+                return min(max(round(middle_ms), self.shortest_ms), self.longest_ms)
         return self.longest_ms
 
 
@@ -122,6 +125,7 @@ class TaskStatistics:
         totals.failed += has_failed
         totals.dead += is_dead
         totals.total_ms += ran_ms
+        totals.shortest_ms = min(totals.shortest_ms, ran_ms)
         totals.longest_ms = max(totals.longest_ms, ran_ms)
         totals.last_at_ms = at_ms
         index = int(log2(ran_ms) * _BINS_PER_DOUBLING) if ran_ms else -1

@@ -54,12 +54,12 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType | None = UNSET
     lease_s: Annotated[float, setting(
         "The length of a lease if the claim does not specify one.",
-        title="Lease, seconds", hint="unless the worker sets its own", ge=limits.LEASE_S_MIN, le=limits.LEASE_S_MAX,
+        title="Lease", hint="unless the worker sets its own", ge=limits.LEASE_S_MIN, le=limits.LEASE_S_MAX,
         default=limits.LEASE_MS_DEFAULT / 1_000,
     )] | UnsetType = UNSET
     retention_s: Annotated[float, setting(
         "How long finished jobs are kept.",
-        title="Keep finished jobs, seconds", ge=0, le=RETENTION_S_MAX, default=limits.RETENTION_MS_DEFAULT / 1_000, default_text="30 days",
+        title="Keep finished jobs for", ge=0, le=RETENTION_S_MAX, default=limits.RETENTION_MS_DEFAULT / 1_000, default_text="30 days",
         details="Dead letters are kept for 90 days, or until they are redriven or discarded.",
     )] | UnsetType = UNSET
     weights: Annotated[Weights, setting(
@@ -68,7 +68,7 @@ class QueuePut(RequestModel, kw_only=True):
     )] | UnsetType = UNSET
     late_after_s: Annotated[float, setting(
         "How long a job may be overdue before the queue reports `late` or `no-worker`.",
-        title="Late after, seconds", hint="when waiting counts as a problem", ge=1, le=86_400, default=limits.LATE_AFTER_MS_DEFAULT / 1_000,
+        title="Late after", hint="when waiting counts as a problem", ge=1, le=86_400, default=limits.LATE_AFTER_MS_DEFAULT / 1_000,
     )] | UnsetType = UNSET
     private: Annotated[bool, setting(
         "Show payloads, results, progress and errors only to tokens with the `operate` scope.",

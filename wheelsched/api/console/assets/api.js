@@ -80,7 +80,7 @@ export const get = (path, query, signal) => request("GET", path + queryString(qu
 export const send = (method, path, body, headers) => request(method, path, { body, headers }).then(parse);
 export const post = (path, body = {}) => send("POST", path, body);
 
-/** The response. Throws an Error with `title`, and `status` and `request_id` where the node has answered. */
+/** Returns the response. `body` is an object or JSON text. Throws an Error with `title`, and `status` and `request_id` if the node responded. */
 export async function request(method, path, { body, signal, headers: extra } = {}) {
   const tenant = path !== "session" && address().query.get("tenant");
   const headers = {
@@ -89,7 +89,8 @@ export async function request(method, path, { body, signal, headers: extra } = {
     ...(tenant && { "Wheelsched-Tenant": encodeURI(tenant) }),
   };
   const limited = signal && AbortSignal.any([signal, AbortSignal.timeout(READ_TIMEOUT_MS)]);
-  const response = await fetch(API + path, { method, headers, body: JSON.stringify(body), signal: limited }).catch(() => null);
+  const text = typeof body === "string" ? body : JSON.stringify(body);
+  const response = await fetch(API + path, { method, headers, body: text, signal: limited }).catch(() => null);
   signal?.throwIfAborted();
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");

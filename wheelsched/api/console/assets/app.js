@@ -10,6 +10,7 @@ import { Empty, Loaded, Page, Problem, html, submitting } from "./parts.js";
 const SECTIONS = [
   { path: "", title: "Overview", letter: "o", list: "overview" },
   { path: "jobs", title: "Jobs", letter: "j", list: "jobs", one: "job" },
+  { path: "tasks", title: "Tasks", letter: "t", list: "tasks" },
   { path: "schedules", title: "Schedules", letter: "s", list: "schedules", one: "schedule" },
   { path: "queues", title: "Queues", letter: "q", list: "queues", one: "queue" },
   { path: "workers", title: "Workers", letter: "w", list: "workers" },

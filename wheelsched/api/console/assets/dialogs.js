@@ -48,9 +48,9 @@ export function useAction(action) {
 }
 
 /** Asks before `action(values)`; the values are those of the fields inside. */
-export function Confirm({ title, verb, action, disabled, children }) {
+export function Confirm({ title, verb, action, disabled, look = "primary", children }) {
   const [run, error] = useAction(action);
-  const button = html`<button class="primary" disabled=${disabled}>${verb}</button>`;
+  const button = html`<button class=${look} disabled=${disabled}>${verb}</button>`;
   return html`<${Dialog} title=${title} onSubmit=${run} error=${error} buttons=${button}>${children}<//>`;
 }
 

@@ -33,6 +33,26 @@ export function duration(seconds) {
   return `${Math.round(seconds / 86_400)} days`;
 }
 
+const UNITS_S = { d: 86_400, h: 3600, m: 60, s: 1, ms: 0.001 };
+const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|[dhms]) */g;
+
+export const inputError = (message) => Object.assign(new Error(message), { title: "Invalid input" });
+
+/** Returns the seconds of a typed duration such as 90, 2h30m or 30d, or null if it is blank. `label` names the field in the error. */
+export function parseDuration(typed, label) {
+  const text = typed.trim().replace(/^\d+(\.\d+)?$/, "$&s");
+  if (!text) return null;
+  if (text.replace(DURATION_PART, "")) throw inputError(`${label}: “${typed}” is not a duration. Use a value such as 90s, 10m, 2h30m or 30d.`);
+  return Math.round(1000 * sum([...text.matchAll(DURATION_PART)].map(([, amount, unit]) => amount * UNITS_S[unit]))) / 1000;
+}
+
+/** Returns seconds as text for `parseDuration`, in the largest unit that loses nothing. */
+export function durationInput(seconds) {
+  if (seconds == null) return "";
+  const unit = ["d", "h", "m"].find((each) => seconds > 0 && seconds % UNITS_S[each] === 0) ?? "s";
+  return `${seconds / UNITS_S[unit]}${unit}`;
+}
+
 export const secondsBetween = (from, to) => (new Date(to) - new Date(from)) / 1000;
 
 /** "in 2 h" or "3 min ago", by the node's clock, which is known to the second. */
@@ -78,21 +98,4 @@ export function errorText(error) {
   if (error == null || typeof error === "string") return error;
   if (typeof error.message !== "string") return JSON.stringify(error);
   return typeof error.type === "string" ? `${error.type}: ${error.message}` : error.message;
-}
-
-const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
-const INDENT_DEPTH_MAX = 16; // so that deep nesting cannot multiply the size of the text
-
-/** Indents JSON text. Only the space between tokens changes, so every number and string stays as it was written. */
-export function indented(json) {
-  let depth = 0;
-  const newline = () => `\n${"  ".repeat(Math.min(depth, INDENT_DEPTH_MAX))}`;
-  const spaced = (token) => {
-    if (token === "{" || token === "[") return (depth++, token + newline());
-    if (token === "}" || token === "]") return (depth--, newline() + token);
-    if (token === ",") return token + newline();
-    if (token === ":") return ": ";
-    return token[0] === '"' ? token : token.replace(/\s/g, "");
-  };
-  return (json.match(JSON_TOKEN) ?? []).map(spaced).join("");
 }

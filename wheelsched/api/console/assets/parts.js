@@ -28,6 +28,8 @@ export function Page({ title, heading = title, note, actions, children }) {
   const element = useRef();
   useLayoutEffect(() => {
     document.title = printable(`${title} · wheelsched`);
+  }, [title]);
+  useLayoutEffect(() => {
     if (!isFirstPage) element.current.focus();
     isFirstPage = false;
   }, []);
@@ -141,7 +143,16 @@ export const Status = ({ of }) => html`<${Badge} tone=${STATUS_TONES[of]}>${of}<
 export const JobLink = ({ id }) => (id ? html`<a class="id" href=${href(`jobs/${id}`)} title=${id}>…${id.slice(-8)}</a>` : NONE);
 export const QueueLink = ({ name }) => html`<a class="name" href=${href(`queues/${name}`)}>${name}</a>`;
 export const ScheduleLink = ({ name }) => html`<a class="name" href=${href(`schedules/${name}`)}>${name}</a>`;
-export const Labels = ({ of }) => Object.entries(of).map(([name, value]) => html`<span class="label">${name}:${value}</span> `);
+export const TaskLink = ({ name, queue }) => html`<a class="task-name" href=${href("jobs", { queue, task: name })}>${name}</a>`;
+
+// The task has a place of its own, and the others are the SDKs' bookkeeping.
+const INTERNAL_LABEL = /^(task$|django\.task$|wheelsched\.)/;
+
+/** A job's labels. Lists show only those that the application has set, and the job's page shows `all`. */
+export function Labels({ of, all }) {
+  const shown = Object.entries(of).filter(([name]) => all || !INTERNAL_LABEL.test(name));
+  return shown.map(([name, value]) => html`<span class="label">${name}:${value}</span> `);
+}
 
 // --- controls
 
@@ -167,7 +178,7 @@ export function Copy({ text, what, children = "Copy" }) {
 
 export const Command = ({ text }) => html`<div class="command"><pre>${text}</pre><${Copy} text=${text} what="command" /></div>`;
 
-/** An input, or a select where there are `options` ({ value: text }). What is typed stays until `value` changes. */
+/** An input, a select if it has `options` ({ value: text }), or a text area if it has `rows`. What is typed stays until `value` changes. */
 export function Field({ label, hint, value, options, ...rest }) {
   const element = useRef();
   useLayoutEffect(() => {
@@ -177,7 +188,7 @@ export function Field({ label, hint, value, options, ...rest }) {
   return html`
     <label class="field">
       <span>${label}</span>
-      <${options ? "select" : "input"} ref=${element} aria-label=${label} autocomplete="off" ...${rest}>${choices}<//>
+      <${options ? "select" : rest.rows ? "textarea" : "input"} ref=${element} aria-label=${label} autocomplete="off" ...${rest}>${choices}<//>
       ${hint && html`<small>${hint}</small>`}
     </label>
   `;

@@ -1,13 +1,14 @@
-// Jobs that failed for good, grouped by error.
+// Jobs that failed for good, grouped by task and error.
 
 import { pick, usePoll } from "../api.js";
 import { BulkButton } from "../bulk.js";
-import { count, number } from "../format.js";
-import { Empty, JobLink, Loaded, Page, QueueLink, Table, Time, html } from "../parts.js";
+import { NONE, count, number } from "../format.js";
+import { Empty, JobLink, Loaded, Page, QueueLink, Table, TaskLink, Time, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
 const GROUPS_SHOWN = 200;
 
+const TASK_COLUMN = { title: "Task", look: "names", cell: ({ task, queue }) => (task ? html`<${TaskLink} name=${task} queue=${queue} />` : NONE) };
 const COLUMNS = [
   { title: "Queue", cell: ({ queue }) => html`<${QueueLink} name=${queue} />` },
   { title: "Error", look: "rest", cell: ({ error }) => (error ? html`<code>${error}</code>` : "none given, or the queue is private") },
@@ -18,15 +19,16 @@ const COLUMNS = [
   { title: "Actions", look: "actions", cell: actions },
 ];
 
-function actions({ queue, error_group, error }) {
-  const props = { selection: { filter: { queue, error_group } }, what: error ? `queue ${queue}, error “${error}”` : `a group of ${queue}` };
+function actions({ queue, task, error_group, error }) {
+  const what = [`queue ${queue}`, task && `task ${task}`, error ? `error “${error}”` : "one group"].filter(Boolean).join(", ");
+  const props = { selection: { filter: { queue, error_group } }, what };
   return html`<${BulkButton} class="small" verb="redrive" ...${props} /> <${BulkButton} class="small" verb="discard" ...${props} />`;
 }
 
 export default function DeadLetters({ query }) {
   const poll = usePoll((get) => get("dead-letters", pick(query, "queue")), 5);
   const { jobs, is_exact } = poll.data ?? {};
-  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed permanently, grouped by error.`;
+  const note = jobs > 0 && `${is_exact ? "" : "The newest "}${count(jobs, "job")} that failed permanently, grouped by task and error.`;
   return html`<${Page} title="Dead letters" note=${note} actions=${html`<${QueueFilter} />`}><${Loaded} poll=${poll}>${list}<//><//>`;
 }
 
@@ -34,9 +36,10 @@ function list({ groups }) {
   if (!groups.length) {
     return html`<${Empty} title="No dead letters">A job that uses up its attempts, or fails fatally, waits here to be run again.<//>`;
   }
+  const columns = groups.some(({ task }) => task) ? [TASK_COLUMN, ...COLUMNS] : COLUMNS;
   const more = groups.length - GROUPS_SHOWN;
   return html`
-    <${Table} label="Dead letters" columns=${COLUMNS} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
+    <${Table} label="Dead letters" columns=${columns} rows=${groups.slice(0, GROUPS_SHOWN)} rowKey="error_group" />
     <small># stands for any number. Groups are recounted every 10 seconds.</small>
     ${more > 0 && html`<p class="muted">And ${count(more, "smaller group")}: choose a queue.</p>`}
   `;

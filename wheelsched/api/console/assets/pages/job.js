@@ -1,14 +1,15 @@
 // One job: why it waits, where its time went, and what it carries.
 
-import { useEffect, useMemo, useState } from "../vendor/hooks.js";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
 import { curl, href, openDialog, post, request, send, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { Confirm } from "../dialogs.js";
 import { FlowGraph } from "../flow-graph.js";
-import { NONE, count, duration, errorText, fromInput, indented, relative, secondsBetween } from "../format.js";
+import { NONE, count, duration, errorText, fromInput, number, relative, secondsBetween } from "../format.js";
 import { spaced, time, toInput, viewerZone } from "../format.js";
+import { indented } from "../json-text.js";
 import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
-import { ScheduleLink, STATUS_TONES, Status, Table, Time, html } from "../parts.js";
+import { ScheduleLink, STATUS_TONES, Status, Table, TaskLink, Time, html } from "../parts.js";
 
 const AHEAD_MAX = 1000;
 const OUTCOMES = { retryable_failure: "failed", fatal_failure: "failed fatally", lease_expired: "lease expired" };
@@ -21,10 +22,10 @@ export default function Job({ name: id }) {
     ({ job }) => (job.finished_at ? 30 : 2),
   );
   const { job, waiting } = poll.data ?? {};
-  const heading = job && html`${job.queue} <${Status} of=${job.status} /> <small>${age(job, waiting)}</small>`;
+  const heading = job && html`<bdi>${job.labels.task || job.queue}</bdi> <${Status} of=${job.status} /> <small>${age(job, waiting)}</small>`;
   const note = html`<code>${id}</code> <${Copy} text=${id} what="id" />`;
   return html`
-    <${Page} title="Job" heading=${heading} note=${note} actions=${job && html`<${Actions} job=${job} />`}>
+    <${Page} title=${job?.labels.task || "Job"} heading=${heading} note=${note} actions=${job && html`<${Actions} job=${job} />`}>
       <${Loaded} poll=${poll}>${(data) => html`<${Body} ...${data} />`}<//>
     <//>
   `;
@@ -81,11 +82,11 @@ function Body({ job, waiting, events, attempts }) {
   return html`
     <${Why} job=${job} ...${waiting} />
     ${job.tasks && html`<${FlowGraph} tasks=${job.tasks} />`}
+    ${job.progress != null && html`<${Card} title="Progress"><${Progress} of=${job.progress} /><//>`}
+    ${job.last_error != null && html`<${Card} title="Last error"><${Failure} of=${job.last_error} /><//>`}
     <div class="columns">
       <div class="stack">
         <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>
-        ${job.last_error != null && html`<${Card} title="Last error"><${Value} of=${job.last_error} /><//>`}
-        ${job.progress != null && html`<${Card} title="Progress"><${Value} of=${job.progress} /><//>`}
         ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" />`}
       </div>
       <div class="stack">
@@ -169,6 +170,34 @@ function Value({ of }) {
   return html`<pre tabindex="0">${lines.join("\n")}</pre>`;
 }
 
+/** An error. Its traceback keeps its long lines, and opens at the frame that raised: the last in Python, and the first in JavaScript. */
+function Failure({ of }) {
+  const element = useRef();
+  const { type, message, traceback, ...rest } = of;
+  useLayoutEffect(() => {
+    if (element.current && /^ +(\| +)?File "/m.test(traceback)) element.current.scrollTop = element.current.scrollHeight;
+  }, [traceback]);
+  if (typeof traceback !== "string" || typeof message !== "string" || !traceback) return html`<${Value} of=${of} />`;
+  return html`
+    <p class="toned bad error-line">${errorText(of)}</p>
+    <pre ref=${element} class="traceback" tabindex="0" role="group" aria-label="Traceback">${traceback.trimEnd()}</pre>
+    ${Object.keys(rest).length > 0 && html`<${Value} of=${rest} />`}
+  `;
+}
+
+/** A bar if the worker reports `done` and `total`, and anything else that it reports as text. */
+function Progress({ of }) {
+  const { done, total, ...rest } = of;
+  if (typeof done !== "number" || typeof total !== "number" || total <= 0) return html`<${Value} of=${of} />`;
+  return html`
+    <div>
+      <progress aria-label="Progress" max=${total} value=${done} />
+      <p>${number(done)} of ${number(total)} (${number(Math.floor((100 * done) / total))}%)</p>
+    </div>
+    ${Object.keys(rest).length > 0 && html`<${Value} of=${rest} />`}
+  `;
+}
+
 function Payload({ job }) {
   if (job.target?.body != null) return html`<${Card} title="Request body"><${Value} of=${job.target.body} /><//>`;
   if (job.payload != null || job.payload_ref) return html`<${Bytes} title="Payload" job=${job} part="payload" blob=${job.payload_ref} />`;
@@ -205,6 +234,7 @@ function Details({ job, events }) {
   // A redrive moves `fire_at`; the key keeps the instant at which the job was due first.
   const firstDue = (job.attempt && events.find(({ to }) => to === "QUEUED")?.at) || job.fire_at;
   const facts = {
+    Task: labels.task && html`<${TaskLink} name=${labels.task} queue=${job.queue} />`,
     Queue: html`<${QueueLink} name=${job.queue} />`,
     Schedule: job.schedule && html`<${ScheduleLink} name=${job.schedule} /> <span class="muted">${spaced(job.trigger ?? "")}</span>`,
     Flow: job.flow_run && html`<${JobLink} id=${job.flow_run} />, task ${job.flow_task}`,
@@ -214,7 +244,7 @@ function Details({ job, events }) {
     Priority: job.priority,
     Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
     Limits: !tasks && `${count(retry.max_attempts, "attempt")} of at most ${duration(job.timeout_s)}`,
-    Labels: Object.keys(labels).length && html`<${Labels} of=${labels} />`,
+    Labels: Object.keys(labels).length && html`<${Labels} of=${labels} all />`,
     "Idempotency key": !tasks && html`<code>${job_id}@${firstDue}</code>`,
     Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,
   };

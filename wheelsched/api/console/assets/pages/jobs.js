@@ -3,14 +3,15 @@
 import { useState } from "../vendor/hooks.js";
 import { href, hrefWith, pick, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
+import { EnqueueButton } from "../enqueue.js";
 import { NONE, number, relative, sum } from "../format.js";
-import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, Status, Table, Time, html } from "../parts.js";
+import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
 const PAGE_SIZE = 50;
 const CALLS_MAX = 20;
 // The node counts jobs by queue and status, but not by these filters.
-const UNCOUNTED = ["label", "schedule", "job_key", "from", "to"];
+const UNCOUNTED = ["task", "label", "schedule", "job_key", "from", "to"];
 const FILTERS = ["queue", "status", ...UNCOUNTED];
 // `total` is the tab's name in the overview's counts.
 const TABS = [
@@ -25,7 +26,16 @@ const TABS = [
 ];
 const ORDERS = { activity: "Recent activity", near: "Just due, then upcoming", desc: "Latest due first", asc: "Earliest due first" };
 
-export const JOB_COLUMNS = [
+const TASK_COLUMN = {
+  title: "Task",
+  look: "names",
+  cell: ({ labels: { task }, queue }) => (task ? html`<${TaskLink} name=${task} queue=${queue} />` : NONE),
+};
+
+/** Returns the columns of a list of these jobs. It has one for the task if any job has a task. */
+export const jobColumns = (jobs) => (jobs.some(({ labels }) => labels.task) ? JOB_COLUMNS.toSpliced(1, 0, TASK_COLUMN) : JOB_COLUMNS);
+
+const JOB_COLUMNS = [
   { title: "Job", cell: (job) => html`<${JobLink} id=${job.job_id} />` },
   { title: "Queue", cell: (job) => html`<${QueueLink} name=${job.queue} />` },
   { title: "Status", cell: (job) => html`<${Status} of=${job.status} />` },
@@ -76,13 +86,17 @@ export default function Jobs({ query }) {
     const fresh = poll.newest.jobs.filter((job) => !jobs.some(({ job_id }) => job_id === job.job_id)).length;
     return html`
       <${BulkBar} filters=${filters} selected=${selected} fresh=${fresh} clear=${() => select([])} />
-      <${Table} label="Jobs" columns=${[checkboxes(jobs, selected, select), ...JOB_COLUMNS]} rows=${jobs} rowKey="job_id" />
+      <${Table} label="Jobs" columns=${[checkboxes(jobs, selected, select), ...jobColumns(jobs)]} rows=${jobs} rowKey="job_id" />
       ${older}<${Pager} next=${next} />
     `;
   }
 
+  const actions = html`
+    ${filters.length > 0 && html`<a href=${href("jobs")}>Clear filters</a>`}
+    <${EnqueueButton} queue=${query.get("queue")} task=${query.get("task")} />
+  `;
   return html`
-    <${Page} title="Jobs" actions=${filters.length > 0 && html`<a href=${href("jobs")}>Clear filters</a>`}>
+    <${Page} title="Jobs" actions=${actions}>
       <${Tabs} query=${query} />
       <${Filters} query=${query} order=${order} />
       <${Loaded} poll=${poll}>${list}<//>
@@ -97,10 +111,11 @@ function Filters({ query, order }) {
   return html`
     <div class=${showsAll ? "filters" : "filters folded"}>
       <${QueueFilter} />
-      <${Filter} label="Order" name="order" value=${order} options=${ORDERS} />
+      <${Filter} label="Order" name="order" class="wide" value=${order} options=${ORDERS} />
+      <${Filter} label="Task" name="task" class="wide" placeholder="Any" />
       <${Filter} label="Label" name="label" placeholder="name:value" />
       <${Filter} label="Schedule" name="schedule" placeholder="Any" />
-      <${Filter} label="Job key" name="job_key" placeholder="Needs a queue" />
+      <${Filter} label="Job key" name="job_key" placeholder="In a queue" />
       <${Filter} label="Due from" name="from" type="datetime-local" />
       <${Filter} label="Due before" name="to" type="datetime-local" />
       ${!showsAll && html`<button class="small" onClick=${() => setOpen(true)}>More filters</button>`}
@@ -135,7 +150,8 @@ async function loadCounts(get, query) {
 }
 
 async function load(get, query, order) {
-  const wanted = { ...pick(query, ...FILTERS), view: "preview" };
+  const { task, label, ...others } = pick(query, ...FILTERS);
+  const wanted = { ...others, label: [...label, ...task.map((name) => name && `task:${name}`)], view: "preview" };
   const cursor = query.get("cursor");
   if (order === "near") return loadNear(get, wanted, cursor);
   // The first page of an unfiltered list falls back to that order if all events have expired.
@@ -239,6 +255,7 @@ function filterOf(filters) {
   for (const [name, value] of filters) {
     const [key, ...rest] = value.split(":");
     if (name === "label") filter.labels = { ...filter.labels, [key]: rest.join(":") };
+    else if (name === "task") filter.labels = { ...filter.labels, task: value };
     else if (name === "status") filter.status = [...(filter.status ?? []), value];
     else filter[name] = value;
   }

@@ -58,8 +58,8 @@ function Dashboard({ trouble, jobs, lateness, oldest_ready_age_s, history }) {
   // Without the last step, which is not over yet.
   const lastMinute = history?.started.slice(-7, -1).filter((value) => value !== null) ?? [];
   const figures = {
-    "Late now": duration(oldest_ready_age_s),
-    "Precise p99": duration(lateness.precise?.p99_s),
+    "Longest wait": duration(oldest_ready_age_s),
+    "99% start within": duration(lateness.precise?.p99_s),
     Queued: link("QUEUED", jobs.ready),
     Running: link("RUNNING", jobs.running),
     Started: lastMinute.length ? `${number(sum(lastMinute) / lastMinute.length / history.step_s)}/s` : NONE,

@@ -3,10 +3,11 @@
 import { href, openDialog, send, usePoll } from "../api.js";
 import { Charts } from "../charts.js";
 import { Confirm, PauseButton, pauseText, useAction } from "../dialogs.js";
-import { count, duration, sum } from "../format.js";
+import { EnqueueButton } from "../enqueue.js";
+import { count, durationInput, parseDuration, sum } from "../format.js";
 import { Button, Card, Facts, Field, Loaded, Page, Problem, html, submitting } from "../parts.js";
 import { FIELDS } from "./queue_fields.js";
-import { FIGURES, badges, workers } from "./queues.js";
+import { FIGURES, badges, useWorkers, workers } from "./queues.js";
 
 const ADVICE = {
   "no-worker": "Jobs are queued, but no worker is polling. Start one, or find out why they stopped.",
@@ -19,13 +20,16 @@ export default function Queue({ name }) {
   const poll = usePoll((get) => get(`queues/${name}`), 2);
   const queue = poll.data;
   const history = usePoll((get) => get(`queues/${name}/history`), 5).data;
+  const present = useWorkers();
   const actions = html`
     <a class="button" href=${href("jobs", { queue: name })}>View jobs</a>
+    <a class="button" href=${href("tasks", { queue: name })}>View tasks</a>
     <a class="button" href=${href("dead-letters", { queue: name })}>View dead letters</a>
+    <${EnqueueButton} queue=${name} />
     ${queue && html`<${PauseButton} kind="queue" of=${queue} /><${DeleteButton} ...${queue} />`}
   `;
   return html`
-    <${Page} title=${name} heading=${queue && [name, badges(queue)]} note=${queue && ["Workers: ", workers(queue)]} actions=${actions}>
+    <${Page} title=${name} heading=${queue && [name, badges(queue)]} note=${queue && ["Workers: ", workers(queue, present)]} actions=${actions}>
       <${Loaded} poll=${poll}>${() => body(queue, history)}<//>
     <//>
   `;
@@ -58,14 +62,17 @@ function body(queue, history) {
   `;
 }
 
-function valueOf(text) {
+const isDuration = (key) => key.endsWith("_s") && !key.endsWith("_per_s");
+
+function valueOf(key, text) {
+  if (isDuration(key)) return parseDuration(text, key);
   if (text === "true" || text === "false") return text === "true";
   return text === "" ? null : Number(text);
 }
 
 function Settings({ name, settings }) {
   const [save, error] = useAction(async (texts) => {
-    const values = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, valueOf(text)]));
+    const values = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, valueOf(key, text)]));
     const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, ...rest } = values;
     const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s }).filter(([, value]) => value !== null);
     const wanted = {
@@ -78,11 +85,13 @@ function Settings({ name, settings }) {
     await send("PUT", `queues/${name}`, Object.fromEntries(Object.entries(wanted).filter(([, value]) => value !== null)));
     return `Saved the settings of ${name}.`;
   });
-  const field = (label, key, rest) =>
-    html`<${Field} label=${label} name=${key} value=${settings[key]} type="number" step="any" ...${rest} />`;
+  function field(label, key, { value = settings[key], ...rest }) {
+    const input = isDuration(key) ? { value: durationInput(value) } : { value, type: "number", step: "any" };
+    return html`<${Field} label=${label} name=${key} ...${input} ...${rest} />`;
+  }
   function declaredField({ name: key, title, options, placeholder, nullable, ...declared }) {
     const value = settings[key]; // undefined until the cluster has switched to the setting's data format
-    const words = declared.hint ?? (declared.duration && value != null && `now ${duration(value)}`);
+    const words = declared.hint ?? (declared.duration && "such as 90s, 12h or 30d");
     const hint = words ? `${key}, ${words}` : key;
     if (options) return html`<${Field} label=${title} name=${key} hint=${hint} value=${String(value ?? false)} options=${options} />`;
     return field(title, key, { hint, placeholder, required: !nullable && value !== undefined });
@@ -94,8 +103,8 @@ function Settings({ name, settings }) {
       <div class="fields three">
         ${FIELDS.map(declaredField)}
         ${retryField("Attempts", "max_attempts", "6")}
-        ${retryField("First backoff, seconds", "initial_backoff_s", "10")}
-        ${retryField("Longest backoff, seconds", "max_backoff_s", "600")}
+        ${retryField("First backoff", "initial_backoff_s", "10s")}
+        ${retryField("Longest backoff", "max_backoff_s", "10m")}
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}
       </div>
       <${Problem} error=${error} />

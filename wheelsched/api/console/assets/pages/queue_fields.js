@@ -35,20 +35,20 @@ export const FIELDS = [
   },
   {
     name: "lease_s",
-    title: "Lease, seconds",
+    title: "Lease",
     hint: "unless the worker sets its own",
     placeholder: "45",
     duration: true,
   },
   {
     name: "retention_s",
-    title: "Keep finished jobs, seconds",
+    title: "Keep finished jobs for",
     placeholder: "30 days",
     duration: true,
   },
   {
     name: "late_after_s",
-    title: "Late after, seconds",
+    title: "Late after",
     hint: "when waiting counts as a problem",
     placeholder: "60",
     duration: true,

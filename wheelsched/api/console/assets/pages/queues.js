@@ -5,14 +5,15 @@ import { get, href, pick, usePoll } from "../api.js";
 import { PauseButton, pauseText } from "../dialogs.js";
 import { count, duration, number, spaced, sum } from "../format.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
+import { isPresent, usage } from "./workers.js";
 
 /** What is told of a queue, here in columns and on its own page in large. */
 export const FIGURES = {
   Queued: (queue) => jobsIn(queue, "QUEUED"),
-  Oldest: (queue) => duration(queue.oldest_ready_age_s),
-  "p99 late": (queue) => duration(queue.lateness.p99_s),
+  "Longest wait": (queue) => duration(queue.oldest_ready_age_s),
+  "99% start within": (queue) => duration(queue.lateness.p99_s),
   Running: ({ running, settings }) => number(running) + (settings.max_concurrency ? ` of ${number(settings.max_concurrency)}` : ""),
-  "Rate/s": (queue) => number(queue.starts_per_s),
+  "Starts/s": (queue) => number(queue.starts_per_s),
   "Empty in": (queue) => duration(queue.empty_in_s || null),
   Scheduled: (queue) => jobsIn(queue, "SCHEDULED", "RETRYING"),
   Dead: (queue) => jobsIn(queue, "DEAD"),
@@ -23,8 +24,17 @@ function jobsIn({ name, depth }, ...status) {
   return jobs ? html`<a href=${href("jobs", { queue: name, status })}>${number(jobs)}</a>` : "0";
 }
 
-export function workers({ waiting_workers, last_claim_at, trouble }) {
-  if (waiting_workers) return count(waiting_workers, "idle", "idle");
+/** Polls the workers that are present. Returns an empty list if there are too many for one page, because sums would be wrong. */
+export function useWorkers() {
+  const { data } = usePoll((get) => get("workers", { limit: 1000 }), 5);
+  return data && !data.next_cursor ? data.workers.filter(isPresent) : [];
+}
+
+/** Describes a queue's workers. Their slots are shared with the other queues that they serve. */
+export function workers({ name, waiting_workers, last_claim_at, trouble }, present) {
+  const serving = present.filter(({ queues }) => queues.includes(name));
+  if (serving.length && serving.every(({ slots }) => slots) && !trouble.includes("no-worker")) return `${usage(serving)} slots in use`;
+  if (waiting_workers) return count(waiting_workers, "polling", "polling");
   if (!last_claim_at) return "none seen";
   return html`${trouble.includes("no-worker") ? "none since" : "last polled"} <${Time} at=${last_claim_at} />`;
 }
@@ -37,10 +47,10 @@ export function badges({ trouble, paused }) {
 const title = (queue) =>
   html`<${QueueLink} name=${queue.name} />${badges(queue)}${queue.pause && html`<small>${pauseText(queue.pause)}</small>`}`;
 
-const COLUMNS = [
+const columns = (present) => [
   { title: "Queue", look: "long", cell: title },
   ...Object.entries(FIGURES).map(([title, cell]) => ({ title, look: "number", cell })),
-  { title: "Workers", look: "tight", cell: workers },
+  { title: "Workers", look: "tight", cell: (queue) => workers(queue, present) },
   { title: "Actions", look: "actions", cell: (queue) => html`<${PauseButton} kind="queue" look="small" of=${queue} />` },
 ];
 
@@ -49,19 +59,20 @@ export default function Queues({ query }) {
     (get) => get("queues", { ...pick(query, "prefix", "cursor"), order: query.get("order") ?? "trouble", limit: 50 }),
     2,
   );
+  const present = useWorkers();
   const filters = html`
     <${Filter} label="Name starts with" name="prefix" />
     <${Filter} label="Order" name="order" options=${{ "": "Problems first", name: "By name" }} />
   `;
-  return html`<${Page} title="Queues" actions=${filters}><${Loaded} poll=${poll}>${list}<//><//>`;
+  return html`<${Page} title="Queues" actions=${filters}><${Loaded} poll=${poll}>${(page) => list(page, present)}<//><//>`;
 }
 
-function list({ queues, next_cursor }) {
+function list({ queues, next_cursor }, present) {
   if (!queues.length) {
     const command = "wheelsched jobs create mail";
     return html`<${Empty} title="No queues found" command=${command}>A queue is created by its first job, claim or setting.<//>`;
   }
-  return html`<${Table} label="Queues" columns=${COLUMNS} rows=${queues} rowKey="name" /><${Pager} next=${next_cursor} />`;
+  return html`<${Table} label="Queues" columns=${columns(present)} rows=${queues} rowKey="name" /><${Pager} next=${next_cursor} />`;
 }
 
 /** The filter by queue of other pages. It suggests names where it can get them, and works without. */

@@ -18,9 +18,11 @@ import {
   QueueLink,
   Status,
   Table,
+  TaskLink,
   Time,
   html,
 } from "../parts.js";
+import { DeleteScheduleButton, EditScheduleButton } from "../schedule-form.js";
 import { reading, skipText } from "./schedules.js";
 
 const RUNS_SHOWN = 20;
@@ -34,6 +36,8 @@ export default function Schedule({ name, query }) {
     <${Button} needs="produce" onClick=${() => openDialog(html`<${RunNow} name=${name} />`)}>Run now<//>
     <${Button} needs="operate" onClick=${() => openDialog(html`<${Backfill} name=${name} />`)}>Backfill<//>
     <${PauseButton} kind="schedule" of=${schedule} />
+    <${EditScheduleButton} name=${name} />
+    <${DeleteScheduleButton} schedule=${schedule} />
   `;
   return html`<${Page} title=${name} note=${note} actions=${schedule && actions}><${Loaded} poll=${poll}>${body}<//><//>`;
 }
@@ -67,8 +71,10 @@ function skippedDates(dates = []) {
 }
 
 function body({ schedule, runs, upcoming }) {
+  const { queue, labels } = schedule.job_template;
   const facts = {
-    Queue: html`<${QueueLink} name=${schedule.job_template.queue} />`,
+    Task: labels.task && html`<${TaskLink} name=${labels.task} queue=${queue} />`,
+    Queue: html`<${QueueLink} name=${queue} />`,
     Cron: schedule.cron && html`<code>${schedule.cron}</code>`,
     Overlap: spaced(schedule.overlap),
     "Missed runs": spaced(schedule.missed_runs.policy),
@@ -119,8 +125,8 @@ function Upcoming({ zone, next_runs, next_runs_local }) {
   const offset = (index) => next_runs_local[index].slice(19);
   const change = (index) => index > 0 && offset(index) !== offset(index - 1) && html`<${Badge} tone="warn">${offset(index)}<//>`;
   const columns = [
-    zone && { title: zone, cell: (index) => html`${reading(next_runs_local[index])} ${change(index)}` },
-    zone !== viewerZone() && { title: `Here, ${viewerZone()}`, cell: (index) => html`<${Time} at=${next_runs[index]} withDay />` },
+    zone && { title: `Time in ${zone}`, cell: (index) => html`${reading(next_runs_local[index])} ${change(index)}` },
+    zone !== viewerZone() && { title: `Your time (${viewerZone()})`, cell: (index) => html`<${Time} at=${next_runs[index]} withDay />` },
   ];
   return html`<${Table} label="Next runs" columns=${columns.filter(Boolean)} rows=${[...next_runs.keys()]} />`;
 }

@@ -4,6 +4,7 @@ import { href, pick, usePoll } from "../api.js";
 import { PauseButton, pauseText } from "../dialogs.js";
 import { NONE, clock, day, relative, spaced, time, viewerZone } from "../format.js";
 import { Badge, Empty, Filter, Loaded, Page, Pager, STATUS_TONES, ScheduleLink, Table, Time, html } from "../parts.js";
+import { NewScheduleButton } from "../schedule-form.js";
 import { QueueFilter } from "./queues.js";
 
 const SHAPES = { SUCCEEDED: "●", DEAD: "▲", SKIPPED: "○", CANCELLED: "×" };
@@ -42,7 +43,7 @@ const COLUMNS = [
 
 export default function Schedules({ query }) {
   const poll = usePoll((get) => get("schedules", { ...pick(query, "prefix", "queue", "cursor"), recent: 10, limit: 50 }), 10);
-  const filters = html`<${Filter} label="Name starts with" name="prefix" /><${QueueFilter} />`;
+  const filters = html`<${Filter} label="Name starts with" name="prefix" /><${QueueFilter} /><${NewScheduleButton} queue=${query.get("queue")} />`;
   return html`<${Page} title="Schedules" actions=${filters}><${Loaded} poll=${poll}>${list}<//><//>`;
 }
 
@@ -62,7 +63,7 @@ function nextRun({ pause, time_zone, next_runs: [next], next_runs_local: [local]
   if (pause) return html`<span class="toned warn">${pauseText(pause)}</span>`;
   if (!next) return NONE;
   const there = local && time_zone !== viewerZone() && html`<small>${reading(local)} in ${time_zone}</small>`;
-  return html`<${Time} at=${next} />${there && " here"} <span class="muted">(${relative(next)})</span>${there}`;
+  return html`<${Time} at=${next} />${there && " your time"} <span class="muted">(${relative(next)})</span>${there}`;
 }
 
 /** Only one among the next runs: with all the warnings of a year, every row would shout. Those of clock changes begin with their date. */

@@ -2,7 +2,7 @@
 
 import { href, hrefWith, usePoll } from "../api.js";
 import { Card, Empty, Loaded, Page, QueueLink, ScheduleLink, Table, html } from "../parts.js";
-import { JOB_COLUMNS } from "./jobs.js";
+import { jobColumns } from "./jobs.js";
 import { QueueFilter } from "./queues.js";
 
 const CALLS_MAX = 20;
@@ -33,11 +33,12 @@ function Results({ text, queue, jobs, names, next, isExact }) {
     <//>
   `;
   return html`
-    ${jobs.length > 0 && html`<${Card} title="Jobs"><${Table} label="Jobs" columns=${JOB_COLUMNS} rows=${jobs} rowKey="job_id" /><//>`}
+    ${jobs.length > 0 && html`<${Card} title="Jobs"><${Table} label="Jobs" columns=${jobColumns(jobs)} rows=${jobs} rowKey="job_id" /><//>`}
     ${names.length > 0 && html`<${Card} title="Queues and schedules"><${Table} label="Queues and schedules" columns=${NAME_COLUMNS} rows=${names} /><//>`}
     ${!jobs.length && !names.length && nothing}
     ${!isExact && html`<small>Older jobs may have this job key too. ${!queue && "Choose a queue to search further back."}</small>`}
     ${next && html`<small>Not all job ids were searched. <a href=${hrefWith({ cursor: next })}>Continue the search</a></small>`}
+    ${!jobs.length && html`<small><a href=${href("jobs", { queue, task: text })}>List the jobs of the task with this name</a></small>`}
     ${text.includes(":") && html`<small><a href=${href("jobs", { label: text })}>List the jobs that have this label instead</a></small>`}
   `;
 }

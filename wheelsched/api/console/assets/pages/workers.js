@@ -1,7 +1,7 @@
 // The workers that were seen recently.
 
 import { href, pick, state, usePoll } from "../api.js";
-import { number, relative, secondsBetween } from "../format.js";
+import { number, relative, secondsBetween, sum } from "../format.js";
 import { Badge, Empty, Loaded, Page, Pager, QueueLink, Table, Time, html } from "../parts.js";
 
 const QUEUES_SHOWN = 8;
@@ -11,7 +11,7 @@ const SILENT_AFTER_S = 90;
 const COLUMNS = [
   { title: "Worker", look: "long names", cell: ({ worker }) => html`<strong>${worker}</strong>` },
   { title: "State", cell: condition },
-  { title: "Running", look: "number", cell: ({ running }) => number(running) },
+  { title: "Running", look: "number", cell: (worker) => usage([worker]) },
   {
     title: "Last seen",
     look: "tight long",
@@ -20,10 +20,18 @@ const COLUMNS = [
   { title: "Queues", look: "rest", cell: queueLinks },
 ];
 
-function condition({ running, last_seen_at }) {
-  if (running) return html`<${Badge} tone="busy">busy<//>`;
-  const isSilent = secondsBetween(last_seen_at, state.now) > SILENT_AFTER_S;
-  return html`<${Badge} tone=${isSilent ? "warn" : "good"}>${isSilent ? "not polling" : "idle"}<//>`;
+export const isPresent = ({ running, last_seen_at }) => running > 0 || secondsBetween(last_seen_at, state.now) <= SILENT_AFTER_S;
+
+/** Returns the running jobs of these workers, and their slots if all have reported them, as in "1 of 6". */
+export function usage(workers) {
+  const total = (name) => number(sum(workers.map((worker) => worker[name])));
+  return workers.every(({ slots }) => slots) ? `${total("running")} of ${total("slots")}` : total("running");
+}
+
+function condition(worker) {
+  const { running, slots } = worker;
+  if (running) return html`<${Badge} tone="busy">${slots && running >= slots ? "full" : "working"}<//>`;
+  return html`<${Badge} tone=${isPresent(worker) ? "good" : "warn"}>${isPresent(worker) ? "idle" : "not polling"}<//>`;
 }
 
 function queueLinks({ queues }) {

@@ -1,0 +1,210 @@
+"""The console's view of named tasks, and its forms, in a real browser."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import timedelta
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import Page, Route, expect
+
+from tests.harness.browser import CHROMIUM, NINE_O_ONE, User, axe_faults, open_browser, open_page, visit, work
+from tests.harness.console_scenes import named_tasks
+from wheelsched.testing import TestNode, open_test_node
+
+pytestmark = [
+    pytest.mark.skipif(not CHROMIUM, reason="no chromium on PATH or in WHEELSCHED_CHROMIUM"),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+
+ODD = "<img src=x onerror=hit=1>&#\u202e\x1b"
+ODD_SHOWN = r"<img src=x onerror=hit=1>&#\u202e\u001b"
+EXACT_PAYLOAD = '{"2": 9007199254740993,  "1": [1.0, "a\\"},:"]}'
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def tab() -> AsyncIterator[Page]:
+    async with open_browser() as browser, open_page(browser) as page:
+        yield page
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(tab: Page) -> AsyncIterator[Page]:
+    yield tab
+    await tab.unroute_all()
+    await tab.goto("about:blank")
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def node() -> AsyncIterator[TestNode]:
+    async with open_test_node(start=NINE_O_ONE, serve=True) as node:
+        yield node
+
+
+async def fill(page: Page, **fields: str) -> None:
+    """Fill in the open dialog. Each keyword is a field's label, with underscores for spaces."""
+    for label, text in fields.items():
+        await page.get_by_role("dialog").get_by_label(label.replace("_", " "), exact=True).fill(text)
+
+
+async def expect_only_text(page: Page) -> None:
+    assert await page.locator("#app img").count() == 0
+    assert await page.evaluate(r"document.documentElement.outerHTML.match(/(?!\n)[\p{Cc}\p{Cf}]/gu)") is None, page.url
+
+
+async def test_tasks_are_ranked_and_lead_to_their_jobs(node: TestNode, page: Page) -> None:
+    await named_tasks(node)
+    user = await visit(page, node, "tasks", "shop.render_invoice default 0 9 3 (25%) 3 2.4 s")
+    await page.get_by_label("Order").select_option(label="Slowest")
+    await expect(page.locator("tbody .task-name")).to_have_text(["shop.export", "shop.render_invoice", "shop.send_receipt"])
+    await user.follow("3")
+    await user.sees("All that match queue default, task shop.render_invoice, status DEAD", "region:eu")
+    await expect(page.locator("tbody .task-name")).to_have_text(["shop.render_invoice"] * 3)
+    await expect(page.locator("tbody .label")).to_have_text(["region:eu"] * 3)
+    await page.locator("a.id").first.click()
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("shop.render_invoice DEAD")
+    await expect(page).to_have_title("shop.render_invoice · wheelsched")
+    await user.sees("wheelsched.app:shop")
+
+
+async def test_a_bulk_action_keeps_to_the_task_in_the_filter(node: TestNode, page: Page) -> None:
+    await node.client.jobs.create_many({"queue": "q", "labels": {"task": task}} for task in "aab")
+    user = await visit(page, node, "jobs?task=a")
+    await user.press("Cancel…")
+    await user.press("Cancel 2 jobs")
+    await user.sees("2 of 2. Done.")
+    assert [job.status for job in (await node.client.jobs.list(queue="q")).items] == ["CANCELLED", "CANCELLED", "QUEUED"]
+
+
+async def test_a_traceback_is_full_width_and_opens_at_its_last_frame(node: TestNode, page: Page) -> None:
+    await visit(page, node, *(await named_tasks(node))["failed-task"])
+    measure = "box => [box.scrollTop > 0, box.scrollHeight - box.scrollTop - box.clientHeight < 1, box.clientWidth > 0.85 * innerWidth]"
+    assert await page.get_by_role("group", name="Traceback").evaluate(measure) == [True, True, True]
+
+
+async def test_progress_is_a_bar_and_slots_read_the_same_everywhere(node: TestNode, page: Page) -> None:
+    await visit(page, node, *(await named_tasks(node))["running-task"], "(24%)", "file: orders-2026.csv")
+    await expect(page.get_by_role("progressbar", name="Progress")).to_have_js_property("position", 0.24)
+    for address in ("workers", "queues", "queues/default"):
+        await visit(page, node, address, "1 of 6")
+
+
+async def test_a_failed_step_of_a_flow_has_one_problem_and_one_redrive_button(node: TestNode, page: Page) -> None:
+    flow = await node.client.jobs.create("checkout", tasks={"charge": {}})
+    await work(node, "charge", "fatal_failure", error="declined")
+    user = await visit(page, node, "", "1 problem", "Died, last hour 1")
+    await user.follow("Dead letters")
+    await expect(page.get_by_role("button", name="Redrive…")).to_have_count(1)
+    await user.press("Redrive…")
+    await user.press("Redrive 1 job")
+    await user.sees("Redriven: 1 job.")
+    assert (await node.client.jobs.get(flow.job_id)).status == "RUNNING"
+
+
+async def test_a_job_is_enqueued_once_and_with_its_payload_as_typed(node: TestNode, page: Page) -> None:
+    user = await visit(page, node, "jobs?queue=mail")
+    await user.press("Enqueue a job…")
+    await fill(page, Task="welcome", Payload="{to: ada}", Run_after="1h30m")
+    await user.press("Enqueue")
+    await user.sees("The payload is not valid JSON")
+    assert await axe_faults(page) == []
+
+    async def lose_response(route: Route) -> None:
+        await route.fetch()
+        await route.abort()
+
+    await page.route("**/v1/jobs", lose_response, times=1)
+    await fill(page, Payload=EXACT_PAYLOAD)
+    await user.press("Enqueue")
+    await user.sees("The node cannot be reached.")
+    await user.press("Enqueue")
+    await user.sees("Enqueued the job.", "welcome SCHEDULED")
+    (job,) = (await node.client.jobs.list(queue="mail")).items
+    assert (job.labels, job.fire_at - node.now) == ({"task": "welcome"}, timedelta(minutes=90))
+    assert await (await page.request.get(f"{node.url}/v1/jobs/{job.job_id}/payload")).text() == EXACT_PAYLOAD
+
+
+async def test_a_schedule_is_created_by_keyboard_with_a_preview_and_then_deleted(node: TestNode, page: Page) -> None:
+    await visit(page, node, "schedules?queue=reports", "No schedules found")
+    user = User(page, by_keyboard=True)
+    await user.press("New schedule…")
+    await user.write("Name", "digest")
+    await user.write("Cron expression", "30 25 * * *")
+    await expect(page.get_by_role("dialog").get_by_role("status")).to_contain_text("25")
+    await user.write("Cron expression", "30 7 * * MON-FRI")
+    await user.write("Task", "send_digest")
+    await user.sees("Next runs, in Europe/Berlin: Thu 25 Mar 07:30:00")
+    assert await axe_faults(page) == []
+    await user.press("Create schedule")
+    await user.sees("Created digest.", "At 07:30, Monday through Friday, in Europe/Berlin", "Task send_digest Queue reports")
+    await user.press("Delete…")
+    await user.press("Delete schedule")
+    await user.sees("Deleted digest.", "No schedules found")
+
+
+async def test_editing_a_schedule_changes_only_what_was_edited(node: TestNode, page: Page) -> None:
+    template = f'{{"queue": "q", "payload": {EXACT_PAYLOAD}, "timeout_s": 7, "labels": {{"task": "a", "wheelsched.definition": "1"}}}}'
+    body = f'{{"cron": "0 3 * * *", "jitter_s": 9, "missed_runs": {{"starting_deadline_s": 60}}, "job_template": {template}}}'
+    url = f"{node.url}/v1/schedules/nightly"
+    before = await (await page.request.put(url, data=body.encode(), headers={"Content-Type": "application/json"})).json()
+    user = await visit(page, node, "schedules/nightly")
+    await user.press("Edit…")
+    await user.sees("defined in an application's code")
+    await page.get_by_label("Repeat").select_option(label="At an interval")
+    await page.get_by_label("Runs missed in an outage").select_option(label="Skip them")
+    await fill(page, Every="90m", Task="b")
+    await user.press("Save schedule")
+    await user.sees("Saved nightly.")
+    response = await page.request.get(url)
+    after = await response.json()
+    assert EXACT_PAYLOAD in await response.text()
+    assert after["job_template"] == before["job_template"] | {"labels": {"task": "b", "wheelsched.definition": "1"}}
+    assert (after["every_s"], after["jitter_s"], after["missed_runs"]) == (5_400, 9, {"policy": "skip", "starting_deadline_s": 60})
+
+    await user.press("Edit…")
+    await expect(page.get_by_label("Every")).to_have_value("90m")
+    await page.get_by_label("Repeat").select_option(label="Only on demand")
+    await fill(page, Payload="")
+    await user.press("Save schedule")
+    await user.sees("No upcoming runs.")
+    assert (await (await page.request.get(url)).json())["job_template"].get("payload") is None
+
+    await user.press("Edit…")
+    await fill(page, Task="c")
+    await node.client.schedules.put("nightly", "q", cron="0 4 * * *")
+    await user.press("Save schedule")
+    await user.sees("Version mismatch")
+
+
+async def test_a_queue_takes_durations_with_units(node: TestNode, page: Page) -> None:
+    await node.client.queues.put("mail", lease_s=90)
+    user = await visit(page, node, "queues/mail")
+    await expect(page.get_by_label("Keep finished jobs for")).to_have_value("30d")
+    await user.write("Keep finished jobs for", "a week", enter=True)
+    await user.sees("“a week” is not a duration")
+    await user.write("Keep finished jobs for", "7d")
+    await user.write("Longest backoff", "1h 30m")
+    await user.write("Late after", "120", enter=True)
+    await user.sees("Saved the settings of mail.")
+    settings = (await node.client.queues.get("mail")).settings
+    assert (settings.retention_s, settings.late_after_s, settings.lease_s, settings.retry) == (604_800, 120, 90, {"max_backoff_s": 5_400})
+
+
+async def test_markup_and_control_characters_in_a_task_and_its_traceback_stay_text(node: TestNode, page: Page) -> None:
+    job = await node.client.jobs.create("q", labels={"task": ODD})
+    await node.client.schedules.put("odd", "other", cron="@daily", labels={"task": ODD})
+    await work(node, "q", "fatal_failure", error={"type": "E", "message": ODD, "traceback": ODD})
+    for address in ("", "dead-letters", f"jobs/{job.job_id}", "schedules/odd", "tasks"):
+        user = await visit(page, node, address, ODD_SHOWN)
+        await expect_only_text(page)
+    await user.follow(ODD_SHOWN)
+    await user.sees(f"All that match queue q, task {ODD_SHOWN}", "DEAD")
+
+
+async def test_the_pages_pass_axe(node: TestNode, page: Page) -> None:
+    found = []
+    for address, text in (await named_tasks(node)).values():
+        await visit(page, node, address, text)
+        found += await axe_faults(page)
+    assert found == []
