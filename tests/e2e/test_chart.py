@@ -11,9 +11,10 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import jsonschema
 import pytest
 import yaml
-from http_calls import wait_until
+from http_calls import Http, wait_until
 
 from tests.harness.certificates import Authority
 from tests.harness.pages import OWN_NETWORK, ROOT
@@ -115,7 +116,7 @@ def test_it_passes_lint_and_its_settings_pass_the_check(name: str, secrets: Any,
 def test_kubernetes_knows_every_field(name: str) -> None:
     validator = pytest.importorskip("kubernetes_validate", reason="no kubernetes-validate: make chart")
     for document in rendered(VALUES[name]):
-        if not document["apiVersion"].startswith("monitoring.coreos.com"):
+        if not document["apiVersion"].startswith(("monitoring.coreos.com", "keda.sh")):
             validator.validate(document, validator.latest_version(), strict=True)
 
 
@@ -184,6 +185,68 @@ def test_a_worker_is_not_process_1_of_its_pod() -> None:
 def test_a_grace_period_that_is_not_a_number_is_rejected() -> None:
     with pytest.raises(AssertionError, match=r"workers\.w\.graceSeconds must be a whole number"):
         worker_pod(graceSeconds="5m")
+
+
+KEDA = Path(__file__).with_name("keda")
+SCALED = {
+    "image": "shop:1",
+    "app": "shop:app",
+    "tokenSecret": "t",
+    "queues": ["mail", "pdf"],
+    "slots": 4,
+    "autoscaling": {"maxReplicas": 9},
+}
+
+
+def without_unknown_fields(schema: Any) -> Any:
+    """Return a schema that rejects the fields that it does not list, as `kubectl apply` does."""
+    if not isinstance(schema, dict):
+        return schema
+    strict = {name: without_unknown_fields(part) for name, part in schema.items()}
+    return strict | {"additionalProperties": False} if schema.get("type") == "object" and "properties" in schema else strict
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"minReplicas": 0, "jobsPerReplica": 2_000_000, "behavior": {"scaleDown": {"stabilizationWindowSeconds": 900}}}]
+)
+def test_autoscaling_is_valid_by_the_schemas_of_keda(more: dict[str, Any]) -> None:
+    documents = rendered({"workers": {"w": SCALED | {"autoscaling": {"maxReplicas": 9, **more}}}})
+    for kind in ("ScaledObject", "TriggerAuthentication"):
+        definition = yaml.safe_load((KEDA / f"keda.sh_{kind.lower()}s.yaml").read_text())["spec"]
+        (version,) = definition["versions"]
+        assert the(kind, documents)["apiVersion"] == f"{definition['group']}/{version['name']}"
+        jsonschema.validate(the(kind, documents), without_unknown_fields(version["schema"]["openAPIV3Schema"]), jsonschema.Draft4Validator)
+    spec, deployment = the("ScaledObject", documents)["spec"], the("Deployment", documents)
+    (trigger,), scaler = spec["triggers"], json.loads((KEDA / "metrics-api.json").read_text())
+    required = {each["name"] for each in scaler["parameters"] if not each.get("optional") and "default" not in each}
+    assert trigger["type"] == scaler["type"] and trigger["metadata"].pop("authMode") == "bearer"  # the schema omits authentication
+    assert required <= trigger["metadata"].keys() <= {each["name"] for each in scaler["parameters"]}
+    assert (spec["minReplicaCount"], trigger["metadata"]["targetValue"]) == (more.get("minReplicas", 1), str(more.get("jobsPerReplica", 4)))
+    assert spec["scaleTargetRef"]["name"] == deployment["metadata"]["name"] and "replicas" not in deployment["spec"]
+    assert trigger["authenticationRef"]["name"] == the("TriggerAuthentication", documents)["metadata"]["name"]
+
+
+def test_the_request_that_keda_is_given_counts_due_and_running_jobs(http: Http) -> None:
+    (trigger,) = the("ScaledObject", rendered({"workers": {"w": SCALED}}))["spec"]["triggers"]
+    path = trigger["metadata"]["url"].removeprefix("http://wheelsched.wheelsched.svc:8080")
+    for queue, delay_s in (("mail", 0), ("mail", 0), ("mail", 3_600), ("pdf", 0), ("other", 0)):
+        http.create(queue=queue, delay_s=delay_s)
+    assert len(http.claim(wait_s=30, lease_s=600)) == 1
+    wait_until(lambda: http.get(path)[trigger["metadata"]["valueLocation"]] == 3, timeout_s=30)
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({"queues": []}, "autoscaling needs queues"),
+        ({"autoscaling": {"minReplicas": 1}}, "maxReplicas is missing"),
+        ({"autoscaling": {"minReplicas": 3, "maxReplicas": 2}}, "minReplicas <= maxReplicas"),
+        ({"autoscaling": {"maxReplicas": 2, "jobsPerReplica": "many"}}, "jobsPerReplica must be a whole number"),
+    ],
+)
+def test_incomplete_autoscaling_is_rejected(change: dict[str, Any], error: str) -> None:
+    with pytest.raises(AssertionError, match=error):
+        rendered({"workers": {"w": SCALED | change}})
 
 
 def test_the_operator_is_given_the_alerts_and_a_way_in() -> None:

@@ -101,7 +101,7 @@ def test_pages_named_in_code_exist() -> None:
     files = chain((ROOT / "Makefile", ROOT / "pyproject.toml", ROOT / "setup.py"), *((ROOT / folder).rglob("*.*") for folder in folders))
     for path in files:
         if path.suffix not in (".so", ".c", ".pyc", ".xz") and "node_modules" not in path.parts:
-            words = [word for word in path.read_text(encoding="utf-8").split() if ".md" in word]
+            words = [word for word in path.read_text(encoding="utf-8").split() if ".md" in word and "://" not in word]
             for name in re.findall(r"[\w./-]*\w\.md\b", " ".join(words)):
                 assert any((folder / name).exists() for folder in (ROOT, ROOT / "docs", path.parent)), (
                     f"{path.relative_to(ROOT)} names {name}"

@@ -102,6 +102,7 @@ from wheelsched.core.schemas.jobs import BlobInfo, Events, Job, JobBatch, JobCre
 from wheelsched.core.schemas.queues import (
     DeadRedrive,
     DeadSelection,
+    Demand,
     Discarded,
     PauseRequest,
     Queue,
@@ -319,7 +320,7 @@ _SEARCH: Final = (
 _AUDIT: Final = (
     RouteParameter("from", _INSTANT, "Only changes at or after this time."),
     RouteParameter("to", _INSTANT, "Only changes before this time."),
-    RouteParameter("actor", _STRING, "Only changes made with this token, by name or id."),
+    RouteParameter("actor", _STRING, "Only changes made with this token (by name or id), or by this person."),
     RouteParameter("action", _STRING, "Only changes made through the endpoint with this `operationId`."),
 )
 _FORECAST: Final = (
@@ -546,6 +547,11 @@ ROUTES: Final = (
           responses={200: TaskPage}, query=_JOB_FILTER[:1] + _PAGING, is_long=True,
           description="A job's task is the value of its `task` label. Tasks are ordered by queue and name. Each node keeps its part of "
                       "the figures in memory, so that part is missing while the node is down, and starts from zero when it restarts."),
+    Route(method="GET", path="/v1/demand", scope=_READ, lesser_scope=_WORK, check_queue_scope=token_queue_scope.by_handler,
+          handler=queues.demand, tag="queues", operation_id="queues_demand",
+          summary="Count the due and running jobs of some queues, for an autoscaler.", responses={200: Demand}, is_long=True,
+          query=(RouteParameter("queue", {"type": "array", "items": _NAME}, "The queues to count: 1 to 100.", True),),
+          description="A queue that does not exist yet counts as empty. A token with the `work` scope may call this too."),
     Route(method="GET", path="/v1/queues", scope=_READ, check_queue_scope=token_queue_scope.by_handler,
           handler=queues.list_queues, tag="queues", operation_id="queues_list_queues", summary="List queues by name, or worst first.",
           responses={200: QueuePage}, query=(_PREFIX, _QUEUE_ORDER, *_PAGING), is_long=True,

@@ -71,6 +71,12 @@ class QueueView:
         return self.load.running
 
     @property
+    def startable(self) -> int:
+        """How many QUEUED jobs the queue's pause and concurrency limit would allow to start now."""
+        limit = 0 if self.settings.paused else self.settings.max_concurrency
+        return self.load.ready if limit < 0 else min(self.load.ready, max(limit - self.running, 0))
+
+    @property
     def oldest_ready_age_s(self) -> float | None:
         return age_s(self.load.due_at_ms, self.now_ms)
 

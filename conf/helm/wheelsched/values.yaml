@@ -50,7 +50,7 @@ ingress:
 
 networkPolicy:
   enabled: false
-  # Who may reach the API, besides the chart's own pods. Include the ingress controller and Prometheus.
+  # Who may reach the API, besides the chart's own pods. Include the ingress controller, Prometheus and KEDA.
   clients:
     - podSelector: {}
 
@@ -76,4 +76,10 @@ prometheusRule:
 #     monitor: true                          # probes and metrics on port 8081; set false for an image with wheelsched 0.1
 #     command: [python, -m, wheelsched.worker]   # for an image with only wheelsched-sdk
 #     args: [--schedules, skip]              # further options
+#     autoscaling:                           # needs KEDA, and replaces replicas
+#       maxReplicas: 20
+#       minReplicas: 1                       # the default; 0 stops the last worker when there are no jobs
+#       jobsPerReplica: 20                   # due and running jobs for each pod; defaults to slots
+#       queues: [mail, pdf]                  # whose jobs to count; defaults to queues
+#       behavior: {}                         # as in a HorizontalPodAutoscaler
 workers: {}

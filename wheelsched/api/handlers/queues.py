@@ -16,10 +16,11 @@ from wheelsched.api.handlers.diagnostics import history_info, summary_ttl_s
 from wheelsched.cluster.routing.paging import in_slices
 from wheelsched.core.errors import NotFound
 from wheelsched.core.schemas import strict_json
+from wheelsched.core.schemas.attempts import CLAIM_QUEUES_MAX
 from wheelsched.core.schemas.base import check_name, given, ms_of
 from wheelsched.core.schemas.jobs import Retry
-from wheelsched.core.schemas.problem import Fault, refuse
-from wheelsched.core.schemas.queues import Queue, QueuePage, QueuePauseRequest, QueuePut
+from wheelsched.core.schemas.problem import Fault, invalid, refuse
+from wheelsched.core.schemas.queues import Demand, Queue, QueuePage, QueuePauseRequest, QueuePut
 from wheelsched.core.schemas.strict_json import encode
 from wheelsched.model.rows import QueueSettings
 from wheelsched.node import Node
@@ -82,6 +83,19 @@ async def get(node: Node, request: Request) -> Response:
     if view is None:
         raise queue_not_found(queue)
     return ok(_render(node, view))
+
+
+async def demand(node: Node, request: Request) -> Response:
+    """Count the jobs that an autoscaler should provide workers for. A queue that does not exist yet has none."""
+    names = request.query.get("queue", [])
+    if not 1 <= len(names) <= CLAIM_QUEUES_MAX:
+        raise invalid("?queue", f"name 1 to {CLAIM_QUEUES_MAX} queues, as in ?queue=mail&queue=pdf")
+    for name in names:
+        check_name(name, "?queue", "queue")
+        request.check_queue(name)
+    views = await node.queues.views(request.tenant, list(dict.fromkeys(names)))
+    due, running = sum(view.startable for view in views), sum(view.running for view in views)
+    return ok(Demand(jobs=due + running, due=due, running=running))
 
 
 def queue_not_found(queue: str) -> NotFound:

@@ -174,6 +174,14 @@ class Queue(ResponseModel, kw_only=True):
     ) = UNSET
 
 
+class Demand(ResponseModel, kw_only=True):
+    """How many jobs workers could be running now in some queues."""
+
+    jobs: Annotated[int, Meta(description="The sum of `due` and `running`.")]
+    due: Annotated[int, Meta(description="The QUEUED jobs, without those that a pause or a queue's `max_concurrency` holds back.")]
+    running: int
+
+
 class QueuePage(ResponseModel, kw_only=True):
     queues: list[Queue]
     next_cursor: str | None

@@ -19,7 +19,9 @@ metadata:
   namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "wheelsched.labels" $ | nindent 4 }}
 spec:
+  {{- if not .autoscaling }}
   replicas: {{ dig "replicas" 1 $worker }}
+  {{- end }}
   selector:
     matchLabels: {{- include "wheelsched.labels" $ | nindent 6 }}
       app.kubernetes.io/component: worker-{{ $name }}

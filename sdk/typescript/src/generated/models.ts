@@ -548,6 +548,15 @@ export interface DefaultRetryInfo {
   forS?: number;
 }
 
+/** How many jobs workers could be running now in some queues. */
+export interface Demand {
+  /** The sum of `due` and `running`. */
+  jobs: number;
+  /** The QUEUED jobs, without those that a pause or a queue's `maxConcurrency` holds back. */
+  due: number;
+  running: number;
+}
+
 export interface DiscardRequest {
   /** Also delete SUCCEEDED, CANCELLED and SKIPPED jobs, not only DEAD ones. */
   finished?: boolean | undefined;
@@ -1592,6 +1601,8 @@ export interface SessionInfo {
   queues: Array<string> | null;
   /** An RFC 3339 timestamp with an offset or Z. */
   expiresAt: string | null;
+  /** The person that the `Wheelsched-User` header names. */
+  user?: string;
 }
 
 export interface SigningRotated {
