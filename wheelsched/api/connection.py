@@ -72,7 +72,7 @@ _LINE_BYTES_MAX: Final = limits.HEADER_BYTES_MAX + 64
 # The limit for unfinished headers or trailers. The parser alone would buffer 200 full lines (7 MiB) for anyone who can connect.
 _UNFINISHED_BYTES_MAX: Final = 2 * _LINE_BYTES_MAX
 # These headers must not be repeated, or a client could override the value that a proxy adds.
-_SENT_ONCE: Final = ("Authorization", "Wheelsched-Tenant")
+_SENT_ONCE: Final = ("Authorization", "Wheelsched-Tenant", "Wheelsched-User")
 
 # The lower bound in pyproject.toml, which `.ci/lowest-aiohttp` tests.
 AIOHTTP_LOWEST: Final = "3.14.4"

@@ -12,7 +12,7 @@ from wheelsched.cli.options import TIME, CommandContext, remote_options
 @click.command()
 @click.option("--from", "from_", type=TIME, help="Show changes at or after this time.")
 @click.option("--to", type=TIME, help="Show changes before this time.")
-@click.option("--actor", metavar="TOKEN", help="Only changes made with this token, given by name or id.")
+@click.option("--actor", metavar="NAME", help="Only changes made with this token (by name or id), or by this person.")
 @click.option("--action", help="Only this action, such as `queues_pause`.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The maximum number to show.")
 @remote_options

@@ -119,7 +119,7 @@ class Audit:
         Args:
             from_: The start of the time range.
             to: The end of the time range.
-            actor: Only changes made with the token that has this name or id.
+            actor: Only changes made with the token that has this name or id, or by this person through single sign-on.
             action: Only entries for this action.
             limit: The maximum number of items on the page.
             cursor: The `next_cursor` of the previous page.

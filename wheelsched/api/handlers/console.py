@@ -9,6 +9,8 @@ from __future__ import annotations
 from typing import Final, cast
 from urllib.parse import quote
 
+from msgspec import UNSET
+
 from wheelsched.api import console
 from wheelsched.api.context.request import Request, Response, ok
 from wheelsched.core.errors import NotFound
@@ -73,6 +75,7 @@ def _session(caller: Principal) -> SessionInfo:
         auth="token",
         tenant=caller.tenant or None,
         name=caller.name,
+        user=caller.user or UNSET,
         scopes=["admin"] if "admin" in scopes else scopes,
         queues=None if caller.queues is None else list(caller.queues),
         expires_at=format_instant(caller.expires_at_ms) if caller.expires_at_ms else None,

@@ -101,6 +101,7 @@ class SessionInfo(ResponseModel, kw_only=True):
     scopes: list[ScopeName]
     queues: list[str] | None
     expires_at: Instant | None
+    user: Annotated[str, Meta(description="The person that the `Wheelsched-User` header names.")] | UnsetType = UNSET
 
 
 class AuditActor(ResponseModel, kw_only=True):

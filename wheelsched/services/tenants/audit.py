@@ -15,6 +15,7 @@ from wheelsched.cluster.routing.rpc import Rpc
 from wheelsched.model import audit, keys
 from wheelsched.model.audit import AuditAuthor, AuditRow
 from wheelsched.model.commands import RecordAudit
+from wheelsched.services.tenants.auth import VIA
 from wheelsched.store import Store
 from wheelsched.store.scanning import scan_rows
 
@@ -26,7 +27,8 @@ _SCAN: Final = 200
 class AuditFilter(msgspec.Struct, array_like=True, frozen=True):
     """The criteria of an audit listing. An empty `actor` or `action` matches any row, and times are in [from_ms, to_ms).
 
-    `actor` is a token's name or id. If `tenant` is None, the rows of all tenants and of the cluster itself match.
+    `actor` is a token's name or id, or a person for whom a proxy acted. If `tenant` is None, the rows of all tenants and of the cluster
+    itself match.
     """
 
     tenant: str | None
@@ -37,7 +39,8 @@ class AuditFilter(msgspec.Struct, array_like=True, frozen=True):
 
     def matches(self, row: AuditRow) -> bool:
         author = row.author
-        return self.tenant in (None, row.tenant) and self.actor in ("", author.name, author.token_id) and self.action in ("", author.action)
+        actors = ("", author.name, author.token_id, *author.name.split(VIA, 1))
+        return self.tenant in (None, row.tenant) and self.actor in actors and self.action in ("", author.action)
 
 
 AuditPage = tuple[list[AuditRow], bytes | None]

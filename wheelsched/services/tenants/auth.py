@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from hashlib import sha256
 from itertools import islice
@@ -45,6 +45,10 @@ _ALL: Final = sum(Scope)
 # These headers are looked up in every request, which takes twice as long with a plain `str`.
 _AUTHORIZATION: Final = istr("Authorization")
 _TENANT: Final = istr("Wheelsched-Tenant")
+_USER: Final = istr("Wheelsched-User")
+# The longest e-mail address.
+USER_LENGTH_MAX: Final = 254
+VIA: Final = " via "  # stands between a person and a token in the name of a caller
 
 # The prefix makes browsers refuse it from other hosts of the domain, and without TLS (RFC 6265bis, 4.1.3.2).
 SECURE_COOKIE: Final = "__Host-wheelsched"
@@ -104,6 +108,7 @@ class Principal:
     expires_at_ms: int = 0  # 0: never
     used_until_ms: int = 0  # uses before this time need not be reported
     token_id: str = ""  # empty for a token from the admin file, which is never listed
+    user: str = ""  # the person for whom a proxy makes this request; `name` then includes them
     admitted: dict[int, tuple[Principal, str]] = field(default_factory=dict, repr=False, compare=False)
 
 
@@ -174,6 +179,8 @@ class AccessControl:
             admitted = caller, await self._tenant(route, caller, named)
             if named is None:
                 caller.admitted[id(route)] = admitted
+        if _USER in headers and caller is not ANYBODY:
+            return _acting_for(caller, headers[_USER]), admitted[1]
         return admitted
 
     async def _identify(self, headers: Mapping[str, str]) -> Principal:
@@ -404,6 +411,19 @@ def _check(route: AccessRequirement, caller: Principal) -> None:
         check_scope(caller, route.scope)
     if caller.queues is not None and not route.heeds_queues:
         raise Forbidden("this request covers the whole tenant; use a token that is not restricted to queues")
+
+
+def _acting_for(caller: Principal, user: str) -> Principal:
+    """Return the caller of a request that names a person, as a single sign-on proxy does.
+
+    Any token may name anybody, so the name grants nothing and is always recorded together with the token's. It cannot have spaces, so that
+    it cannot imitate such a record.
+    """
+    if not 1 <= len(user) <= USER_LENGTH_MAX or not user.isprintable() or " " in user:
+        raise InvalidRequest(
+            f"the header {_USER} must have 1 to {USER_LENGTH_MAX} printable characters without spaces, like an e-mail address"
+        )
+    return replace(caller, name=user + VIA + caller.name, user=user)
 
 
 def check_scope(caller: Principal, scope: Scope) -> None:

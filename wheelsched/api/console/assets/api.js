@@ -94,6 +94,9 @@ export async function request(method, path, { body, signal, headers: extra } = {
   signal?.throwIfAborted();
 
   const isProblem = response?.headers.get("Content-Type")?.includes("problem+json");
+  if (response?.status === 401 && !isProblem) {
+    throw Object.assign(new Error("The proxy no longer knows who you are. Reload the page to sign on again."), { title: "Signed out" });
+  }
   if (!response?.ok && !isProblem) {
     update({ isSilent: true });
     const detail = response ? `A proxy returned ${response.status} instead of the node's response.` : "The node cannot be reached.";

@@ -6,7 +6,7 @@ import { LOCAL_ZONE, time } from "./format.js";
 import { Facts, Field, html } from "./parts.js";
 
 export function Settings({ sections }) {
-  const { auth, name, tenant, scopes, queues, expires_at } = state.session;
+  const { auth, name, user, tenant, scopes, queues, expires_at } = state.session;
   const hasToken = auth === "token";
   const [logOut, error] = useAction(async () => {
     await send("DELETE", "session");
@@ -22,7 +22,7 @@ export function Settings({ sections }) {
     ["?", "This dialog"],
   ];
   return html`
-    <${Dialog} title="Settings" error=${error} buttons=${hasToken && html`<button type="button" onClick=${logOut}>Log out</button>`}>
+    <${Dialog} title="Settings" error=${error} buttons=${hasToken && !user && html`<button type="button" onClick=${logOut}>Log out</button>`}>
       ${hasToken && html`<${Facts} of=${token} />`}
       <div class="fields">
         <${Preference} label="Theme" name="theme" options=${{ system: "System", light: "Light", dark: "Dark" }} />
