@@ -15,7 +15,7 @@ from tests.harness.cluster import open_test_cluster
 from tests.harness.virtual_loop import LoopClock
 from wheelsched.cluster.replication.apply import LogEntryApplier
 from wheelsched.cluster.replication.apply_queue import APPLY_BUDGET_MS
-from wheelsched.cluster.replication.multi_raft import WAVE_MS, WAVE_REST
+from wheelsched.cluster.replication.multi_raft import SATURATED_MS, WAVE_MS, WAVE_REST
 from wheelsched.core.errors import Unavailable
 from wheelsched.core.ids import group_of
 from wheelsched.core.schemas.callbacks import StoredCallbackTarget
@@ -344,18 +344,10 @@ async def test_a_new_queue_is_not_searched_for_expired_jobs_before_it_can_have_a
 
 
 @pytest.mark.parametrize("is_saturated", [False, True])
-async def test_a_saturated_node_collects_commands_while_its_last_entries_are_pending_but_not_for_long(monkeypatch, is_saturated):
-    def slow_apply(self, item):
-        asyncio.get_running_loop()._now_us += 1_000 * APPLY_BUDGET_MS * is_saturated
-        apply(self, item)
-
-    apply = LogEntryApplier.apply
-    async with open_test_cluster(cluster={"group_count": 8}) as cluster:
+async def test_a_saturated_node_collects_commands_while_its_last_entries_are_pending_but_not_for_long(is_saturated):
+    async with open_test_cluster() as cluster:
         node = cluster.face(cluster.leader_of(0))
-        with monkeypatch.context() as patch:
-            patch.setattr(LogEntryApplier, "apply", slow_apply)
-            await create(node, ["t"], 100, at_ms=node.clock.wall_ms() + 60_000)
-            await asyncio.sleep(0.2)  # the entries of several groups are applied together
+        node.replicas._saturated_until_ms = (node.clock.mono_ms() + SATURATED_MS) * is_saturated
         cluster.isolate(cluster.leader_of(0))
         before, batches = node.replicas.entry_count, []
         for _ in range(20):
@@ -366,3 +358,17 @@ async def test_a_saturated_node_collects_commands_while_its_last_entries_are_pen
         assert node.replicas.inbox_count == 0
         cluster.heal()
         await asyncio.gather(*(batch.future for batch in batches))
+
+
+@pytest.mark.parametrize("apply_ms", [0, APPLY_BUDGET_MS])
+async def test_a_node_is_saturated_if_entries_have_to_wait_to_be_applied(monkeypatch, apply_ms):
+    def slow_apply(self, item):
+        asyncio.get_running_loop()._now_us += 1_000 * apply_ms
+        apply(self, item)
+
+    apply = LogEntryApplier.apply
+    async with open_node() as (calling, _):
+        node = calling.node
+        monkeypatch.setattr(LogEntryApplier, "apply", slow_apply)
+        await create(node, ["t"], 100, at_ms=node.clock.wall_ms() + 60_000)
+        assert (node.replicas._saturated_until_ms > node.clock.mono_ms()) == bool(apply_ms)
