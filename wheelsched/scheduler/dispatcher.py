@@ -151,7 +151,10 @@ class Dispatcher:
         self.timers = Timers(group_count, clock.wall_ms(), settings.occurrence_lead_s)
         self.entry_budget = LogEntryWorkBudget(store, replicas.job_cache, self.timers.flows)
         self._suspended: LeaseDeadlineStash[Lease] = LeaseDeadlineStash(clock, replicas.term_of, group_count)
-        self.leases = LeaseTracker(clock, rng, self._propose, self._suspended, is_virtual=isinstance(clock, VirtualClock))
+        self.leases = LeaseTracker(
+            clock, rng, self._propose, self._suspended, is_lapsed=self._is_lapsed, is_virtual=isinstance(clock, VirtualClock)
+        )
+        replicas.watch_grace(self._on_grace)
         self.key_pacer = JobKeyPacer(clock, self._unpark)
         self.key_reader = JobKeyIndexReader(
             store, replicas.watermark_ms, lambda group, state: self.loader.will_read(group, state), self.key_pacer, group_count=group_count
@@ -304,6 +307,17 @@ class Dispatcher:
         for queue in self._count_rows(group, -1):
             queue.forget_group(group, partitions)
         self.callbacks.targets.forget_parked(partitions)
+
+    def _on_grace(self, group: int, begins: bool) -> None:
+        """Keep a lapse of the group's leader lease from counting against the leases of its running jobs."""
+        if begins:
+            self._suspended.begin_lapse(group)
+        else:
+            self.leases.extend_group(lambda job_id: group_of(job_id, self._group_count) == group, self._suspended.end_lapse(group))
+
+    def _is_lapsed(self, job_id: bytes) -> bool:
+        self._replicas.review(group := group_of(job_id, self._group_count))
+        return group in self._suspended.lapsed_since_ms or group not in self._led_terms
 
     def _count_rows(self, group: int, sign: int) -> list[QueueState]:
         """Add a group's stored job counts to its queues' totals (`sign` 1), or subtract them (`sign` -1). Return those queues."""

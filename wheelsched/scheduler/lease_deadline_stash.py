@@ -1,8 +1,8 @@
 """Preserves the deadlines of job leases while a leader has briefly lost its Raft leader lease, without an election.
 
-A stall of the process can end the leader's own lease without an election, and the dispatcher then drops its memory of the group. If every
-running job got a full lease afterwards, a leader that stalls regularly would never end one. Within one Raft term no other node can have
-accepted heartbeats, so the old deadlines still hold. They are extended by the time in which this node could not accept heartbeats.
+A stall of the process can end the leader's own lease without an election, and the dispatcher may then drop its memory of the group. If
+every running job got a full lease afterwards, a leader that stalls regularly would never end one. Within one Raft term no other node can
+have accepted heartbeats, so the old deadlines still hold. They are extended by the time in which this node could not accept heartbeats.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class LeaseDeadlineStash(Generic[LeaseT]):
         self._term_of = term_of
         self._group_count = group_count
         self._lapses: dict[int, _SavedLeases[LeaseT]] = {}
+        self.lapsed_since_ms: dict[int, int] = {}  # the groups that are still in memory, but are waiting for their leader lease
         self._tick_ms = self._stall_began_ms = self._stall_ended_ms = clock.mono_ms()
 
     def tick(self) -> None:
@@ -61,9 +62,23 @@ class LeaseDeadlineStash(Generic[LeaseT]):
         earlier = self._lapses.get(group)
         kept = {} if earlier is None else earlier.leases
         kept.update((lease.job_id, lease) for lease in leases)
+        self.begin_lapse(group)
+        self._lapses[group] = _SavedLeases(term, self.lapsed_since_ms.pop(group), kept)
+
+    def begin_lapse(self, group: int) -> None:
+        """Note that this node has stopped accepting heartbeats for a group, unless that is known already."""
         self.tick()
-        since_ms = self._stall_began_ms if self._tick_ms - self._stall_ended_ms < STALL_MS else self._tick_ms
-        self._lapses[group] = _SavedLeases(term, since_ms, kept)
+        is_after_stall = self._tick_ms - self._stall_ended_ms < STALL_MS
+        self.lapsed_since_ms.setdefault(group, self._stall_began_ms if is_after_stall else self._tick_ms)
+
+    def end_lapse(self, group: int) -> int:
+        """Note that a group's leader lease was renewed before the group was dropped. Return how long the lapse lasted."""
+        now_ms = self._clock.mono_ms()
+        lapse_ms = now_ms - self.lapsed_since_ms.pop(group, now_ms)
+        if (saved := self._lapses.get(group)) is not None:  # the loader has not taken these back yet
+            for lease in saved.leases.values():
+                lease.deadline_ms += lapse_ms
+        return lapse_ms
 
     def resume(self, group: int) -> None:
         """Prepare a group's saved job leases for reuse, now that this node leads the group again.

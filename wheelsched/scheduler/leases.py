@@ -26,6 +26,7 @@ from wheelsched.scheduler.wakeup import InterruptibleSleep
 STALL_MS = 250
 EXPIRIES_MAX = 500
 IDLE_MS = 1_000
+_NOT_CHECKED_MS = 1 << 62
 # The executor enforces a callback's timeout itself, and its report decides whether the attempt counts. The timeout here is only a backstop,
 # so it comes this much later.
 CALL_GRACE_MS = 5_000
@@ -74,12 +75,14 @@ class LeaseTracker:
         propose: Callable[[bytes, AnyCommand], object],
         suspended: LeaseDeadlineStash[Lease],
         *,
+        is_lapsed: Callable[[bytes], bool] = lambda _job_id: False,
         is_virtual: bool = False,
     ) -> None:
         self._clock = clock
         self._rng = rng
         self._propose = propose
         self._suspended = suspended
+        self._is_lapsed = is_lapsed  # whether the leader lease of a job's group has lapsed, so that no heartbeat is accepted
         # The executor's heartbeats follow real time, not the virtual clock.
         self._call_lease_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else 0
         self._call_timeout_ms = CALL_GRACE_VIRTUAL_MS if is_virtual else CALL_GRACE_MS
@@ -253,6 +256,14 @@ class LeaseTracker:
             self.unwatch_start(job_id)
         return ended
 
+    def extend_group(self, is_of_group: Callable[[bytes], bool], lapse_ms: int) -> None:
+        """Extend a group's leases by the time in which this node could not accept heartbeats for it."""
+        for job_id, lease in self._leases.items():
+            if not lease.ending and is_of_group(job_id):
+                lease.deadline_ms += lapse_ms
+                if lease.check_at_ms == _NOT_CHECKED_MS:
+                    self._push(lease)
+
     def clear_starts(self) -> None:
         self._unstarted.clear()
         self._starts.clear()
@@ -277,8 +288,11 @@ class LeaseTracker:
             if lease.ends_at_ms() > now_ms:
                 self._push(lease)  # a heartbeat has extended the lease
                 continue
-            self._expire(lease, now_ms)
             count += 1
+            if self._is_lapsed(lease.job_id):
+                lease.check_at_ms = _NOT_CHECKED_MS  # until `extend_group` or `end_group`
+            else:
+                self._expire(lease, now_ms)
         return count + self._skip_unstarted()
 
     def _expire(self, lease: Lease, now_ms: int) -> None:

@@ -339,6 +339,41 @@ async def test_stop_answers_what_was_proposed_and_gives_up_where_nobody_confirms
 # ---- leadership, lease, reads
 
 
+@pytest.fixture
+def no_grace(monkeypatch):
+    """Make every lapse of a leader lease outlast its grace period."""
+    monkeypatch.setattr(RaftReplicaSettings, "grace_ms", 0)
+
+
+async def test_a_short_lapse_keeps_the_state_in_memory_and_proposes_nothing_meanwhile():
+    async with ReplicaCluster(3) as cluster:
+        leader, leaderships = cluster.leader, cluster.counts["leaderships"]
+        cluster.isolate(leader)
+        await cluster.advance(430)
+        assert not leader.replicas.leads(GROUP)
+        last_index = leader.member(GROUP).raft.log.last_index
+        batches = [leader.replicas.propose(GROUP, command) for command in (Fire(1), a_create(1))]
+        await cluster.advance(5)
+        assert GROUP in leader.memory and leader.member(GROUP).raft.log.last_index == last_index
+        cluster.network.heal()
+        await cluster.until(lambda: all(batch.future.done() for batch in batches), ms_max=300)
+        assert not any(batch.future.exception() for batch in batches)
+        assert a_create(1).job_id in leader.memory[GROUP]
+        assert cluster.counts["leaderships"] - leaderships <= 1  # the meta group has no grace period
+
+
+async def test_a_leader_that_stays_cut_off_drops_its_state_and_rejects_what_waited_for_the_lease():
+    async with ReplicaCluster(3) as cluster:
+        old, settings, start_ms = cluster.leader, cluster.profile.settings, cluster.now_ms
+        cluster.isolate(old)
+        await cluster.until(lambda: not old.replicas.leads(GROUP))
+        batch = old.replicas.propose(GROUP, Fire(1))
+        await cluster.until(lambda: GROUP not in old.memory)
+        assert cluster.now_ms - start_ms <= settings.lease_ms + settings.grace_ms + 2 * settings.tick_ms
+        assert isinstance(batch.future.exception(), NotLeader)
+
+
+@pytest.mark.usefixtures("no_grace")
 async def test_a_leader_that_is_cut_off_stops_acting_before_another_one_begins() -> None:
     """`one_live_lease`, which the simulation checks at every event; here that the lease ends by itself, and that its end is told."""
     async with ReplicaCluster(3) as cluster:
@@ -356,6 +391,7 @@ async def test_a_leader_that_is_cut_off_stops_acting_before_another_one_begins()
         assert cluster.now_ms - start_ms < 2_000, "fires again within two seconds"
 
 
+@pytest.mark.usefixtures("no_grace")
 async def test_a_lease_that_lapses_and_comes_back_is_a_new_beginning() -> None:
     """The memory of whoever acts for a group is dropped and built anew: effects in between were not given."""
     async with ReplicaCluster(3) as cluster:
@@ -376,6 +412,7 @@ async def test_a_lease_that_lapses_and_comes_back_is_a_new_beginning() -> None:
         assert cluster.counts["leaderships"] >= 3  # both groups at first, and this
 
 
+@pytest.mark.usefixtures("no_grace")
 async def test_a_lease_that_comes_back_waits_for_what_was_proposed_under_the_one_before() -> None:
     """The end of an attempt may be among it: whoever built its memory without it told a worker that its lease went on, while it ended."""
     async with ReplicaCluster(3) as cluster:

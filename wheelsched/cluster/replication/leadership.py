@@ -2,6 +2,13 @@
 
 The heartbeat rounds that confirm reads also renew the lease. The leader records when it starts a round. Once a majority has responded, no
 other node can be elected until one election timeout after that start (thesis 6.4.1).
+
+With thousands of queues, dropping and reloading a group's timers and counts takes tens of milliseconds. Doing so for all groups at once
+would stall the loop for longer than a lease, and so cause the next lapse. Two rules prevent that:
+
+- A lease that lapses has a *grace period* of one election timeout. The group proposes nothing and `leads` is False, but `on_follow` is
+  not called yet. If the lease is renewed in the same term, no other node has led meanwhile, so the state in memory is still right.
+- After a slow `on_lead`, the next one waits for as long as that one took.
 """
 
 from __future__ import annotations
@@ -16,6 +23,7 @@ from wheelsched.cluster.replication.replica import ReadIndexRound, Replica
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, OutcomeUnknown
+from wheelsched.model.keys import META_GROUP
 from wheelsched.raft import RaftRequestVerdict, TimeoutNow
 
 # Rounds must be late for this long (ten in a row) to count, so that a moment of overload moves no leadership.
@@ -23,6 +31,8 @@ LATE_FOR_MS: Final = 1_000
 # This many lapses of leader leases within the window are worth a warning. Groups that lapse within `LATE_FOR_MS` count as one lapse.
 LAPSES_MAX: Final = 5
 LAPSES_WINDOW_MS: Final = 60_000
+# Calls of `on_lead` that take less than this together do not delay the next one.
+LEAD_BUDGET_MS: Final = 50
 
 log = structlog.get_logger()
 
@@ -50,10 +60,12 @@ class LeadershipTracker:
         self._touch = touch
         self._on_lead = on_lead
         self._on_follow = on_follow
+        self.on_grace: Callable[[int, bool], None] = lambda _group, _begins: None
         self._late_from_ms: int | None = None  # start time of the first round in the current run of late rounds
         self._late_at_ms = 0  # when the last late round was confirmed
         self._is_long_late = False
         self._lapses_at_ms: list[int] = []
+        self._lead_debt_until_ms = 0  # grows by twice the duration of each `on_lead`
 
     @property
     def is_answered_late(self) -> bool:
@@ -106,10 +118,32 @@ class LeadershipTracker:
                 self.ask(replica, ReadIndexRound(led_term, self._clock.mono_ms()))
                 self._touch(replica)
         if self.may_lead(replica) != replica.leading:
-            self._set_leading(replica, not replica.leading)
+            if replica.leading:
+                if not self._has_grace(replica):
+                    self._set_leading(replica, False)
+            elif (now_ms := self._clock.mono_ms()) + LEAD_BUDGET_MS >= self._lead_debt_until_ms or replica.is_alone():
+                self._set_leading(replica, True)
+                self._lead_debt_until_ms = max(self._lead_debt_until_ms, now_ms) + 2 * (self._clock.mono_ms() - now_ms)
+        elif replica.grace_until_ms:
+            replica.grace_until_ms = 0
+            self.on_grace(replica.group, False)
+            self._touch(replica)
+
+    def _has_grace(self, replica: Replica) -> bool:
+        """Return whether a group that may no longer be led has only let its lease lapse, and is in the grace period. Begin that if not."""
+        leadership, now_ms = replica.raft.leadership, self._clock.mono_ms()
+        if leadership is None or leadership.lease_void or replica.transferring or replica.group == META_GROUP:
+            return False
+        if replica.works_until_ms is not None and now_ms >= replica.works_until_ms:
+            return False
+        if not replica.grace_until_ms:
+            replica.grace_until_ms = now_ms + self._settings.grace_ms
+            self._note_lapse()
+            self.on_grace(replica.group, True)
+        return now_ms < replica.grace_until_ms
 
     def _set_leading(self, replica: Replica, leading: bool) -> None:
-        replica.leading = leading
+        replica.leading, replica.grace_until_ms = leading, 0
         if not replica.is_alone():  # a single node's leadership is not worth logging
             log.info("leads" if leading else "follows", group=replica.group, term=replica.raft.term, leader=replica.leader)
         if not leading and replica.raft.leadership is not None:

@@ -294,6 +294,14 @@ class MultiRaft:
         """
         return self._leaderships.leads(self._replicas[group])
 
+    def watch_grace(self, on_grace: Callable[[int, bool], None]) -> None:
+        """Call `on_grace(group, True)` when a group's leader lease lapses without `on_follow`, and with False if it is renewed in time."""
+        self._leaderships.on_grace = on_grace
+
+    def review(self, group: int) -> None:
+        """Make the callbacks report now if the group's leadership or leader lease has ended."""
+        self._review(self._replicas[group])
+
     def waits_for_standby(self, group: int) -> bool:
         """Return whether this node is the group's Raft leader, but has stopped it because its standby replicas are too far behind."""
         replica = self._replicas[group]
@@ -391,7 +399,8 @@ class MultiRaft:
             raise NotLeader(f"group {replica.group} is waiting for its standby copies (cluster.standby_lag_max_s); nothing was changed")
         if by_lease and not self._leaderships.leads(replica):
             self._leaderships.review(replica)  # so that `on_follow` runs before the caller sees the error
-            raise replica.not_leader()
+            if not replica.leading:  # otherwise the command waits for the lease to be renewed
+                raise replica.not_leader()
 
     def propose(self, group: int, command: AnyCommand, *, urgent: bool = False) -> ProposalReplyCollector:
         return self.propose_many(((group, command),), urgent=urgent)
@@ -729,14 +738,15 @@ class MultiRaft:
         stamp_ms = self._clock.wall_ms()
         is_free = self._writer.proposed <= self._writer.synced and (not self._saturated_until_ms or self._may_begin_wave())
         if is_free:
-            self.before_entries(((group, self._replicas[group].inbox) for group in busy), stamp_ms)
+            replicas = self._replicas
+            self.before_entries(((group, replicas[group].inbox) for group in busy if not replicas[group].grace_until_ms), stamp_ms)
         self._inboxes.busy = {}
         for group in busy:
             replica = self._replicas[group]
             if replica.raft.leadership is None:
                 self._inboxes.fail(replica)
                 continue
-            is_time = is_free or replica.waiting_count >= ENTRY_COMMANDS_MAX
+            is_time = (is_free or replica.waiting_count >= ENTRY_COMMANDS_MAX) and not replica.grace_until_ms
             is_caught_up = replica.raft.commit - replica.state.applied_index < APPLY_BACKLOG_MAX
             if is_time and is_caught_up and self._inboxes.cut(replica, stamp_ms, self._may_fire, self._commands_max(group, replica.inbox)):
                 self.entry_count += 1

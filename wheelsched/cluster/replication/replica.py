@@ -115,6 +115,7 @@ class Replica(AppliedGroupState):
         "asks_at_ms",
         "awaiting_apply",
         "change",
+        "grace_until_ms",
         "in_log",
         "inbox",
         "incoming",
@@ -151,6 +152,7 @@ class Replica(AppliedGroupState):
         self.led_term = 0  # the term in which this node was last seen to be the Raft leader; 0 if it is not
         self.leading = False  # whether `on_lead` was called more recently than `on_follow`
         self.lease_until_ms = 0
+        self.grace_until_ms = 0  # not 0 while `leading` is kept although the lease has lapsed; see `leadership.py`
         self.works_until_ms: int | None = None  # None unless `cluster.standby_lag_max_s` applies; see `standby_lag_guard.py`
         self.acts_from_index = 0  # must be applied before this node acts for the group again in the same term
         self.transferring = 0  # the target of the leadership transfer in progress; 0 for none

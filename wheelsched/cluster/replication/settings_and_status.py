@@ -47,6 +47,11 @@ class RaftReplicaSettings:
         return self.raft.election_tick * self.tick_ms
 
     @property
+    def grace_ms(self) -> int:
+        """How long a leader keeps a group's state in memory while it waits for a lapsed lease to be renewed."""
+        return self.election_ms
+
+    @property
     def lease_ms(self) -> int:
         """How long a leader lease lasts, counted from the start of the heartbeat round that confirmed it.
 
