@@ -209,8 +209,8 @@ class TellsWhatIsInTheLogToHaveLost(LeadershipTracker):
 
 
 class InstallsUnmarked(SnapshotTransfers):
-    def begin(self, member: Replica, ready: Ready, puts: Any) -> bool:
-        begun = super().begin(member, ready, puts)
+    def begin(self, member: Replica, ready: Ready, puts: Any, ranges: Any) -> bool:
+        begun = super().begin(member, ready, puts, ranges)
         for key in [key for key in puts[RAFT_META] if key.startswith(b"P")]:
             del puts[RAFT_META][key]
         return begun

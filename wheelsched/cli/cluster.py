@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from wheelsched.cli.copy_progress import MoveEstimate, describe_copy
 from wheelsched.cli.errors import OK, UNREACHABLE, CommandFailed
 from wheelsched.cli.options import CommandContext, remote_options
 from wheelsched.cli.queues import seconds
@@ -16,6 +17,7 @@ from wheelsched.client.encoding import path_segment
 from wheelsched.core.errors import OutcomeUnknown, Unavailable, WheelschedError
 
 _POLL_S: Final = 1.0
+_COPY_LINE_S: Final = 10.0
 # How many failed polls to tolerate. The polled node may have just left, or briefly have no leader.
 _MISSED_MAX: Final = 30
 _PROMOTE_TIMEOUT_S: Final = 60.0
@@ -127,6 +129,8 @@ def _group_cells(group: dict[str, Any]) -> tuple[object, ...]:
 def _replica(replica: dict[str, Any]) -> str:
     if not replica["up"]:
         return f"{replica['node']} down"
+    if copied := describe_copy(replica):
+        return f"{replica['node']} (copying: {copied})"
     lag = replica["lag"]
     return replica["node"] if not lag else f"{replica['node']} -{lag:,}"
 
@@ -336,16 +340,21 @@ def _follow(session: CommandContext, node: str, watch: bool, is_done: Callable[[
             with suppress(CommandFailed, WheelschedError):  # the change has been made, even if this node cannot say more
                 _show_warnings(session, session.remote.get("/v1/cluster"))
         return OK
-    found = _watch_until(session, lambda now: _progress(now, node), lambda now: is_done(now, node))
+    found = _watch_until(session, lambda now: _progress(now, node), lambda now: is_done(now, node), MoveEstimate(node))
     session.output.result(found)
     _show_warnings(session, found)
     session.output.say("done")
     return OK
 
 
-def _watch_until(session: CommandContext, progress: Callable[[Cluster], str], is_done: Callable[[Cluster], bool]) -> Cluster:
-    """Poll the cluster and print each new line of `progress`, until `is_done` returns True. Return the cluster's last state."""
-    message, missed = "", 0
+def _watch_until(
+    session: CommandContext, progress: Callable[[Cluster], str], is_done: Callable[[Cluster], bool], estimate: MoveEstimate | None = None
+) -> Cluster:
+    """Poll the cluster and print each new line of `progress`, until `is_done` returns True. Return the cluster's last state.
+
+    While large groups are being copied, print a line with the `estimate` every few seconds instead.
+    """
+    message, missed, said_s = "", 0, 0.0
     while True:
         try:
             found: Cluster = session.remote.get("/v1/cluster")
@@ -356,7 +365,11 @@ def _watch_until(session: CommandContext, progress: Callable[[Cluster], str], is
                 raise CommandFailed(f"{session.remote.url} stopped responding: {error}", exit_code=UNREACHABLE) from error
         else:
             missed = 0
-            if (line := progress(found)) != message:
+            if estimate is not None and (copying := estimate.describe(found, time.monotonic())):
+                if time.monotonic() >= said_s + _COPY_LINE_S:
+                    session.output.say(f"{progress(found)}; {copying}")
+                    said_s = time.monotonic()
+            elif (line := progress(found)) != message:
                 session.output.say(line)
                 message = line
             if is_done(found):

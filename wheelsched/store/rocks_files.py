@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import suppress
@@ -92,8 +93,9 @@ class RocksFileArea:
             trash = self._space.new_folder()
             folder.rename(trash / folder.name)
         except OSError:  # the disk is too full even for a folder
-            trash = folder
-        self._space.delete(trash)
+            shutil.rmtree(folder, ignore_errors=True)
+        else:
+            self._space.delete(trash)
         with suppress(OSError):
             self._path.rmdir()
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from typing import Final, Protocol
 
-from wheelsched.store.views import SortedFile
+from wheelsched.model.keys import STATE_FAMILIES, group_prefix, prefix_end
+from wheelsched.store.views import SortedFile, ViewReader
 
 # The rows of one file, before compression. This is RocksDB's own size for a table file.
 FILE_ROW_BYTES: Final = 64 * 1024 * 1024
@@ -57,3 +58,14 @@ class SortedFileArea(Protocol):
         ...
 
     def writer(self, family: str) -> SortedFileWriter: ...
+
+
+def write_next_file(reader: ViewReader, group: int, previous: SortedFile | None, row_bytes_max: int) -> SortedFile | None:
+    """Write the sorted file with a group's rows that follow `previous`, or return None if there are no more. This runs in a view."""
+    prefix = group_prefix(group)
+    first_family, start = (0, prefix) if previous is None else (STATE_FAMILIES.index(previous.family), previous.last + b"\0")
+    for family in STATE_FAMILIES[first_family:]:
+        if file := reader.write_file(family, start, prefix_end(prefix), row_bytes_max):
+            return file
+        start = prefix
+    return None

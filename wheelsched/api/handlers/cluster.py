@@ -161,7 +161,15 @@ def _group(view: GroupStatusView) -> ClusterGroup:
         commit=view.commit,
         log_bytes=view.log_bytes,
         replicas=[
-            GroupReplica(node=replica.name, role=replica.role, state=replica.state, up=replica.is_up, lag=replica.lag)  # type: ignore[arg-type]
+            GroupReplica(
+                node=replica.name,
+                role=replica.role,  # type: ignore[arg-type]
+                state=replica.state,
+                up=replica.is_up,
+                lag=replica.lag,
+                copy_percent=None if replica.copy is None else replica.copy.percent,
+                copy_remaining_s=None if replica.copy is None else replica.copy.remaining_s,
+            )
             for replica in view.replicas
         ],
         change=None if change is None else GroupChange(enter=change.enter, leave=change.leave, fault=change.fault or None),

@@ -17,6 +17,7 @@ from wheelsched.cluster.membership.replication_factor import new_replication_fac
 from wheelsched.cluster.membership.rpcs import GroupStatusReport, MembershipStep, MembershipStepKind, NodeHealthReport
 from wheelsched.cluster.membership.standby_lag import describe_stopped_groups
 from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.replication.settings_and_status import CopyProgress
 from wheelsched.core.clock import Clock
 from wheelsched.core.errors import InvalidRequest, NotFound, Unavailable
 from wheelsched.core.settings import Settings
@@ -72,6 +73,7 @@ class ReplicaStatusView:
     state: str
     is_up: bool
     lag: int | None
+    copy: CopyProgress | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,6 +322,7 @@ class ClusterAdmin:
         voters = {*seen.voters, *seen.outgoing} if seen is not None else set(row.voters)
         members = seen.members() if seen is not None else {*row.voters, *row.learners}
         states = {replica.node: replica.state for replica in seen.replicas} if seen is not None else {}
+        copies = {replica.node: replica.copy for replica in seen.replicas} if seen is not None else {}
         views = [
             ReplicaStatusView(
                 self._table.name_of(node),
@@ -327,6 +330,7 @@ class ClusterAdmin:
                 states.get(node, "unknown"),
                 node in state.reports,
                 seen.lag(node) if seen is not None else None,
+                copies.get(node),
             )
             for node in members
         ]

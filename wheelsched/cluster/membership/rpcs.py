@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from wheelsched.cluster.replication.multi_raft import MultiRaft
+from wheelsched.cluster.replication.settings_and_status import CopyProgress
 from wheelsched.cluster.routing.rpc import BareRpc, Rpc, RpcServer
 from wheelsched.cluster.transport.stats import TransportStatistics
 from wheelsched.core.clock import Clock
@@ -30,12 +31,14 @@ class ReplicaProgressReport(msgspec.Struct, array_like=True, frozen=True, gc=Fal
     `state`: "probe", "replicate" or "snapshot".
     `match`: the index of the last entry that the replica is known to have.
     `is_heard`: the replica has responded recently.
+    `copy`: how much of the group has been sent to the replica, while it travels as files.
     """
 
     node: int
     state: str
     match: int
     is_heard: bool
+    copy: CopyProgress | None = None
 
 
 class GroupStatusReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -229,7 +232,7 @@ class MembershipRpcHandler:
         status = self._replicas.status(group)
         conf = status.configuration
         peers = tuple(
-            ReplicaProgressReport(node, peer.state.value, peer.match, peer.is_heard or node == self._replicas.node_id)
+            ReplicaProgressReport(node, peer.state.value, peer.match, peer.is_heard or node == self._replicas.node_id, peer.copy)
             for node, peer in sorted(status.peers.items())
         )
         return GroupStatusReport(

@@ -108,7 +108,7 @@ class RaftLogWriter:
                 self._note_format(replica, ready, puts)
             if ready.snapshot is not None:
                 self._committed.drop_overtaken(replica)
-                if self._snapshots.begin(replica, ready, puts):
+                if self._snapshots.begin(replica, ready, puts, ranges):
                     self._job_cache.clear()  # the old rows are deleted now, and the new ones arrive in slices
                     continue
             if replica.installation is not None:

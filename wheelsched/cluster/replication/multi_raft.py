@@ -150,7 +150,7 @@ class MultiRaft:
         self._outbox = PeerOutbox(peers)
         self._inboxes = ProposalQueues()
         self._leaderships = LeadershipTracker(clock, self.settings, self._inboxes, self._touch, on_lead, on_follow)
-        self._snapshots = SnapshotTransfers(store, raft_log, peers, self.settings, self._touch, self._enqueue_message)
+        self._snapshots = SnapshotTransfers(store, raft_log, clock, peers, self.settings, self._touch, self._enqueue_message)
         self._removal = ReplicaRemover(store, raft_log, self.settings, rng, self._outbox.add, self._on_removed)
         self._compactor = LogCompactor(store, raft_log, peers, self.settings, self._snapshots)
         self._committed = ApplyQueue(
@@ -324,7 +324,10 @@ class MultiRaft:
     def status(self, group: int) -> LocalReplicaStatus:
         replica = self._replicas[group]
         status = replica.raft.status()
-        peers = {node: FollowerReplicationStatus(peer.state, peer.match, peer.is_heard) for node, peer in status.progress.items()}
+        peers = {
+            node: FollowerReplicationStatus(peer.state, peer.match, peer.is_heard, self._snapshots.progress(group, node))
+            for node, peer in status.progress.items()
+        }
         return LocalReplicaStatus(
             group=group,
             role=status.role.value,
@@ -563,6 +566,7 @@ class MultiRaft:
         await self._store.sync()
         async with asyncio.TaskGroup() as tasks:
             helpers = [tasks.create_task(self._writer.run(), name="replicas sync"), tasks.create_task(self._tick(), name="replicas tick")]
+            helpers.append(tasks.create_task(self._snapshots.run(), name="replicas ingest"))
             try:
                 await self._run_loop()
             finally:
@@ -658,7 +662,8 @@ class MultiRaft:
 
     def abort(self) -> None:
         """Stop accepting proposals, and fail everything that is still pending with `OutcomeUnknown`."""
-        self._stopping = self._snapshots.is_closed = True
+        self._stopping = True
+        self._snapshots.close()
         unknown = OutcomeUnknown("the node stopped before the write was durable; retry with the same idempotency key")
         for item in self._committed.entries:
             fail_all(item.proposals, unknown)
@@ -716,6 +721,7 @@ class MultiRaft:
         if self._tick_count % self._check_ticks == 0:
             self._removal.check_removals(self._replicas.values() if sealed is None else sealed.removable(), now_ms, self._is_busy)
             self._compactor.bound_logs(self._replicas.values())
+            self._snapshots.review()
 
     def _is_busy(self, replica: Replica) -> bool:
         """Return whether an outgoing snapshot or an unapplied entry still needs the replica's rows."""

@@ -8,6 +8,7 @@ from functools import partial
 
 import structlog
 
+from wheelsched.cluster.replication.file_snapshots import files_marker, files_to_ingest
 from wheelsched.cluster.replication.replica import Replica, StaggeredElectionTimeouts, decode_removal
 from wheelsched.cluster.replication.settings_and_status import RaftReplicaSettings
 from wheelsched.cluster.replication.snapshots import SnapshotInstaller, decode_description, staged_range
@@ -76,7 +77,7 @@ def make_raft(
 def finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
     """Clean up after a crash during a snapshot transfer.
 
-    If the whole snapshot had arrived, install it again from the start. Otherwise delete the part that had arrived.
+    If the whole snapshot had arrived, finish installing it. Otherwise delete the rows that had arrived, but keep any files.
     """
     row = raft_log.installing(group)
     if row is None:
@@ -84,11 +85,17 @@ def finish_installing(store: Store, raft_log: RaftLog, group: int) -> None:
         if store.scan(*leftovers, 1):
             store.write({}, [leftovers])
         return
-    message, state = decode_description(row)
+    marker = files_marker(row)
+    message, state = decode_description(row if marker is None else marker.header)
     log.warning("snapshot_installed_again", group=group, index=message.index)
-    copying = SnapshotInstaller(store, group)
-    while not copying.step():
-        pass
+    if marker is None:
+        copying = SnapshotInstaller(store, group)
+        while not copying.step():
+            pass
+    else:
+        for file in files_to_ingest(store, marker):
+            store.files.ingest_blocking(*file)
+        store.files.discard(group)
     hard = raft_log.hard_state(group)
     puts: Puts = {}
     ranges: Ranges = [staged_range(group)]

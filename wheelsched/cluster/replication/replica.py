@@ -73,11 +73,12 @@ class ReadIndexRound:
 class SnapshotInstallation:
     """The state of a large snapshot whose rows are being copied into the store.
 
+    `copying` is None if the snapshot consists of files, which `SnapshotTransfers.run` ingests.
     `waiting` holds the Raft core's later output (`Ready` batches), which cannot be written until the copy is complete.
     """
 
     ready: Ready
-    copying: SnapshotInstaller
+    copying: SnapshotInstaller | None
     waiting: list[Ready] = field(default_factory=list)
 
 
@@ -177,6 +178,11 @@ class Replica(AppliedGroupState):
         leader = self.leader
         where = f"node {leader} does" if leader and leader != self.raft.node_id else "no leader is known right now"
         return NotLeader(f"this node does not lead group {self.group}, {where}; nothing was changed", leader=leader)
+
+    def current_snapshot(self, message: InstallSnapshot) -> InstallSnapshot:
+        """Return the Raft core's request for a snapshot, updated to describe the state that has been applied by now."""
+        state = self.state
+        return msgspec.structs.replace(message, index=state.applied_index, snap_term=state.applied_term, conf=self.raft.configuration)
 
     def is_alone(self) -> bool:
         """Return whether this node is the only voter, so that no other node can be elected."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from wheelsched.cluster.replication.checksums import DIGEST_WINDOW
 from wheelsched.cluster.replication.snapshots import CHUNK_ROWS, SMALL_ROWS_MAX
 from wheelsched.raft import Configuration, FollowerReplicationMode, RaftConfig
+from wheelsched.store.sorted_files import FILE_ROW_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +22,7 @@ class RaftReplicaSettings:
     `log_bytes_max`: the limit for all logs together, even if peers need them. It is capped at a tenth of the free disk space.
     `small_snapshot_rows`: a snapshot with up to this many rows is installed in one batch.
     `copy_rows`: how many rows of a larger snapshot are copied per loop iteration.
+    `file_snapshot_bytes_min`: a group with about this many bytes of rows is sent as sorted files, each with `file_row_bytes` of them.
     `leave_ms`: how long a removed replica's data is kept. A replica that is added back in that time continues from its log.
     `digest_window`: the number of entries between checksum comparisons. It must be the same on all nodes.
     `processes`: how many node processes share the machine. The size of the job cache is divided by this number.
@@ -37,6 +39,8 @@ class RaftReplicaSettings:
     log_bytes_max: int = 8 * 1024**3
     small_snapshot_rows: int = SMALL_ROWS_MAX
     copy_rows: int = CHUNK_ROWS
+    file_snapshot_bytes_min: int = 4 * 1024 * 1024
+    file_row_bytes: int = FILE_ROW_BYTES
     leave_ms: int = 60_000
     digest_window: int = DIGEST_WINDOW
     processes: int = 1
@@ -62,6 +66,14 @@ class RaftReplicaSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class CopyProgress:
+    """An estimate of how much of a large group has been sent to a member. `remaining_s` is None while nothing is moving."""
+
+    percent: int
+    remaining_s: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class FollowerReplicationStatus:
     """What a leader knows about one member of its group.
 
@@ -72,6 +84,7 @@ class FollowerReplicationStatus:
     state: FollowerReplicationMode
     match: int
     is_heard: bool
+    copy: CopyProgress | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,6 @@
-"""The snapshot format: reading a group's whole state at the leader, staging it at the receiver, and installing it.
+"""Snapshots as a stream of rows: reading a group's whole state at the leader, staging it at the receiver, and installing it.
+
+Backups, small groups and groups before format 3 use this form. Other groups travel as sorted files (`file_snapshots.py`).
 
 A snapshot is the group's key range in every state column family, plus the matching `GroupState` (the row `A`). Only one thread writes, so
 cursors opened in the same loop iteration see one consistent state. The snapshot travels in chunks. Each chunk's checksum also covers all
@@ -148,6 +150,10 @@ class SnapshotChunkValidator:
         self._parts = bytearray()
         self.row_count = 0
         self.is_complete = False
+
+    @property
+    def has_begun(self) -> bool:
+        return self._header is not None
 
     @property
     def message(self) -> InstallSnapshot:

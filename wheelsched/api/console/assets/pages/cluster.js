@@ -139,8 +139,10 @@ const groupColumns = (hasStandby) => [
   },
 ];
 
-function replicaText({ node, role, up, lag }) {
-  const notes = [role === "learner" && role, !up && "down", lag && `${number(lag)} behind`].filter(Boolean);
+function replicaText({ node, role, up, lag, copy_percent, copy_remaining_s }) {
+  const left = copy_remaining_s && `about ${duration(copy_remaining_s)} left`;
+  const copied = copy_percent != null && `${copy_percent}% copied`;
+  const notes = [role === "learner" && role, !up && "down", copied, left, lag && `${number(lag)} behind`].filter(Boolean);
   return notes.length ? `${node} (${notes.join(", ")})` : node;
 }
 

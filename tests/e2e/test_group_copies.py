@@ -1,0 +1,132 @@
+"""Copies of groups between real processes: through kills at each stage, and to and from the previous release."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import closing
+
+import pytest
+
+from tests.formats.story import Caller
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.releases import ROOT, release_tree
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model import keys
+from wheelsched.model.formats import NEWEST_FORMAT
+from wheelsched.store.rocks import RocksStore
+
+# Short logs and small files. `KILL_AT=method:n` kills the node just before the nth call of that method.
+SITE = """
+import dataclasses, functools, itertools, os, sys
+if "wheelsched.cli" in sys.orig_argv:
+    from wheelsched.node import build
+    wanted = dict(compact_entries=8, keep_entries=8, file_snapshot_bytes_min=0, file_row_bytes=30_000)
+    known = {field.name for field in dataclasses.fields(build.RaftReplicaSettings)}
+    build.RaftReplicaSettings = functools.partial(build.RaftReplicaSettings, **{key: wanted[key] for key in known & wanted.keys()})
+    if point := os.environ.get("KILL_AT"):
+        from wheelsched.store.raftlog import RaftLog
+        from wheelsched.store.rocks_files import RocksFileArea
+        from wheelsched.store.rocks_views import RocksView
+        name, number = point.split(":")
+        owner = next(each for each in (RaftLog, RocksFileArea, RocksView) if hasattr(each, name))
+        method, calls = getattr(owner, name), itertools.count(1)
+        def killing(*args):
+            if next(calls) == int(number):
+                os.kill(os.getpid(), 9)
+            return method(*args)
+        setattr(owner, name, killing)
+"""
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text(SITE)
+    cluster = ClusterProcesses(tmp_path / "cluster", group_count=1)
+    for node in cluster.nodes.values():
+        node.release, node.environment = ROOT, {"PYTHONPATH": str(tmp_path / "site")}
+    yield cluster
+    cluster.kill()
+
+
+def create_jobs(cluster, name, numbers):
+    """Create a job for each number, in 40 requests."""
+    api = Caller(cluster.nodes[name].url)
+    for first in range(40):
+        jobs = [{"queue": "q", "delay_s": 86_400, "idempotency_key": f"k{n}", "payload": f"{n:0500}"} for n in numbers[first::40]]
+
+        def is_created(jobs=jobs):
+            status, body = api.call("POST", "/v1/jobs:batch", {"jobs": jobs})
+            return status == 200 and all(item["status"] < 300 for item in body["results"])
+
+        cluster.wait("the jobs are created", is_created)
+
+
+def view(cluster, name):
+    return cluster.ask(name, "/v1/cluster") or {"groups": []}
+
+
+def wait_caught_up(cluster, name):
+    def is_caught_up():
+        replicas = [replica for group in view(cluster, name)["groups"] for replica in group["replicas"]]
+        return replicas and all(replica["up"] and replica["lag"] == 0 for replica in replicas)
+
+    cluster.wait("all replicas have caught up", is_caught_up, pause_s=0.2)
+
+
+def assert_same_jobs(cluster, count):
+    for node in cluster.nodes.values():
+        assert node.terminate(60)[0] == 0
+        assert not list(node.data_dir.glob("db/incoming/*/*")) and not list(node.data_dir.glob("db/scratch/*"))
+    found = []
+    for node in cluster.nodes.values():
+        with closing(RocksStore(node.data_dir, StoreSettings(), identity=None)) as store:
+            found.append([store.scan(family, b"", keys.group_prefix(1), 1 << 30) for family in (keys.JOBS, keys.STATE, keys.INDEX)])
+    assert len(found[0][0]) == count and found[0] == found[1] == found[2]
+
+
+def run_until_killed(node, point):
+    node.environment["KILL_AT"] = point
+    node.spawn()
+    assert node.exit_code(120) == -signal.SIGKILL, node.log_tail()
+    del node.environment["KILL_AT"]
+
+
+def test_a_copy_survives_kills_of_the_receiver_and_the_sender_at_each_stage(cluster):
+    cluster.start()
+    cluster.wait("the format has switched", lambda: {group["format"] for group in view(cluster, "n1")["groups"]} == {NEWEST_FORMAT})
+    create_jobs(cluster, "n1", range(200))
+    wait_caught_up(cluster, "n1")
+    receiver = cluster.nodes["n3"]
+    receiver.kill()
+    create_jobs(cluster, "n1", range(200, 1_200))
+
+    run_until_killed(receiver, "receive:20")
+    run_until_killed(receiver, "receive:12")
+    sender = cluster.nodes[cluster.leaders()[0]]
+    assert "snapshot_resumed" in sender.log()
+    assert list(sender.data_dir.glob("db/scratch/*")), "the view is kept for the next attempt"
+    sender.kill()
+    sender.start()
+    run_until_killed(receiver, "_try_ingest:1")
+    run_until_killed(receiver, "_try_ingest:10")  # this and the next kill interrupt the recovery at start-up
+    run_until_killed(receiver, "install:1")
+    receiver.start()
+
+    wait_caught_up(cluster, "n1")
+    assert receiver.log().count('"snapshot_installed_again"') == 3
+    assert_same_jobs(cluster, 1_200)
+
+
+@pytest.mark.parametrize("old_nodes", [("n3",), ("n1", "n2")], ids=["to the old release", "from the old release"])
+def test_groups_are_copied_between_releases(cluster, old_nodes):
+    for name in old_nodes:
+        cluster.nodes[name].release = release_tree("489d8e74")
+    cluster.start()
+    cluster.nodes["n3"].kill()
+    create_jobs(cluster, "n1", range(1_200))
+    cluster.nodes["n3"].start()
+
+    wait_caught_up(cluster, "n1")
+    assert "snapshot_installed" in cluster.nodes["n3"].log()
+    assert_same_jobs(cluster, 1_200)
