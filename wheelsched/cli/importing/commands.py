@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -77,10 +77,10 @@ def _prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
     return _name(ctx, param, value) or ""
 
 
-def _plan_options(command: F) -> F:
+def _plan_options(command: F, *, needs_file: bool = True) -> F:
     """Add the FILE argument and the common import options. The command receives them as `file` and `wanted` (`_ImportOptions`)."""
 
-    @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
+    @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), required=needs_file)
     @click.option("--queue", callback=_name, help="Send all jobs to this queue.")
     @click.option(
         "--prefix", default="", callback=_prefix, help="A prefix for every schedule's name. Use one per machine to avoid clashes."
@@ -95,7 +95,7 @@ def _plan_options(command: F) -> F:
     @functools.wraps(command)
     def wrapped(
         *args: Any,
-        file: Path,
+        file: Path | None,
         queue: str | None,
         prefix: str,
         zone: str | None,
@@ -108,7 +108,7 @@ def _plan_options(command: F) -> F:
     ) -> Any:
         if prune and not apply:
             raise click.UsageError("--prune needs --apply; run --apply alone first to see what it would delete")
-        if source is None and str(file) != "-":
+        if source is None and file is not None and str(file) != "-":
             source = str(file.absolute())
         return command(*args, file=file, wanted=_ImportOptions(queue, prefix, zone, source, apply, shadow, prune, strict), **options)
 
@@ -153,20 +153,30 @@ def k8s_cronjob(session: CommandContext, file: Path, wanted: _ImportOptions) -> 
 
 
 @imports.command("celery-beat")
-@_plan_options
-def celery_beat(session: CommandContext, file: Path, wanted: _ImportOptions) -> int:
-    """Import a Celery beat schedule.
+@click.option("--app", "-A", metavar="MODULE", help="Load this Celery application, as `celery -A` does. This runs the application's code.")
+@functools.partial(_plan_options, needs_file=False)
+def celery_beat(session: CommandContext, file: Path | None, wanted: _ImportOptions, app: str | None) -> int:
+    """Import a Celery beat schedule, from an application or from FILE.
+
+    --app runs the application's code, with your permissions, and reads the schedule that beat would use. That includes computed entries,
+    add_periodic_task and routers. Use it only with code that you trust, in the application's directory and environment.
 
     FILE is the Python module that sets beat_schedule, a django-celery-beat dump, or JSON. A module is read in order and never run. Entries
     under a condition and values that are only known at run time are reported as problems.
 
     \b
     Example:
+      wheelsched import celery-beat --app shop
       python manage.py dumpdata django_celery_beat | wheelsched import celery-beat - --source shop
       wheelsched import celery-beat shop/celery.py --apply --shadow
     """
+    from wheelsched.cli.importing.celery_app import read_celery_app
     from wheelsched.cron.importers import read_celery_beat
 
+    if app is not None and file is None:
+        return _import(session, replace(wanted, source=wanted.source or app), functools.partial(read_celery_app, app))
+    if app is not None or file is None:
+        raise click.UsageError("give either FILE or --app")
     return _import(session, wanted, lambda settings: read_celery_beat(read_file(file), settings))
 
 

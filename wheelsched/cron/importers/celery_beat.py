@@ -41,7 +41,7 @@ from wheelsched.cron.importers.plan import (
 from wheelsched.cron.importers.python_values import ParsedLibraryCall, contents, first_unknown
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, json_documents, quoted
 
-_LITERAL: Final = "use a literal value there, or export the schedule as JSON"
+_LITERAL: Final = "use a literal value there, or load the application with --app"
 _CRONTAB_ORDER: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
 _HOUSEKEEPING: Final = "celery.backend_cleanup"
 _FIELDS: Final = {"minute": MINUTE, "hour": HOUR, "day_of_month": DAY, "month_of_year": MONTH, "day_of_week": WEEKDAY}
@@ -122,7 +122,9 @@ def _read_python(collector: ImportPlanBuilder, text: str) -> None:
             members = {key: list(one) if isinstance(one, tuple) else one for key, one in value.items()}
             _add(collector, _entry(place, name, JsonFieldReader(members, "")), module.settings)
     for problem in sorted(module.problems, key=lambda problem: problem.line):
-        collector.problem(f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or export them as JSON")
+        collector.problem(
+            f"line {problem.line}", problem.why, "write the entries as literals in beat_schedule, or load the application with --app"
+        )
     for note in module.notes:
         collector.note(f"line {note.line}", note.why)
 
@@ -153,9 +155,14 @@ def _read_json(collector: ImportPlanBuilder, text: str) -> None:
             place = f"entry {name}"
             with collector.entry(place):
                 collector.identify(collector.full_name(name))
-                _add(collector, _entry(place, name, JsonFieldReader.of(value, "")), settings)
+                add_beat_entry(collector, place, name, value, settings)
     if rows:
         _read_rows(collector, rows)
+
+
+def add_beat_entry(collector: ImportPlanBuilder, place: str, name: str, entry: Any, settings: CelerySettings) -> None:
+    """Add one entry of a `beat_schedule` in its JSON form to the plan. Raise `ImportEntryRejected` if it cannot be imported."""
+    _add(collector, _entry(place, name, JsonFieldReader.of(entry, "")), settings)
 
 
 def _simple_form(document: Mapping[str, Any]) -> tuple[CelerySettings, Mapping[str, Any]]:
