@@ -9,7 +9,8 @@ import re
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from tests.harness.process import MakeNode, NodeProcess
 from tests.harness.releases import RELEASES, release_tree
 from tests.harness.typescript import SDK, install_packed, need_node, run
 from wheelsched.client import Client
+from wheelsched.core.errors import OutcomeUnknown, StaleLease
 from wheelsched.core.tokens import new_token
 from wheelsched.worker import App, Job
 
@@ -76,6 +78,19 @@ async function main() {
   await client.jobs.wait(await client.jobs.create("blocking", "first"));
   console.log((await client.jobs.wait(second)).result);
   await worker.close();
+}
+main();
+"""
+# Starts a debounce, a key's interval, a pause and a retry period, as `start_timed_options` does in Python.
+TIMED_OPTIONS = """
+const client = new (require("wheelsched").Client)({ retries: 20 });
+async function main() {
+  await client.queues.put("ts-paced", { ratePerKeyPerS: 1 / 8 });
+  const { pause } = await client.queues.pause("ts-paused", { forS: 8 });
+  if (!pause.until) throw new Error("the pause has no end");
+  for (const queue of ["ts-paced", "ts-paced", "ts-paused"]) await client.jobs.create(queue, null, { jobKey: "k" });
+  await client.jobs.create("ts-debounced", null, { jobKey: "k", onConflict: "replace", delayS: 3600, maxDelayS: 8 });
+  await client.jobs.create("ts-retried", null, { retry: { forS: 8, initialBackoffS: 0.2, maxBackoffS: 0.2 } });
 }
 main();
 """
@@ -170,6 +185,47 @@ def test_every_job_is_completed_when_a_node_is_killed_under_load(project: Path, 
         cluster.kill()
     assert count >= 400
     assert sorted((job.payload, job.status, job.result) for job in jobs) == [(number, "SUCCEEDED", number) for number in range(count)]
+
+
+def start_timed_options(client: Client) -> None:
+    client.queues.put("py-paced", rate_per_key_per_s=1 / 8)
+    client.queues.pause("py-paused", for_s=8)
+    for queue in ("py-paced", "py-paced", "py-paused"):
+        client.jobs.create(queue, job_key="k")
+    client.jobs.create("py-debounced", job_key="k", on_conflict="replace", delay_s=3_600, max_delay_s=8)
+    client.jobs.create("py-retried", retry={"for_s": 8, "initial_backoff_s": 0.2, "max_backoff_s": 0.2})
+
+
+@pytest.mark.slow
+def test_debounces_key_rates_pauses_and_retry_periods_from_both_sdks_outlast_a_killed_node(project: Path, tmp_path: Path) -> None:
+    cluster, period = ClusterProcesses(tmp_path, group_count=4), timedelta(seconds=8)
+    queues = [f"{sdk}-{name}" for sdk in ("py", "ts") for name in ("paced", "paused", "debounced", "retried")]
+    try:
+        cluster.start()
+        cluster.wait("format 3", lambda: all(cluster.ask(name, "/v1/cluster")["format"] >= 3 for name in cluster.names))
+        with Client([node.url for node in cluster.nodes.values()], retries=20) as client:
+
+            def work() -> bool:
+                with suppress(OutcomeUnknown, StaleLease):
+                    for job in client.claim(queues, jobs_max=10, wait_s=0.5, lease_s=20):
+                        client.complete(job.lease_token, "retryable_failure" if "retried" in job.queue else "succeeded")
+                return all(job.finished_at for job in client.jobs.list().items)
+
+            began = datetime.now(UTC)
+            run("node", "-e", TIMED_OPTIONS.replace("retries", f'urls: "{cluster.nodes["n2"].url}", retries'), cwd=project)
+            start_timed_options(client)
+            work()
+            cluster.nodes["n1"].kill()
+            cluster.wait("the end of all jobs", work, 240)
+            jobs = {queue: client.jobs.list(queue=queue).items for queue in queues}
+    finally:
+        cluster.kill()
+    for sdk in ("py", "ts"):
+        (first, second), (paused,), (debounced,), (retried,) = (jobs[queue] for queue in queues if queue.startswith(sdk))
+        assert abs(second.started_at - first.started_at) >= period
+        assert paused.started_at >= began + period - timedelta(milliseconds=1)
+        assert debounced.created_at < debounced.fire_at <= debounced.created_at + period
+        assert retried.status == "DEAD" and retried.finished_at - retried.started_at >= period
 
 
 def test_a_worker_without_its_thread_file_warns_and_still_sends_heartbeats(project: Path, url: str, tmp_path: Path) -> None:

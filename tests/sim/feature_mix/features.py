@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, Final
 
 from tests.harness.calling import Answer, Calling
+from tests.harness.history import instant_ms
 from tests.sim.feature_mix.story import STEP_MS, Feature, Job, Story, action, delay_s
 from wheelsched.core.instants import format_instant
 from wheelsched.model.states import Outcome
@@ -243,6 +244,77 @@ class Throttle(Feature):
             self.last_start_ms = self.story.now_ms
 
 
+class Debounce(Feature):
+    """`replace` with a delay and `max_delay_s`."""
+
+    DELAY_S, MAX_DELAY_S = delay_s(12), delay_s(20)
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "debounced", SHORT_RETENTION)
+        self.newest: tuple[str, int] = "", 0  # the newest job's id, and the time of the first request that it stands for
+
+    @action(5)
+    async def request(self) -> None:
+        story = self.story
+        waiting = story.select(lambda job: job["queue"] == "debounced" and job["status"] in ("SCHEDULED", "QUEUED") and not job["attempt"])
+        body = story.new_body("debounced", job_key="k", on_conflict="replace", delay_s=self.DELAY_S, max_delay_s=self.MAX_DELAY_S)
+        if story.has_format(3) and (job := await story.create(body)):
+            first_ms = min(self.newest[1] if each["job_id"] == self.newest[0] else each.ms("created_at") for each in (job, *waiting))
+            self.newest = job["job_id"], first_ms
+            due_ms = min(job.ms("created_at") + self.DELAY_S * 1_000, first_ms + self.MAX_DELAY_S * 1_000)
+            story.expect("a debounced job waits for its delay, but no longer than max_delay_s", job.ms("fire_at") == due_ms, job.name)
+
+
+class KeyRates(Feature):
+    """`rate_per_key_per_s`, with jobs that are retried, released, replaced and purged."""
+
+    INTERVAL_S: Final = delay_s(4)
+
+    async def set_up(self) -> None:
+        self.last_starts_ms: dict[str, int] = {}
+        if self.story.has_format(3):
+            await add_queue(self.story, "paced", SHORT_RETENTION | {"rate_per_key_per_s": 1 / self.INTERVAL_S})
+
+    @action(3)
+    async def create(self) -> None:
+        if self.story.has_format(3):
+            on_conflict = self.rng.choice(("allow", "allow", "keep", "replace"))
+            await self.story.create(self.story.new_body("paced", job_key=self.rng.choice("ab"), on_conflict=on_conflict))
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        if job["queue"] == "paced":
+            gap_s = (self.story.now_ms - self.last_starts_ms.get(job["job_key"], 0)) / 1_000
+            self.story.expect("a key keeps to its rate", gap_s >= self.INTERVAL_S, f"{job.name} started after {gap_s} s")
+            self.last_starts_ms[job["job_key"]] = self.story.now_ms
+
+
+class RetryPeriods(Feature):
+    """`retry.for_s` in place of `max_attempts`."""
+
+    PERIOD_S: Final = delay_s(12) + STEP_MS / 5_000  # so that it does not end together with a lease
+
+    async def set_up(self) -> None:
+        self.changed: list[Job] = []
+
+    def vary(self, body: dict[str, Any]) -> None:
+        # A callback is retried without a pause, so its number of attempts would depend on the nodes.
+        if self.story.has_format(3) and body["queue"] != "hooks" and self.rng.random() < 0.3:
+            body["retry"] = {"for_s": self.PERIOD_S, "initial_backoff_s": 0, "max_backoff_s": 0}
+
+    def on_change(self, job: Job) -> None:
+        if "for_s" in job["retry"] and job["started_at"] and job["status"] in ("QUEUED", "RETRYING", "DEAD"):
+            self.changed.append(job)
+
+    async def on_step(self) -> None:
+        while self.changed:
+            job = self.changed.pop()
+            last = (await self.story.call("GET", f"{job.path}/attempts"))["attempts"][-1]
+            if last["outcome"] in ("retryable_failure", "lease_expired") and "worker_lost" not in str(last["error"]):
+                elapsed_s = (instant_ms(last["ended_at"]) - job.ms("started_at")) / 1_000
+                is_right = (job["status"] == "DEAD") == (elapsed_s >= self.PERIOD_S)
+                self.story.expect("retries end with their period", is_right, f"{job.name} is {job['status']} after {elapsed_s} s")
+
+
 class Flows(Feature):
     """Flows with a failure handler and a clean-up task, whose tasks' queue has a short retention."""
 
@@ -382,11 +454,12 @@ class Callbacks(Feature):
 
 
 class Limits(Feature):
-    """A paused queue, a queue's `max_concurrency`, and a tenant that may create no jobs for a while."""
+    """Pauses with and without an end, a queue's `max_concurrency`, and a tenant that may create no jobs for a while."""
 
     async def set_up(self) -> None:
         await self.story.call("PUT", "/v1/queues/capped", {"max_concurrency": 2})
         self.paused: set[str] = set()
+        self.paused_until_ms: dict[str, float] = {}
         self.blocked_until = 0
 
     @action(1)
@@ -394,8 +467,23 @@ class Limits(Feature):
         queue = self.paused.pop() if self.paused else self.rng.choice([name for name in self.story.worked_queues if name != "last"])
         is_paused = (await self.story.call("GET", f"/v1/queues/{queue}"))["paused"]
         self.paused |= set() if is_paused else {queue}
+        self.paused_until_ms.pop(queue, None)
         await self.story.call("POST", f"/v1/queues/{queue}:{'resume' if is_paused else 'pause'}")
         self.story.note(f"{'resume' if is_paused else 'pause'} {queue}")
+
+    @action(1)
+    async def pause_for_a_time(self) -> None:
+        story, for_s = self.story, delay_s(self.rng.randrange(2, 12))
+        queue = self.rng.choice(
+            [*self.paused, *self.paused_until_ms, self.rng.choice([name for name in story.worked_queues if name != "last"])]
+        )
+        if story.has_format(3):
+            self.paused_until_ms[queue] = max(self.paused_until_ms.get(queue, 0), story.now_ms + for_s * 1_000)
+            await story.call("POST", f"/v1/queues/{queue}:pause", {"for_s": for_s})
+            story.note(f"pause {queue} for {for_s} s")
+
+    def _is_paused(self, queue: str) -> bool:
+        return queue in self.paused or self.story.now_ms < self.paused_until_ms.get(queue, 0)
 
     @action(0.4)
     async def block_creates(self) -> None:
@@ -417,9 +505,14 @@ class Limits(Feature):
             left = left[len(held) or len(left) :]
 
     async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
-        self.story.expect("a paused queue hands out nothing", job["queue"] not in self.paused, job.name)
+        self.story.expect("a paused queue hands out nothing", not self._is_paused(job["queue"]), job.name)
 
     async def on_step(self) -> None:
+        for queue, until_ms in list(self.paused_until_ms.items()):
+            is_paused = (await self.story.call("GET", f"/v1/queues/{queue}"))["paused"]
+            self.story.expect("a timed pause ends on time, unless a longer one stands", is_paused == self._is_paused(queue), queue)
+            if until_ms < self.story.now_ms:
+                del self.paused_until_ms[queue]
         if self.story.step == self.blocked_until:
             await self.story.call("PUT", "/v1/tenants/default", {})
 
@@ -451,6 +544,9 @@ FEATURES: Final = (
     DeadLetters,
     JobKeys,
     Throttle,
+    Debounce,
+    KeyRates,
+    RetryPeriods,
     Flows,
     Schedules,
     Callbacks,

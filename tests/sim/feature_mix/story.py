@@ -124,6 +124,10 @@ class Story:
     def now_ms(self) -> int:
         return self.cluster.true_ms()
 
+    def has_format(self, version: int) -> bool:
+        """Return whether the cluster offers the features of a data format."""
+        return (self.cluster.settings.cluster.format_max or NEWEST_FORMAT) >= version
+
     def expect(self, promise: str, holds: object, detail: str) -> None:
         """Check a promise. The story continues after a violation, so that one run reports all broken promises."""
         self.outcome.checked[promise] += 1
