@@ -16,7 +16,7 @@ from pathlib import Path
 from playwright.async_api import Browser
 
 from tests.harness.browser import EMPTY_PAGES, SATURDAY, User, every_page, nights_before, open_browser, open_page, things_go_wrong, work
-from tests.harness.console_scenes import developer_pages, named_tasks
+from tests.harness.console_scenes import developer_pages, long_jobs, named_tasks
 from wheelsched.testing import TestNode, open_test_node
 
 STEP_S = 10
@@ -58,7 +58,12 @@ async def draw_all(folder: Path) -> None:
         await draw_pages(browser, node, by_name(EMPTY_PAGES), folder / "empty")
         await an_hour(node)
         await draw_pages(browser, node, by_name(await every_page(node)), folder / "full")
-        pages = await developer_pages(node) | await named_tasks(node) | {"busy-queue": ("queues/orders", "Attempts per second")}
+        pages = (
+            await developer_pages(node)
+            | await named_tasks(node)
+            | await long_jobs(node)
+            | {"busy-queue": ("queues/orders", "Attempts per second")}
+        )
         await draw_pages(browser, node, pages, folder / "full")
 
 

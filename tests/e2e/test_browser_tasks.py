@@ -1,4 +1,4 @@
-"""The console's view of named tasks, and its forms, in a real browser."""
+"""The console's forms, and its views of named tasks, logs and children, in a real browser."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Page, Route, expect
 
-from tests.harness.browser import CHROMIUM, NINE_O_ONE, User, axe_faults, open_browser, open_page, visit, work
-from tests.harness.console_scenes import named_tasks
+from tests.harness.browser import CHROMIUM, NINE_O_ONE, User, ask_now, axe_faults, open_browser, open_page, visit, work
+from tests.harness.console_scenes import long_jobs, named_tasks
+from wheelsched.client import LogLine
 from wheelsched.testing import TestNode, open_test_node
 
 pytestmark = [
@@ -109,6 +110,9 @@ async def test_a_job_is_enqueued_once_and_with_its_payload_as_typed(node: TestNo
     await user.press("Enqueue")
     await user.sees("The payload is not valid JSON")
     assert await axe_faults(page) == []
+    await fill(page, Payload='{"task": "goodbye", "args": []}')
+    await user.press("Enqueue")
+    await user.sees("The payload names the task “goodbye”")
 
     async def lose_response(route: Route) -> None:
         await route.fetch()
@@ -177,7 +181,7 @@ async def test_editing_a_schedule_changes_only_what_was_edited(node: TestNode, p
     await user.sees("Version mismatch")
 
 
-async def test_a_queue_takes_durations_with_units(node: TestNode, page: Page) -> None:
+async def test_a_queue_takes_durations_with_units_in_its_settings_and_its_pause(node: TestNode, page: Page) -> None:
     await node.client.queues.put("mail", lease_s=90)
     user = await visit(page, node, "queues/mail")
     await expect(page.get_by_label("Keep finished jobs for")).to_have_value("30d")
@@ -185,17 +189,63 @@ async def test_a_queue_takes_durations_with_units(node: TestNode, page: Page) ->
     await user.sees("“a week” is not a duration")
     await user.write("Keep finished jobs for", "7d")
     await user.write("Longest backoff", "1h 30m")
+    await user.write("Or retry for", "12h")
     await user.write("Late after", "120", enter=True)
     await user.sees("Saved the settings of mail.")
     settings = (await node.client.queues.get("mail")).settings
-    assert (settings.retention_s, settings.late_after_s, settings.lease_s, settings.retry) == (604_800, 120, 90, {"max_backoff_s": 5_400})
+    assert (settings.retention_s, settings.late_after_s, settings.lease_s) == (604_800, 120, 90)
+    assert settings.retry == {"max_backoff_s": 5_400, "for_s": 43_200}
+    await user.press("Pause mail")
+    await user.write("Resume after", "10m", enter=True)
+    await user.sees("until 09:11:05")
+    await node.advance(s=601)
+    await expect(page.get_by_role("button", name="Pause mail")).to_be_visible()
 
 
-async def test_markup_and_control_characters_in_a_task_and_its_traceback_stay_text(node: TestNode, page: Page) -> None:
+async def test_a_job_shows_its_checkpoint_and_follows_its_log(node: TestNode, page: Page) -> None:
+    user = await visit(page, node, *(await long_jobs(node))["job-log"], "2 finished steps", "download: catalogue.csv", "retried for 12 h")
+    await expect(page.get_by_role("group", name="Log of attempt 2").locator("p")).to_contain_text(["continuing", "dropped", "row 812"])
+    await page.get_by_text("Attempt 1 ·").click()
+    await expect(page.get_by_role("group", name="Log of attempt 1")).to_contain_text("errorthe database went away")
+
+    job = await node.client.jobs.create("q")
+    (claimed,) = await node.client.claim("q")
+    await visit(page, node, f"jobs/{job.job_id}", "--job-logs always")
+    for count in (1, 2):
+        await node.client.heartbeat(claimed.lease_token, log=[LogLine("working")] * 60 + [LogLine(f"batch {count} is done")])
+        await ask_now(page)
+        await user.sees(f"{61 * count} lines")
+        assert await page.locator(".lines").evaluate("box => box.scrollHeight - box.scrollTop - box.clientHeight") < 1
+
+
+async def test_a_parent_counts_and_lists_its_children_and_is_closed(node: TestNode, page: Page) -> None:
+    address, text = (await long_jobs(node))["parent"]
+    user = await visit(page, node, address, text, "4 of 14 children have finished", "Total 14 Unfinished 10 Succeeded 3 Dead 1")
+    await expect(page.get_by_role("button", name="Run now…")).to_have_count(0)
+    await user.follow("View all 14 →")
+    await expect(page.locator(".preview")).to_have_text([f'{{"photo":{number}}}' for number in range(14)])
+    await user.follow("Dead")
+    await expect(page.locator("tbody tr")).to_have_count(1)
+    await user.press("Redrive…")
+    await user.press("Redrive 1 job")
+    await user.sees("No job matches")
+    await work(node, "photos")
+    await visit(page, node, address, "14 of 14 children have finished. The parent is still open")
+    await user.press("Close…")
+    await user.press("Close parent")
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("shop.send_summary QUEUED")
+
+
+async def test_markup_and_control_characters_in_a_task_its_log_and_its_traceback_stay_text(node: TestNode, page: Page) -> None:
     job = await node.client.jobs.create("q", labels={"task": ODD})
     await node.client.schedules.put("odd", "other", cron="@daily", labels={"task": ODD})
-    await work(node, "q", "fatal_failure", error={"type": "E", "message": ODD, "traceback": ODD})
-    for address in ("", "dead-letters", f"jobs/{job.job_id}", "schedules/odd", "tasks"):
+    (claimed,) = await node.client.claim("q")
+    await node.client.checkpoint(claimed.lease_token, {ODD: ODD})
+    await node.client.heartbeat(claimed.lease_token, log=[LogLine(f"logged {ODD}")])
+    await node.client.complete(claimed.lease_token, "fatal_failure", error={"type": "E", "message": ODD, "traceback": ODD})
+    await visit(page, node, f"jobs/{job.job_id}", f"logged {ODD_SHOWN}", "Checkpoint")
+    await expect_only_text(page)
+    for address in ("", "dead-letters", "schedules/odd", "tasks"):
         user = await visit(page, node, address, ODD_SHOWN)
         await expect_only_text(page)
     await user.follow(ODD_SHOWN)
@@ -204,7 +254,7 @@ async def test_markup_and_control_characters_in_a_task_and_its_traceback_stay_te
 
 async def test_the_pages_pass_axe(node: TestNode, page: Page) -> None:
     found = []
-    for address, text in (await named_tasks(node)).values():
+    for address, text in (await named_tasks(node) | await long_jobs(node)).values():
         await visit(page, node, address, text)
         found += await axe_faults(page)
     assert found == []

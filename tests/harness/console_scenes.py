@@ -6,7 +6,7 @@ import json
 from typing import Any, Final
 
 from tests.harness.browser import work
-from wheelsched.client import Job
+from wheelsched.client import Job, LogLine
 from wheelsched.core.schemas.callbacks import decode_target
 from wheelsched.model.states import Outcome
 from wheelsched.scheduler.circuit_breaker import CircuitBreakerCallOutcome
@@ -132,3 +132,23 @@ async def named_tasks(node: TestNode) -> dict[str, tuple[str, str]]:
         "running-task": (f"jobs/{running.job_id}", "1,200 of 5,000"),
         "task-dead-letters": ("dead-letters?queue=default", "shop.render_invoice"),
     }
+
+
+async def long_jobs(node: TestNode) -> dict[str, tuple[str, str]]:
+    """Start an import that is on its second attempt, with logs and a checkpoint, and an open parent with a dead child."""
+    client = node.client
+    job = await client.jobs.create("imports", labels={"task": "shop.import_catalogue"}, retry={"for_s": 43_200})
+    (first,) = await client.claim("imports", worker="shop-1")
+    await client.checkpoint(first.lease_token, {"steps": {"download": "catalogue.csv", "validate": {"rows": 5_000}}})
+    await client.heartbeat(first.lease_token, log=[LogLine("downloaded 5,000 rows"), LogLine("the database went away", "error")])
+    await client.complete(first.lease_token, "retryable_failure", error="OperationalError: connection lost", retry_after_s=5)
+    await node.advance(s=5)
+    (second,) = await client.claim("imports", worker="shop-1", lease_s=3_600)
+    lines = [LogLine("continuing after validate", number=1), LogLine("row 812 has no price:\nA-12;;EUR", "warning", number=40)]
+    await client.heartbeat(second.lease_token, log=lines)
+    parent = await client.jobs.create("mail", labels={"task": "shop.send_summary"}, wait_for_children=True)
+    child = {"queue": "photos", "labels": {"task": "shop.resize"}, "parent": parent.job_id}
+    await client.jobs.create_many(child | {"payload": {"photo": number}} for number in range(14))
+    await work(node, "photos", most=3)
+    await work(node, "photos", "fatal_failure", most=1, error="not an image")
+    return {"job-log": (f"jobs/{job.job_id}", "38 lines dropped"), "parent": (f"jobs/{parent.job_id}", "not an image")}

@@ -2,7 +2,7 @@
 
 import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import { announce, openDialog, post, refresh } from "./api.js";
-import { relative } from "./format.js";
+import { parseDuration, relative, time } from "./format.js";
 import { Button, Field, Problem, html, submitting } from "./parts.js";
 
 export function closeDialog() {
@@ -75,17 +75,21 @@ const PAUSE_MEANS = {
 export function PauseButton({ kind, of: { name, paused }, look }) {
   const verb = paused ? "Resume" : "Pause";
   const resume = () => act(`${kind}s/${name}:resume`, {}, `Resumed ${name}.`);
-  const pause = ({ note }) => post(`${kind}s/${name}:pause`, note ? { note } : {}).then(() => `Paused ${name}.`);
+  async function pause({ note, period = "" }) {
+    await post(`${kind}s/${name}:pause`, { note: note || undefined, for_s: parseDuration(period, "Resume after") ?? undefined });
+    return `Paused ${name}.`;
+  }
   const ask = () =>
     openDialog(html`
       <${Confirm} title="Pause ${name}" verb="Pause ${kind}" action=${pause}>
         <p>${PAUSE_MEANS[kind]}</p>
         <${Field} label="Note" name="note" maxlength="200" hint="The reason for the pause, shown to others." />
+        ${kind === "queue" && html`<${Field} label="Resume after" name="period" placeholder="Only by hand" hint="A duration such as 10m or 2h." />`}
       <//>
     `);
   return html`<${Button} needs="operate" class=${look} aria-label="${verb} ${name}" onClick=${paused ? resume : ask}>${verb}<//>`;
 }
 
-export function pauseText({ at, by, note }) {
-  return `Paused ${by ? `by ${by} ` : ""}${relative(at)}${note ? `: “${note}”` : ""}`;
+export function pauseText({ at, by, note, until }) {
+  return `Paused ${by ? `by ${by} ` : ""}${relative(at)}${until ? `, until ${time(until)}` : ""}${note ? `: “${note}”` : ""}`;
 }

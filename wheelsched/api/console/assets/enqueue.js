@@ -25,7 +25,7 @@ function Enqueue(initial) {
       delay_s: parseDuration(delay, "Run after") ?? undefined,
       job_key: job_key || undefined,
     };
-    const { job_id } = await send("POST", "jobs", objectText({ payload: payloadText(payload) }, values), { "Idempotency-Key": key });
+    const { job_id } = await send("POST", "jobs", objectText({ payload: payloadText(payload, task) }, values), { "Idempotency-Key": key });
     location.assign(href(`jobs/${job_id}`));
     return "Enqueued the job.";
   }
@@ -68,13 +68,18 @@ export function JobFields({ queue, task, priority = "default", payload, hasPaylo
 /** Returns the labels with this task, or without one if it is blank. */
 export const withTask = (labels, task) => ({ ...labels, task: task.trim() || undefined });
 
-/** Returns a typed payload unchanged, or undefined if it is blank. Throws unless it is one JSON value. */
-export function payloadText(typed) {
+/** Returns a typed payload unchanged, or undefined if it is blank. Throws unless it is one JSON value that agrees with `task`. */
+export function payloadText(typed, task) {
   if (!typed.trim()) return undefined;
+  let value;
   try {
-    JSON.parse(typed);
+    value = JSON.parse(typed);
   } catch (error) {
     throw inputError(`The payload is not valid JSON: ${error.message}. Put keys and text in double quotes.`);
+  }
+  // The payload of a function or a Celery task names the task too, and a worker may go by either name.
+  if (value?.args && typeof value.task === "string" && task.trim() && value.task !== task.trim()) {
+    throw inputError(`The payload names the task “${value.task}”, but the Task field says “${task.trim()}”. Make them the same.`);
   }
   return typed;
 }

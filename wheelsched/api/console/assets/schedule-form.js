@@ -80,7 +80,7 @@ function ScheduleForm({ schedule, template, initial }) {
 
   async function create(values) {
     const { name, queue, task, priority, payload, overlap, missed } = values;
-    const job = objectText({ payload: payloadText(payload) }, { queue: queue.trim(), priority, labels: withTask({}, task) });
+    const job = objectText({ payload: payloadText(payload, task) }, { queue: queue.trim(), priority, labels: withTask({}, task) });
     const body = objectText({ job_template: job }, { name: name.trim(), ...timingOf(values), overlap, missed_runs: { policy: missed } });
     await send("POST", "schedules", body, { "Idempotency-Key": key });
     location.assign(href(`schedules/${name.trim()}`));
@@ -91,7 +91,8 @@ function ScheduleForm({ schedule, template, initial }) {
   async function change(values) {
     const changed = (...names) => names.some((name) => name in values && values[name] !== initial[name]);
     const { queue, task, priority, payload, overlap, missed } = values;
-    const job = objectText(changed("payload") ? { ...template, payload: payloadText(payload) } : template, {
+    const typed = changed("payload", "task") && payloadText(payload ?? "", task);
+    const job = objectText(changed("payload") ? { ...template, payload: typed } : template, {
       queue: queue.trim(),
       priority,
       ...(changed("task") && { labels: withTask(schedule.job_template.labels, task) }),

@@ -3,10 +3,12 @@
 import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
 import { curl, href, openDialog, post, request, send, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
+import { Children, CloseButton } from "../children.js";
 import { Confirm } from "../dialogs.js";
 import { FlowGraph } from "../flow-graph.js";
 import { NONE, count, duration, errorText, fromInput, number, relative, secondsBetween } from "../format.js";
 import { spaced, time, toInput, viewerZone } from "../format.js";
+import { JobLog } from "../job-log.js";
 import { indented } from "../json-text.js";
 import { Button, Card, Copy, Facts, Field, JobLink, Labels, Loaded, Page, Problem, QueueLink } from "../parts.js";
 import { ScheduleLink, STATUS_TONES, Status, Table, TaskLink, Time, html } from "../parts.js";
@@ -51,12 +53,16 @@ function age(job, { since }) {
 function Actions({ job }) {
   const { job_id, queue, status } = job;
   const finished = ["SUCCEEDED", "CANCELLED", "SKIPPED"].includes(status);
-  const verbs = finished ? ["discard"] : Object.keys(VERBS).filter((verb) => VERBS[verb].statuses.includes(status));
+  const waitsForChildren = status === "SCHEDULED" && (job.close_by || job.children?.unfinished > 0);
+  const applies = (verb) => VERBS[verb].statuses.includes(status) && !(verb === "run" && waitsForChildren);
+  const verbs = finished ? ["discard"] : Object.keys(VERBS).filter(applies);
+  const what = (verb) => `…${job_id.slice(-8)} of ${queue}${verb === "cancel" && job.children ? ", and its unfinished children" : ""}`;
   const selection = { job_ids: [job_id], ...(finished && { finished }) };
   const reschedule = () => openDialog(html`<${Reschedule} job=${job} />`);
   return html`
-    ${status === "SCHEDULED" && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
-    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what="…${job_id.slice(-8)} of ${queue}" />`)}
+    ${job.close_by && html`<${CloseButton} id=${job_id} />`}
+    ${status === "SCHEDULED" && !waitsForChildren && html`<${Button} needs="produce" onClick=${reschedule}>Reschedule…<//>`}
+    ${verbs.map((verb) => html`<${BulkButton} verb=${verb} selection=${selection} what=${what(verb)} />`)}
   `;
 }
 
@@ -82,11 +88,14 @@ function Body({ job, waiting, events, attempts }) {
   return html`
     <${Why} job=${job} ...${waiting} />
     ${job.tasks && html`<${FlowGraph} tasks=${job.tasks} />`}
+    ${job.children && html`<${Children} parent=${job} />`}
     ${job.progress != null && html`<${Card} title="Progress"><${Progress} of=${job.progress} /><//>`}
     ${job.last_error != null && html`<${Card} title="Last error"><${Failure} of=${job.last_error} /><//>`}
+    ${attempts.length > 0 && !job.target?.url && html`<${JobLog} id=${job.job_id} />`}
     <div class="columns">
       <div class="stack">
         <${Card} title="What happened"><${Timeline} job=${job} events=${events} /><//>
+        ${job.checkpoint != null && html`<${Checkpoint} of=${job.checkpoint} />`}
         ${job.result != null && html`<${Bytes} title="Result" job=${job} part="result" />`}
       </div>
       <div class="stack">
@@ -137,6 +146,9 @@ function eventText({ at, from, to, attempt, actor, detail }, following, job) {
     timer: "due again",
     claim: `claimed${by}, attempt ${attempt}`,
     update: `changed${by}`,
+    close: `closed${by}`,
+    children_finished: "its last child finished",
+    close_deadline: "dead: it was not closed in time",
     run: `made due${by}`,
     redrive: `redriven${by}`,
     cancel: `${to === "CANCELLED" ? "cancelled" : "asked to stop"}${by}`,
@@ -198,6 +210,13 @@ function Progress({ of }) {
   `;
 }
 
+/** What the next attempt starts from. `job.step` in the SDKs stores each finished step's result under `steps`. */
+function Checkpoint({ of }) {
+  const steps = Object.keys(of).length === 1 && of.steps && Object.getPrototypeOf(of.steps) === Object.prototype && of.steps;
+  const note = steps && html`<small>${count(Object.keys(steps).length, "finished step")}</small>`;
+  return html`<${Card} title="Checkpoint" actions=${note}><${Value} of=${steps || of} /><//>`;
+}
+
 function Payload({ job }) {
   if (job.target?.body != null) return html`<${Card} title="Request body"><${Value} of=${job.target.body} /><//>`;
   if (job.payload != null || job.payload_ref) return html`<${Bytes} title="Payload" job=${job} part="payload" blob=${job.payload_ref} />`;
@@ -229,8 +248,13 @@ function Bytes({ title, job, part, blob }) {
   return html`<${Card} title=${title} actions=${actions}><pre tabindex="0">${blob ?? shown}</pre><${Problem} error=${error} /><//>`;
 }
 
+function limitsOf({ retry: { max_attempts, for_s }, timeout_s }) {
+  const each = `of at most ${duration(timeout_s)}`;
+  return for_s == null ? `${count(max_attempts, "attempt")} ${each}` : `attempts ${each}, retried for ${duration(for_s)}`;
+}
+
 function Details({ job, events }) {
-  const { job_id, timing, target, retry, labels, data_interval: interval, tasks } = job;
+  const { job_id, timing, target, labels, data_interval: interval, tasks } = job;
   // A redrive moves `fire_at`; the key keeps the instant at which the job was due first.
   const firstDue = (job.attempt && events.find(({ to }) => to === "QUEUED")?.at) || job.fire_at;
   const facts = {
@@ -238,12 +262,13 @@ function Details({ job, events }) {
     Queue: html`<${QueueLink} name=${job.queue} />`,
     Schedule: job.schedule && html`<${ScheduleLink} name=${job.schedule} /> <span class="muted">${spaced(job.trigger ?? "")}</span>`,
     Flow: job.flow_run && html`<${JobLink} id=${job.flow_run} />, task ${job.flow_task}`,
+    Parent: job.parent && html`<${JobLink} id=${job.parent} />`,
     "Job key": job.job_key && html`<a href=${href("search", { for: job.job_key, queue: job.queue })}><code>${job.job_key}</code></a>`,
-    Due: html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
+    Due: !job.close_by && !(job.status === "SCHEDULED" && job.children?.unfinished) && html`<${Time} at=${job.fire_at} />, ${timing.class}${timing.window_s && ` within ${duration(timing.window_s)}`}`,
     Covers: interval && html`<${Time} at=${interval.from} /> to <${Time} at=${interval.to} />`,
     Priority: job.priority,
     Calls: target?.url && html`<code>${target.method} ${target.url}</code>`,
-    Limits: !tasks && `${count(retry.max_attempts, "attempt")} of at most ${duration(job.timeout_s)}`,
+    Limits: !tasks && limitsOf(job),
     Labels: Object.keys(labels).length && html`<${Labels} of=${labels} all />`,
     "Idempotency key": !tasks && html`<code>${job_id}@${firstDue}</code>`,
     Trace: job.traceparent && html`<code>${job.traceparent.split("-")[1]}</code>`,

@@ -4,14 +4,14 @@ import { useState } from "../vendor/hooks.js";
 import { href, hrefWith, pick, state, usePoll } from "../api.js";
 import { BulkButton, VERBS } from "../bulk.js";
 import { EnqueueButton } from "../enqueue.js";
-import { NONE, number, relative, sum } from "../format.js";
+import { NONE, count, number, relative, sum } from "../format.js";
 import { Empty, Filter, JobLink, Labels, Loaded, Page, Pager, QueueLink, Status, Table, TaskLink, Time, html } from "../parts.js";
 import { QueueFilter } from "./queues.js";
 
 const PAGE_SIZE = 50;
 const CALLS_MAX = 20;
 // The node counts jobs by queue and status, but not by these filters.
-const UNCOUNTED = ["task", "label", "schedule", "job_key", "from", "to"];
+const UNCOUNTED = ["task", "label", "schedule", "job_key", "parent", "from", "to"];
 const FILTERS = ["queue", "status", ...UNCOUNTED];
 // `total` is the tab's name in the overview's counts.
 const TABS = [
@@ -39,24 +39,27 @@ const JOB_COLUMNS = [
   { title: "Job", cell: (job) => html`<${JobLink} id=${job.job_id} />` },
   { title: "Queue", cell: (job) => html`<${QueueLink} name=${job.queue} />` },
   { title: "Status", cell: (job) => html`<${Status} of=${job.status} />` },
-  {
-    title: "Attempt",
-    look: "tight",
-    cell: (job) => (job.attempt ? `${job.attempt} of ${Math.max(job.attempt, job.retry.max_attempts)}` : NONE),
-  },
+  { title: "Attempt", look: "tight", cell: attemptOf },
   { title: "When", look: "tight long", cell: when },
   { title: "Details", look: "rest", cell: details },
 ];
 
-function when({ status, fire_at, next_attempt_at, started_at, finished_at }) {
+function attemptOf({ attempt, retry }) {
+  if (!attempt) return NONE;
+  return retry.for_s == null ? `${attempt} of ${Math.max(attempt, retry.max_attempts)}` : attempt;
+}
+
+function when({ status, fire_at, next_attempt_at, started_at, finished_at, children, close_by }) {
+  if (status === "SCHEDULED" && (close_by || children?.unfinished)) return "after its children";
   const unfinished = { RETRYING: ["next", next_attempt_at], RUNNING: ["started", started_at ?? fire_at] }[status] ?? ["due", fire_at];
   const [word, at] = finished_at ? ["ended", finished_at] : unfinished;
   return html`${word} <${Time} at=${at} /> <span class="muted">(${relative(at)})</span>`;
 }
 
-function details({ payload_preview, payload_ref, target, error_summary, job_key, schedule, flow_task, labels }) {
+function details({ payload_preview, payload_ref, target, error_summary, job_key, schedule, flow_task, children, labels }) {
   const preview = payload_preview ?? payload_ref ?? (target.url && `${target.method} ${target.url}`);
   const tags = [job_key && `key ${job_key}`, schedule && `schedule ${schedule}`, flow_task && `task ${flow_task}`].filter(Boolean);
+  if (children) tags.push(count(children.total, "child", "children"));
   return html`
     ${preview && html`<code class="preview" title=${preview}>${preview}</code>`}
     ${error_summary && html`<p class="bad toned">${error_summary}</p>`}
@@ -68,7 +71,7 @@ export default function Jobs({ query }) {
   const [selected, select] = useSelection();
   const filters = [...query].filter(([name, value]) => FILTERS.includes(name) && value);
   // Listing by activity has no index for filters, so it could miss the jobs of a quiet queue.
-  const order = query.get("order") ?? (filters.length ? "near" : "activity");
+  const order = query.get("parent") ? "asc" : (query.get("order") ?? (filters.length ? "near" : "activity"));
   // A search that took many calls is repeated that much less often.
   const poll = usePoll(
     (get) => load(get, query, order),
@@ -95,8 +98,9 @@ export default function Jobs({ query }) {
     ${filters.length > 0 && html`<a href=${href("jobs")}>Clear filters</a>`}
     <${EnqueueButton} queue=${query.get("queue")} task=${query.get("task")} />
   `;
+  const note = query.get("parent") && html`The children of <${JobLink} id=${query.get("parent")} />, in order of creation.`;
   return html`
-    <${Page} title="Jobs" actions=${actions}>
+    <${Page} title="Jobs" note=${note} actions=${actions}>
       <${Tabs} query=${query} />
       <${Filters} query=${query} order=${order} />
       <${Loaded} poll=${poll}>${list}<//>
@@ -111,7 +115,7 @@ function Filters({ query, order }) {
   return html`
     <div class=${showsAll ? "filters" : "filters folded"}>
       <${QueueFilter} />
-      <${Filter} label="Order" name="order" class="wide" value=${order} options=${ORDERS} />
+      ${!query.get("parent") && html`<${Filter} label="Order" name="order" class="wide" value=${order} options=${ORDERS} />`}
       <${Filter} label="Task" name="task" class="wide" placeholder="Any" />
       <${Filter} label="Label" name="label" placeholder="name:value" />
       <${Filter} label="Schedule" name="schedule" placeholder="Any" />

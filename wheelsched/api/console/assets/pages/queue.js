@@ -73,8 +73,8 @@ function valueOf(key, text) {
 function Settings({ name, settings }) {
   const [save, error] = useAction(async (texts) => {
     const values = Object.fromEntries(Object.entries(texts).map(([key, text]) => [key, valueOf(key, text)]));
-    const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, ...rest } = values;
-    const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s }).filter(([, value]) => value !== null);
+    const { critical, default: normal, bulk, max_attempts, initial_backoff_s, max_backoff_s, for_s, ...rest } = values;
+    const retry = Object.entries({ max_attempts, initial_backoff_s, max_backoff_s, for_s }).filter(([, value]) => value !== null);
     const wanted = {
       ...settings,
       ...rest,
@@ -103,6 +103,7 @@ function Settings({ name, settings }) {
       <div class="fields three">
         ${FIELDS.map(declaredField)}
         ${retryField("Attempts", "max_attempts", "6")}
+        ${retryField("Or retry for", "for_s", "A period, such as 12h")}
         ${retryField("First backoff", "initial_backoff_s", "10s")}
         ${retryField("Longest backoff", "max_backoff_s", "10m")}
         ${Object.entries(settings.weights).map(([priority, value]) => field(`Weight of ${priority}`, priority, { value, required: true }))}

@@ -1,0 +1,52 @@
+// A parent's children: how many have finished and how, and the first few of them.
+
+import { href, openDialog, post, usePoll } from "./api.js";
+import { Confirm } from "./dialogs.js";
+import { count, number, relative } from "./format.js";
+import { jobColumns } from "./pages/jobs.js";
+import { Button, Card, Facts, Loaded, Table, Time, html } from "./parts.js";
+
+const SHOWN = 10;
+const STATUSES = {
+  Total: [],
+  Unfinished: ["SCHEDULED", "QUEUED", "RUNNING", "RETRYING", "CANCEL_REQUESTED"],
+  Succeeded: ["SUCCEEDED"],
+  Dead: ["DEAD"],
+  Cancelled: ["CANCELLED"],
+  Skipped: ["SKIPPED"],
+};
+
+export function Children({ parent: { job_id: parent, children, close_by } }) {
+  const poll = usePoll((get) => get("jobs", { parent, limit: SHOWN, view: "preview" }), 5);
+  function figure([title, status]) {
+    const jobs = children[title.toLowerCase()];
+    return [title, jobs ? html`<a href=${href("jobs", { parent, status })}>${number(jobs)}</a>` : "0"];
+  }
+  const { total, unfinished } = children;
+  const actions = total > SHOWN && html`<a href=${href("jobs", { parent })}>View all ${number(total)} →</a>`;
+  const table = ({ jobs }) => jobs.length > 0 && html`<${Table} label="Children" columns=${jobColumns(jobs)} rows=${jobs} rowKey="job_id" />`;
+  return html`
+    <${Card} title="Children" actions=${actions}>
+      <div>
+        <progress aria-label="Finished children" max=${total || 1} value=${total - unfinished} />
+        <p>
+          ${number(total - unfinished)} of ${count(total, "child has", "children have")} finished.
+          ${close_by && html` The parent is still open, and dies unless it is closed by <${Time} at=${close_by} /> (${relative(close_by)}).`}
+        </p>
+      </div>
+      <${Facts} look="figures modest" of=${Object.fromEntries(Object.entries(STATUSES).map(figure))} />
+      <div>${poll.error?.status !== 403 && html`<${Loaded} poll=${poll}>${table}<//>`}</div>
+    <//>
+  `;
+}
+
+export function CloseButton({ id }) {
+  const close = () => post(`jobs/${id}:close`).then(() => "Closed the parent.");
+  const ask = () =>
+    openDialog(html`
+      <${Confirm} title="Close the parent" verb="Close parent" action=${close}>
+        <p>The parent runs as soon as none of its children is unfinished. Close it only if its producer has added all of them.</p>
+      <//>
+    `);
+  return html`<${Button} needs="produce" onClick=${ask}>Close…<//>`;
+}
