@@ -146,6 +146,14 @@ archive:
   # Where to archive finished jobs before deleting them, in the same forms as blobs.url. Empty disables the archive.
   url: ""
 
+backups:
+  # Where to write continuous backups, in the same forms as blobs.url. Empty disables them.
+  url: ""
+  # Most seconds of changes that a restore may lose while the bucket is reachable. (1 to 3,600)
+  lag_max_s: 60
+  # How many seconds back a restore can go. Older files are deleted. (60 to 31,536,000)
+  keep_s: 604800
+
 clock:
   # A virtual clock moves only through /v1/clock:advance, and is meant for tests. (real or virtual)
   kind: real

@@ -191,8 +191,17 @@ groups:
           console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
           runbook_url: docs/runbooks.md#wheelschedarchivebehind
 
+      - alert: WheelschedBackupBehind
+        expr: max(wheelsched_backup_lag_seconds > 2 * wheelsched_backup_lag_max_seconds)
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The continuous backup is {{ $value | humanizeDuration }} behind'
+          console_url: '{{ with query "wheelsched_ready unless wheelsched_standby == 1" }}http://{{ . | first | label "instance" }}{{ end }}/ui/#/cluster'
+          runbook_url: docs/runbooks.md#wheelschedbackupbehind
+
       - alert: WheelschedBackupOld
-        expr: time() - max(wheelsched_backup_success_timestamp_seconds) > 172800
+        expr: time() - max(wheelsched_backup_success_timestamp_seconds) > 172800 unless max(wheelsched_backup_lag_max_seconds) > 0
         for: 1h
         labels: {severity: ticket}
         annotations:

@@ -199,10 +199,22 @@ tests:
       - {expr: *firing, eval_time: 110m, exp_samples: []}
       - {expr: *firing, eval_time: 130m, exp_samples: [{labels: '{alertname="WheelschedArchiveBehind"}', value: 1}]}
 
+  - name: WheelschedBackupBehind
+    interval: 1m
+    input_series:
+      - {series: 'wheelsched_backup_lag_seconds', values: '45x70 105+60x20'}
+      - {series: 'wheelsched_backup_lag_max_seconds', values: '60x91'}
+      - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-200000x91'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 75m, exp_samples: []}
+      - {expr: *firing, eval_time: 80m, exp_samples: [{labels: '{alertname="WheelschedBackupBehind"}', value: 1}]}
+
   - name: WheelschedBackupOld
     interval: 1m
     input_series:
       - {series: 'wheelsched_backup_success_timestamp_seconds', values: '-200000x70'}
+      - {series: 'wheelsched_backup_lag_seconds', values: '0x70'}
+      - {series: 'wheelsched_backup_lag_max_seconds', values: '0x70'}
     promql_expr_test:
       - {expr: *firing, eval_time: 70m, exp_samples: [{labels: '{alertname="WheelschedBackupOld"}', value: 1}]}
 

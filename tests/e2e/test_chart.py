@@ -282,3 +282,11 @@ def test_three_pods_form_a_cluster(tls: bool, secrets: Any, make_node: MakeNode,
     with Client(urls[0], retries=20, **access) as first, Client(urls[2], retries=20, **access) as third:
         job = first.jobs.create("mail")
         assert wait_until(lambda: third.claim("mail", wait_s=5))[0].job_id == job.job_id
+
+
+def test_backups_get_their_settings_and_credentials() -> None:
+    documents = rendered({"backups": {"url": "s3://bucket/backups", "keepSeconds": 2_592_000, "credentialsSecret": "bucket"}})
+    settings = yaml.safe_load(the("ConfigMap", documents)["data"]["wheelsched.yaml"])
+    assert settings["backups"] == {"url": "s3://bucket/backups", "lag_max_s": 60, "keep_s": 2_592_000}
+    assert isinstance(settings["backups"]["keep_s"], int)
+    assert the("StatefulSet", documents)["spec"]["template"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "bucket"}}]

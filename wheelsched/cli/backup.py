@@ -6,19 +6,21 @@ import asyncio
 import tempfile
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from wheelsched.cli.continuous_backups import is_continuous, open_store, rebuild, verify_timelines
 from wheelsched.cli.earlier import with_release_flag
 from wheelsched.cli.errors import FAILURE, OK, USAGE, CommandFailed
 from wheelsched.cli.node_client import NodeConnection
-from wheelsched.cli.options import CommandContext, json_option, remote_options
-from wheelsched.cli.output import Output
+from wheelsched.cli.options import CommandContext, Timestamp, json_option, remote_options
+from wheelsched.cli.output import Output, advancer
 from wheelsched.core.errors import Unavailable, WheelschedError
+from wheelsched.core.instants import parse_instant
 from wheelsched.core.settings import Settings
-from wheelsched.core.urls import check_store_url
 from wheelsched.runtime.config import Value, load_settings
 
 if TYPE_CHECKING:
@@ -132,35 +134,37 @@ def _running(remote: NodeConnection, path: str) -> dict[str, Any] | None:
     return next((each for each in found if each["path"] == path), None)
 
 
-def _folder_of(ctx: click.Context, _param: click.Parameter, path: str | None) -> Path | None:
-    """Resolve PATH to a local directory. A backup in a bucket is downloaded to a temporary one, which lasts until the command ends."""
-    from wheelsched.runtime.logs import setup_logs
-    from wheelsched.services.backup.object_store import fetch, is_url
-    from wheelsched.store.object_store import ObjectStore
+def _temporary_folder() -> Path:
+    """Return a new directory in TMPDIR that lasts until the command ends."""
+    return Path(click.get_current_context().with_resource(tempfile.TemporaryDirectory(prefix="wheelsched-backup-")))
 
-    if path is None:
-        return None
+
+def _folder_of(output: Output, path: str) -> Path:
+    """Return the local directory of a one-off backup. One in a bucket is downloaded first."""
+    from wheelsched.services.backup.object_store import fetch, is_url
+
     if not is_url(path):
         return Path(path)
-    setup_logs(level="warning", format="text")
-    folder = Path(ctx.with_resource(tempfile.TemporaryDirectory(prefix="wheelsched-backup-")))
+    folder = _temporary_folder()
     try:
-        check_store_url(path)
-        asyncio.run(fetch(ObjectStore(path, "the backup"), folder))
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+        with output.progress() as bar:
+            asyncio.run(fetch(open_store(path), folder, partial(advancer, bar, "bytes downloaded")))
     except (Unavailable, OSError) as error:
         raise CommandFailed(f"cannot copy the backup to {folder.parent} (TMPDIR): {error.__cause__ or error}") from error
     return folder
 
 
+_timeline_option = click.option("--timeline", metavar="ID", help="Use this timeline of a continuous backup; see `wheelsched backups list`.")
+
+
 @click.command()
-@click.argument("path", type=click.Path(file_okay=False), callback=_folder_of)
+@click.argument("path", type=click.Path(file_okay=False))
+@_timeline_option
 @json_option
-def verify(output: Output, path: Path) -> int:
+def verify(output: Output, path: str, timeline: str | None) -> int:
     """Verify a backup's checksums, counts and rows.
 
-    Exits with 1 if the backup is damaged or incomplete.
+    PATH is a one-off backup, or the backups.url of a continuous one. Exits with 1 if the backup is damaged or incomplete.
 
     \b
     Example:
@@ -168,13 +172,17 @@ def verify(output: Output, path: Path) -> int:
     """
     from wheelsched.services.backup import BackupUnusable
     from wheelsched.services.backup import verify as verify_backup
+    from wheelsched.services.backup.format import read_manifest
 
+    if timeline is not None or is_continuous(path):
+        return verify_timelines(output, path, timeline)
+    folder = _folder_of(output, path)
     faults: list[str] = []
     manifest: BackupManifest | None = None
     with output.progress() as bar:
-        advance = _advancer(bar, "groups", None)
         try:
-            manifest, faults = verify_backup(path, on_group=lambda _: advance(1))
+            advance = advancer(bar, "groups", len(read_manifest(folder).groups))
+            manifest, faults = verify_backup(folder, on_group=lambda _: advance(1))
         except BackupUnusable as error:
             faults = [str(error)]
     output.result({"ok": not faults, "faults": faults} | ({} if manifest is None else _summary(manifest)))
@@ -190,15 +198,20 @@ def verify(output: Output, path: Path) -> int:
 
 
 @click.command()
-@click.argument("path", type=click.Path(file_okay=False), callback=_folder_of, required=False, metavar="PATH")
+@click.argument("path", type=click.Path(file_okay=False), required=False, metavar="PATH")
 @click.option(
     "-c", "--config", "file", type=click.Path(path_type=Path, dir_okay=False), help="The new cluster's configuration.  [required]"
 )
 @click.option("--node", "node_id", metavar="ID", help="Restore only this node. By default, all of cluster.nodes are restored.")
 @click.option("--hold", is_flag=True, help="Run no jobs until `wheelsched cluster release`. Use it on all nodes or none.")
+@click.option("--at", type=Timestamp(), help="Restore a continuous backup to this time. By default, as late as possible.")
+@_timeline_option
+@click.option("--without-blobs", is_flag=True, help="Leave out the blobs in a single node's continuous backup.")
 @with_release_flag
 @json_option
-def restore(output: Output, path: Path, file: Path, node_id: str | None, hold: bool) -> int:
+def restore(
+    output: Output, path: str, file: Path, node_id: str | None, hold: bool, at: str | None, timeline: str | None, without_blobs: bool
+) -> int:
     """Restore the backup at PATH into a new cluster of any size.
 
     The data directories must be empty. Run this on each node's machine with the same configuration file, then start all nodes.
@@ -206,9 +219,17 @@ def restore(output: Output, path: Path, file: Path, node_id: str | None, hold: b
     \b
     Example:
       wheelsched restore /var/backups/wheelsched/2026-11-05 -c conf/cluster.yaml --node n1 --hold
+      wheelsched restore s3://my-bucket/wheelsched/backups --at 2026-11-05T09:00:00Z -c conf/cluster.yaml --node n1
     """
     settings = load_settings(file, overrides=_overrides(node_id))
-    return _restore(output, path, settings, _nodes(settings, node_id), hold=hold)
+    nodes = _nodes(settings, node_id)
+    if settings.store.kind != "rocksdb":
+        raise CommandFailed("cannot restore with store.kind memory; set it to rocksdb", exit_code=USAGE)
+    if at is None and timeline is None and not is_continuous(path):
+        return _restore(output, _folder_of(output, path), settings, nodes, hold=hold)
+    folder, at_ms = _temporary_folder(), None if at is None else parse_instant(at)
+    replay = partial(rebuild, path, folder, only=timeline, at_ms=at_ms, without_blobs=without_blobs)
+    return _restore(output, folder, settings, nodes, hold=hold, replay=replay)
 
 
 def _overrides(node_id: str | None) -> dict[str, Value]:
@@ -230,28 +251,42 @@ def _nodes(settings: Settings, node_id: str | None) -> list[str]:
     return nodes
 
 
-def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str], *, hold: bool) -> int:
-    from wheelsched.services.backup import BackupUnusable
-    from wheelsched.services.backup.restore_data_dirs import check_backup, former_standby_nodes
+def _restore(
+    output: Output,
+    path: Path,
+    settings: Settings,
+    nodes: Sequence[str],
+    *,
+    hold: bool,
+    replay: Callable[[Sequence[Settings], Progress | None], tuple[BackupManifest, Path | None]] | None = None,
+) -> int:
+    """Restore the group files in `path`. For a continuous backup, `replay` first writes them there."""
+    from wheelsched.services.backup import BackupUnusable, check_target_groups
+    from wheelsched.services.backup.restore_data_dirs import check_backup, check_targets, former_standby_nodes
     from wheelsched.services.backup.restore_data_dirs import restore as restore_backup
     from wheelsched.store.errors import StoreError
 
-    if settings.store.kind != "rocksdb":
-        raise CommandFailed("cannot restore with store.kind memory; set it to rocksdb", exit_code=USAGE)
     try:
         with output.progress() as bar:
-            advance = _advancer(bar, "groups checked", settings.cluster.group_count + 1)
-            manifest = check_backup(path, settings, on_group=lambda _: advance(1))
+            if replay is None:
+                advance = advancer(bar, "groups checked", settings.cluster.group_count + 1)
+                manifest, blobs = check_backup(path, settings, on_group=lambda _: advance(1)), None
+            else:
+                manifest, blobs = replay(check_targets(settings, nodes), bar)
+                check_target_groups(manifest, settings.cluster.group_count)
             # The total is an upper bound, because a node may not hold all groups.
-            on_rows = _advancer(bar, "rows written", manifest.row_count * len(nodes))
-            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows)
+            on_rows = advancer(bar, "rows written", manifest.row_count * len(nodes))
+            made = restore_backup(path, manifest, settings, nodes, hold=hold, on_rows=on_rows, blobs=blobs)
     except (BackupUnusable, StoreError) as error:
         raise CommandFailed(str(error)) from error
     except OSError as error:
-        raise CommandFailed(f"cannot write to the data directory: {error}; nothing was restored there") from error
+        raise CommandFailed(f"cannot write to the data directory or to TMPDIR: {error}; nothing was restored there") from error
     if output.as_json:
         rows = [{"node": each.node, "data_dir": str(each.data_dir), "groups": each.groups, "rows": each.rows} for each in made]
         output.document({"nodes": rows, "held": hold} | _summary(manifest))
+    if replay is not None:
+        first, last = manifest.began_at, manifest.ended_at
+        output.say(f"restored to {first}" + ("" if first == last else f", and some groups further, up to {last}"))
     for each in made:
         output.say(f"{each.node}: {each.rows:,} rows of {each.groups} groups in {each.data_dir}")
     if settings.cluster.nodes:
@@ -265,13 +300,6 @@ def _restore(output: Output, path: Path, settings: Settings, nodes: Sequence[str
     if hold:
         output.say("no jobs will run until `wheelsched cluster release`")
     return OK
-
-
-def _advancer(bar: Progress | None, what: str, total: int | None) -> Callable[[int], None]:
-    if bar is None:
-        return lambda _: None
-    task = bar.add_task(what, total=total)
-    return lambda count: bar.advance(task, count)
 
 
 def _summary(manifest: BackupManifest) -> dict[str, Any]:

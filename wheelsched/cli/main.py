@@ -42,6 +42,7 @@ COMMANDS: Final = {
     "audit": ("audit", "audit", "Show the audit log."),
     "cluster": ("cluster", "cluster", "Inspect a cluster, and add or remove nodes."),
     "backup": ("backup", "backup", "Back up a running node or cluster."),
+    "backups": ("continuous_backups", "backups", "Inspect continuous backups."),
     "verify": ("backup", "verify", "Verify a backup, offline."),
     "restore": ("backup", "restore", "Restore a backup into a new cluster."),
     "import": ("importing.commands", "imports", "Import schedules from another scheduler."),

@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from decimal import Decimal
@@ -129,16 +129,26 @@ class Output:
         """Return a context that shows a progress bar on stderr. It yields None with `--json` or if stderr is not a terminal."""
         if self.as_json or not sys.stderr.isatty():
             return nullcontext(None)
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
         return Progress(
             TextColumn("{task.description}"),
             BarColumn(),
             MofNCompleteColumn(),
             TimeElapsedColumn(),
+            TextColumn("left:"),
+            TimeRemainingColumn(),
             console=console(stderr=True),
             transient=True,
         )
+
+
+def advancer(bar: Progress | None, what: str, total: int | None) -> Callable[[int], None]:
+    """Add a line to a progress bar, if there is one. Return a function that advances it."""
+    if bar is None:
+        return lambda _: None
+    task = bar.add_task(what, total=total)
+    return lambda count: bar.advance(task, count)
 
 
 def indented_json(value: Any) -> str:

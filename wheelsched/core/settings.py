@@ -290,6 +290,18 @@ class ArchiveSettings(_Section, frozen=True):
     ] = ""
 
 
+class BackupSettings(_Section, frozen=True):
+    """Continuous backups, from which the cluster can be restored to any recent time."""
+
+    url: Annotated[str, _doc("Where to write continuous backups, in the same forms as blobs.url. Empty disables them.")] = ""
+    lag_max_s: Annotated[
+        int, Meta(ge=1, le=3_600, description="Most seconds of changes that a restore may lose while the bucket is reachable.")
+    ] = 60
+    keep_s: Annotated[int, Meta(ge=60, le=31_536_000, description="How many seconds back a restore can go. Older files are deleted.")] = (
+        604_800
+    )
+
+
 class ClockSettings(_Section, frozen=True):
     """The choice between the real clock and a virtual one for tests."""
 
@@ -329,13 +341,14 @@ class Settings(_Section, frozen=True):
     store: StoreSettings = StoreSettings()
     blobs: BlobSettings = BlobSettings()
     archive: ArchiveSettings = ArchiveSettings()
+    backups: BackupSettings = BackupSettings()
     clock: ClockSettings = ClockSettings()
     logging: LoggingSettings = LoggingSettings()
     auth: AuthSettings = AuthSettings()
 
 
 # Nodes compare the `_SHARED` settings in their handshake (`cluster/transport/handshake.py`), except those in `_OWN`, such as file paths.
-_SHARED = ("cluster.", "blobs.", "archive.", "feed.", "limits.", "scheduler.")
+_SHARED = ("cluster.", "blobs.", "archive.", "backups.", "feed.", "limits.", "scheduler.")
 _OWN = ("cluster.format_max", "cluster.secret_file", "cluster.extra_secret_file", "cluster.tls.")
 
 

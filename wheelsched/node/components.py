@@ -32,6 +32,7 @@ from wheelsched.scheduler.remote.claims import RemoteClaims
 from wheelsched.scheduler.remote.limit_shares import LimitShareClient
 from wheelsched.services.attempts import AttemptService
 from wheelsched.services.backup.backup_requests import BackupService, read_at_leaders
+from wheelsched.services.backup.continuous.service import ContinuousBackupService
 from wheelsched.services.blobs.job_archive import ArchivingPurger
 from wheelsched.services.blobs.service import BlobService
 from wheelsched.services.broadcasts.service import BroadcastService
@@ -214,6 +215,10 @@ class NodeComponents:
         alerts = QueueProblemMonitor(store, dispatcher, leaders, self.sinks, clock, queues.trouble)
         feed_retention = EventFeedMaintenance(store, dispatcher, leaders, alerts, clock, keep_s=settings.feed.keep_s)
 
+        self.continuous_backups = ContinuousBackupService(
+            settings, store, replicas, leaders, clock, rng, self.blobs, timeline_id=self.feed.identity, is_held=lambda: dispatcher.on_hold
+        )
+
         timed = (
             VirtualClockTask(self.blobs.run_once),
             VirtualClockTask(feed_retention.run_once, feed_retention.stops),
@@ -228,6 +233,7 @@ class NodeComponents:
             "lag": self.lag.run,
             "time zones": self.zones.run,
             "blobs": self.blobs.run,
+            "backups": self.continuous_backups.run,
             "sinks": self.sinks.run,
             "broadcasts": self.broadcasts.run,
             "files": self.files.run,

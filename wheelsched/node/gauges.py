@@ -58,6 +58,7 @@ class GaugeCollector:
         yield "certificate_end_timestamp_seconds", (), min((certificate_end_s(file) for file in files if file), default=0)
         if done_at_ms := node.backups.done_at_ms:
             yield "backup_success_timestamp_seconds", (), done_at_ms / 1000
+        yield from node.continuous_backups.samples()
 
     def _dispatch_samples(self) -> Samples:
         dispatcher = self._dispatcher

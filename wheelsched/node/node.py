@@ -128,6 +128,7 @@ class Node(NodeComponents):
                 others = [tasks.create_task(run_task(), name=name) for name, run_task in self.background_tasks.items()]
                 watching = tasks.create_task(_watch_transport(transport), name="transport")
                 await self._stop.wait()
+                await self.continuous_backups.flush()
                 await self._hand_over()
                 # Stop dispatching before replication: a timer that fired or a lease that expired afterwards could not be proposed.
                 for task in others:

@@ -32,12 +32,14 @@ def find_contradictions(settings: Settings) -> Iterator[tuple[str, str]]:
             ipaddress.ip_network(text)
         except ValueError as error:
             yield f"executor.allow_networks[{number}]", f"executor.allow_networks {text!r} is not a valid network: {error}"
-    for key, url in (("blobs.url", settings.blobs.url), ("archive.url", settings.archive.url)):
+    for key, url in (("blobs.url", settings.blobs.url), ("archive.url", settings.archive.url), ("backups.url", settings.backups.url)):
         try:
             if url:
                 check_store_url(url)
         except ValueError as error:
             yield key, f"{key} {error}"
+    if settings.blobs.url and f"{settings.backups.url.rstrip('/')}/".startswith(f"{settings.blobs.url.rstrip('/')}/"):
+        yield "backups.url", "backups.url is within blobs.url, where old files are deleted; give each its own prefix"
     store = settings.store
     if store.free_bytes_stop > store.free_bytes_min:
         yield (

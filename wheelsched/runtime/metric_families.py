@@ -76,6 +76,14 @@ SECTIONS: Final = {
         MetricFamily("counter", "callback_addresses_refused_total", "HTTP callbacks blocked because their address is not allowed."),
         MetricFamily("counter", "executor_restarts_total", "Unexpected exits of the processes that send HTTP callbacks."),
     ),
+    "Continuous backups": (
+        MetricFamily(
+            "gauge", "backup_lag_seconds", "Changes that a restore would lose, in groups that this node leads or nobody backs up."
+        ),
+        MetricFamily("gauge", "backup_lag_max_seconds", "The setting backups.lag_max_s, or 0 if continuous backups are off."),
+        MetricFamily("gauge", "backup_groups_failing", "Groups led by this node whose last upload failed."),
+        MetricFamily("counter", "backup_uploaded_bytes_total", "Bytes that this node has written to backups.url."),
+    ),
     "Archive": (
         MetricFamily("gauge", "archive_lag_seconds", "How long expired jobs have been waiting for an unreachable archive."),
         MetricFamily(

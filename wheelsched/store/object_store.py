@@ -152,6 +152,17 @@ class ObjectStore:
 
         return await self._call(claim)
 
+    async def get(self, name: str) -> bytes | None:
+        """Return a whole object, or None if it does not exist."""
+
+        def get(backend: Backend) -> bytes | None:
+            try:
+                return backend.get(name).bytes().to_bytes()
+            except FileNotFoundError:
+                return None
+
+        return await self._call(get)
+
     async def size(self, name: str) -> int | None:
         """Return an object's size in bytes, or None if it does not exist."""
 
@@ -214,8 +225,15 @@ class ObjectStore:
                 yield names
 
     async def delete(self, names: Sequence[str]) -> None:
+        """Delete objects. Some may be gone already, which only a local folder would report."""
+
+        def delete(backend: Backend) -> None:
+            for batch in [names] if self._folder is None else ([name] for name in names):
+                with suppress(FileNotFoundError):
+                    backend.delete(batch)
+
         if names:
-            await self._call(lambda backend: backend.delete(names))
+            await self._call(delete)
 
     async def _call(self, call: Callable[[Backend], T], *, is_large: bool = False) -> T:
         if self._url == MEMORY_URL:

@@ -20,6 +20,14 @@ storage:
   size: 20Gi
   className: "" # empty uses the default class. Choose a fast one, because every write waits for an fsync.
 
+# Continuous backups; see docs/backups.md.
+backups:
+  url: "" # for example s3://my-bucket/wheelsched/backups. Empty disables them.
+  lagMaxSeconds: 60
+  keepSeconds: 604800
+  # A Secret whose keys become the nodes' environment variables, such as AWS_ACCESS_KEY_ID. Not needed if the service account has a role.
+  credentialsSecret: ""
+
 # There is no CPU limit, because a throttled node starts jobs late.
 resources:
   requests: {cpu: "1", memory: 1Gi}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from wheelsched.cluster.replication.peer_outbox import RaftMessageSender
 from wheelsched.cluster.replication.replica import Replica
@@ -24,6 +24,7 @@ class LogCompactor:
         self._peers = peers
         self._settings = settings
         self._snapshots = snapshots
+        self.backed_up_to: Callable[[int], int] | None = None  # see `MultiRaft.keep_log_after`
 
     def compact(self, replica: Replica) -> None:
         """Drop old entries of one group if its log has grown large enough."""
@@ -32,6 +33,8 @@ class LogCompactor:
         if not is_worth_compacting(replica.state.applied_index - start, held_bytes, self._settings):
             return
         sending = self._snapshots.wanted_from(replica)
+        if self.backed_up_to is not None and not 0 < (index := self.backed_up_to(replica.group)) < start:
+            sending = [*sending, index]
         up_to = compacted_to(replica, self._settings, start=start, held_bytes=held_bytes, sending=sending, peers=self._peers)
         if up_to > start:
             self._drop_entries(replica, up_to)
@@ -79,7 +82,7 @@ def compacted_to(
     - A leader keeps the entries that a peer lacks, even if the peer is not responding, unless some of them are already gone.
     - A follower does not know what the others lack. It keeps everything while a member is unreachable, as it may be the next leader.
     - The entries after each index in `sending` are kept for the receivers of snapshots (`SnapshotTransfers.wanted_from`). Otherwise a
-      receiver could need one snapshot after another for ever (hashicorp/raft #212).
+      receiver could need one snapshot after another for ever (hashicorp/raft #212). A continuous backup waits for entries too.
     """
     count = replica.state.applied_index - start
     if not is_worth_compacting(count, held_bytes, settings):

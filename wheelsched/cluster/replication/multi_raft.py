@@ -54,6 +54,7 @@ from wheelsched.raft import (
     AnyMessage,
     Append,
     Configuration,
+    Entry,
     EntryKind,
     InstallSnapshot,
     MemberChange,
@@ -265,6 +266,21 @@ class MultiRaft:
             if entry.kind == EntryKind.COMMANDS:
                 return decode_entry(entry.payload).stamp_ms
         return state.time_ms
+
+    def read_applied(self, group: int, first: int, bytes_min: int) -> list[Entry]:
+        """Return applied entries from `first` on, until they have `bytes_min` bytes. Return none if the log does not have that entry."""
+        entries: list[Entry] = []
+        size, last = 0, self.applied_index(group)
+        while self._log.first_index(group) <= first <= last and size < bytes_min:
+            found = self._log.read(group, first, min(first + min(len(entries), 16), last))  # an entry may be large, so start with one
+            entries += found
+            size += sum([len(entry.payload) + 512 for entry in found])  # reading an entry costs as much as copying that many bytes
+            first += len(found)
+        return entries
+
+    def keep_log_after(self, index_of: Callable[[int], int]) -> None:
+        """Keep each group's entries after `index_of(group)`, or all of them if that is 0, within the size limit for all logs."""
+        self._compactor.backed_up_to = index_of
 
     def applied_index(self, group: int) -> int:
         """Return the index of the last entry that this node has applied in the group."""

@@ -207,6 +207,41 @@ class BackupList(msgspec.Struct, kw_only=True):
     backups: list[BackupInfo]
 
 
+class GroupBackupInfo(msgspec.Struct, kw_only=True):
+    """One group's continuous backup. `group` is null for the meta group, and `node` is null if no node is backing the group up.
+
+    `base_copy_progress` runs from 0 to 1 while a base copy is being written.
+    """
+
+    group: int | None
+    node: str | None
+    lag_s: float
+    restorable_from: Instant | None
+    restorable_until: Instant | None
+    base_copy_at: Instant | None
+    base_copy_progress: float | None
+    base_copy_remaining_s: float | None
+    error: str | None
+
+
+class ContinuousBackupInfo(msgspec.Struct, kw_only=True):
+    """The cluster's continuous backup. `lag_s` is how many seconds of changes a restore would lose in the group that is furthest behind.
+
+    `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold.
+    """
+
+    state: Literal["off", "held", "starting", "current", "behind"]
+    url: str | None
+    timeline: str | None
+    lag_s: float | None
+    lag_max_s: int
+    keep_s: int
+    restorable_from: Instant | None
+    restorable_until: Instant | None
+    error: str | None
+    groups: list[GroupBackupInfo]
+
+
 class HoldReleased(msgspec.Struct, kw_only=True):
     """The result of releasing the cluster's hold, which keeps jobs from starting. `was_held` is false if the cluster was not on hold."""
 

@@ -11,7 +11,8 @@ copied one after another, so a change that spans two groups may appear in only o
 
 Read `format.py` first, then `capture.py` (taking a backup) and `restore.py`. `backup_requests.py` handles backup requests on a node,
 `verify.py` checks a backup offline, `group_splitting.py` divides its groups into more, and `restore_data_dirs.py` creates the data
-directories of restored nodes. `from_data_dirs.py` writes a backup from the directories of stopped nodes.
+directories of restored nodes. `from_data_dirs.py` writes a backup from the directories of stopped nodes. `continuous/` has
+continuous backups.
 """
 
 from wheelsched.services.backup.capture import BackupSnapshotReader, BackupSnapshotReadResponse, take_backup

@@ -154,7 +154,7 @@ async def take_backup(
     """
     entries = []
     highest_format = OLDEST_SERVED
-    throttle = _BandwidthThrottle(bytes_per_s)
+    throttle = BandwidthThrottle(bytes_per_s)
     reader = bytes.fromhex(about.id)
     for group in (*range(about.group_count), META_GROUP):
         entry, group_format = await _take_group(folder, group, reader, read, throttle, progress, check)
@@ -171,7 +171,7 @@ async def take_backup(
 
 
 async def _take_group(
-    folder: Path, group: int, reader: bytes, read: Read, throttle: _BandwidthThrottle, progress: BackupProgress, check: Callable[[], None]
+    folder: Path, group: int, reader: bytes, read: Read, throttle: BandwidthThrottle, progress: BackupProgress, check: Callable[[], None]
 ) -> tuple[ManifestGroupEntry, int]:
     """Write one group's backup file, starting again if the read fails. Return (its manifest entry, the group's data format number)."""
     reason = ""
@@ -204,7 +204,7 @@ async def _copy(
     group: int,
     reader: bytes,
     read: Read,
-    throttle: _BandwidthThrottle,
+    throttle: BandwidthThrottle,
     progress: BackupProgress,
     check: Callable[[], None],
 ) -> bool:
@@ -224,7 +224,7 @@ async def _copy(
         await throttle.wait(found.chunks)
 
 
-class _BandwidthThrottle:
+class BandwidthThrottle:
     """A limit on the average bytes per second. It uses real time, so that a stopped virtual clock cannot stall a backup."""
 
     def __init__(self, bytes_per_s: int) -> None:

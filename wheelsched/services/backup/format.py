@@ -86,6 +86,15 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
         return sum(entry.bytes for entry in self.groups)
 
 
+class RebuiltManifest(BackupManifest, frozen=True, kw_only=True):
+    """Describes the files that were replayed from a continuous backup. It is never stored, and `groups` has only those that were needed.
+
+    `deleted_tenants` are those that the meta group no longer knows, but that may still have rows in another group.
+    """
+
+    deleted_tenants: tuple[str, ...]
+
+
 def file_name(group: int) -> str:
     return "group-meta.rows" if group == META_GROUP else f"group-{group:03}.rows"
 

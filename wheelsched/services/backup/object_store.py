@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -23,11 +24,15 @@ async def move_file(objects: ObjectStore, path: Path) -> None:
     await asyncio.to_thread(path.unlink)
 
 
-async def fetch(objects: ObjectStore, folder: Path) -> None:
-    """Download a backup into a directory. File writes block the event loop, so this is only for CLI commands."""
-    async for names in objects.names():
-        for name in names:
-            if "/" not in name and name != CLAIM:
-                with (folder / name).open("wb") as file:
-                    async for piece in objects.pieces(name, await objects.size(name) or 0, piece_bytes=_PIECE_BYTES):
-                        file.write(piece)
+async def fetch(objects: ObjectStore, folder: Path, progress: Callable[[int], Callable[[int], None]] = lambda _: lambda _: None) -> None:
+    """Download a backup into a directory. File writes block the event loop, so this is only for CLI commands.
+
+    `progress` takes the total number of bytes, and returns a function to call with the size of each piece.
+    """
+    sizes = {name: await objects.size(name) or 0 async for names in objects.names() for name in names if "/" not in name and name != CLAIM}
+    advance = progress(sum(sizes.values()))
+    for name, size in sizes.items():
+        with (folder / name).open("wb") as file:
+            async for piece in objects.pieces(name, size, piece_bytes=_PIECE_BYTES):
+                file.write(piece)
+                advance(len(piece))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -84,6 +84,7 @@ def fill_group(
     hold: bytes = b"",
     on_rows: Callable[[int], None] = lambda _: None,
     splitter: BackupGroupSplitter | None = None,
+    deleted_tenants: Sequence[str] | None = None,
 ) -> None:
     """Restore one group from its backup file: write its rows, and then the metadata that starts its Raft log.
 
@@ -91,6 +92,7 @@ def fill_group(
     `hold` keeps the restored cluster from starting jobs until an operator releases it. Pass the backup's id to turn that on. It is used
     only for the meta group, which holds the cluster-wide data.
     `splitter`, if given, divides the rows among several new groups. Each of those starts from the old group's state.
+    `deleted_tenants` are marked as deleted in the meta group. By default, they are found by reading all files of the backup.
 
     This blocks, and nothing is durable until the store is synced. Raise `BackupUnusable` if the file is damaged.
     """
@@ -110,7 +112,8 @@ def fill_group(
         add_first_rows(puts, group, restored_state(file.state))
     if entry.group == keys.META_GROUP:
         deleted = tenants.encode(tenants.TenantRow(deleted_at_ms=max(file.state.time_ms, 1)))
-        puts[keys.META] = {tenants.tenant_key(tenant): deleted for tenant in _deleted_tenants(store, folder)}
+        names = _deleted_tenants(store, folder) if deleted_tenants is None else deleted_tenants
+        puts[keys.META] = {tenants.tenant_key(tenant): deleted for tenant in names}
         if hold:
             puts[keys.META][keys.HOLD_KEY] = _HOLD_FORMAT + hold
     store.write(puts)

@@ -3,8 +3,8 @@
 A restored node is not yet a member of a cluster. Like any new node, it forms one at its first start, once all nodes are up. The initial
 cluster description includes the backup's id, so nodes restored from different backups, or not restored at all, reject each other.
 
-The database is built in a staging directory and renamed into place once it is durable and closed. An interrupted restore therefore leaves
-nothing that a node would start from.
+Each database is built in a staging directory, and they are renamed into place once all are durable and closed. An interrupted restore
+therefore leaves nothing incomplete that a node would start from, and can be run again.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from msgspec.structs import replace
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
 from wheelsched.core.node_process_layout import PROCESSES_NAME
-from wheelsched.core.settings import Settings
+from wheelsched.core.settings import Settings, raft_id_of
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
 from wheelsched.model.cluster import MEMBERS_PREFIX, MemberState, decode_member
 from wheelsched.model.keys import META, META_GROUP
 from wheelsched.runtime.config import data_dir
 from wheelsched.runtime.per_process_settings import process_settings
 from wheelsched.services.backup import BackupManifest, BackupUnusable, check_target_groups, fill_group, verify
-from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEntry
+from wheelsched.services.backup.format import BackupGroupReader, ManifestGroupEntry, RebuiltManifest
 from wheelsched.services.backup.group_splitting import BackupGroupSplitter, groups_from
 from wheelsched.services.backup.restore import check_splittable
 from wheelsched.store import Store, StoreError
@@ -40,6 +40,9 @@ from wheelsched.store.rocks import RocksStore
 
 # The staging directory is deliberately not hidden. A node that finds it without a database refuses to start, instead of starting empty.
 ASIDE_NAME: Final = "restoring"
+# This file in the staging directory says that it is complete, and what it was restored from.
+_MARK_NAME: Final = "restored-from"
+_BLOBS_NAME: Final = "blobs"
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
 
 
@@ -59,7 +62,8 @@ def origin_of(manifest: BackupManifest, *, hold: bool) -> str:
     The text includes `hold` (start no jobs until an operator releases the cluster), because the nodes must agree on that too.
     Release 0.2 gives a group that was restored before a different fencing counter, so the text differs from that release's in this case.
     """
-    is_again = manifest.format >= 2 and any(entry.fencing >= FENCING_GAP for entry in manifest.groups)
+    is_one_off = not isinstance(manifest, RebuiltManifest)
+    is_again = is_one_off and manifest.format >= 2 and any(entry.fencing >= FENCING_GAP for entry in manifest.groups)
     return f"backup {manifest.id}" + (" by release 0.3 or later" if is_again else "") + (", held" if hold else "")
 
 
@@ -91,27 +95,66 @@ def restore(
     *,
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
+    blobs: Path | None = None,
 ) -> list[RestoredNode]:
     """Create the data directories of `nodes`, and of all their processes, from a backup. All are checked before any is written.
 
     With `hold`, the restored cluster starts no jobs until an operator releases it. `on_rows` is called with the row count of each chunk.
+    `blobs` is a directory of blobs for a single node.
     Raise `BackupUnusable` if the backup is damaged, and `StoreError` if a directory is not empty, is in use or cannot be written.
     """
-    machines = (replace(settings, node=replace(settings.node, id=node)) for node in nodes)
-    targets = [process for machine in machines for process in process_settings(machine)]
+    targets = _targets(settings, nodes)
+    mark = f"{origin_of(manifest, hold=hold)}\n"
     directories = []
     try:
         for target in targets:
             directories.append(DataDirectory(data_dir(target)))
-            _check_empty(directories[-1].path)
-        return [_restore_node(folder, manifest, target, hold, on_rows) for target in targets]
+            _check_empty(directories[-1].path, mark)
+        made = [_stage_node(folder, manifest, target, hold, on_rows, mark, blobs) for target in targets]
+        for directory in directories:
+            _install(directory.path)
+        for directory in directories:
+            shutil.rmtree(directory.path / ASIDE_NAME)
+        return made
     finally:
         for directory in directories:
             directory.release()
 
 
-def _check_empty(path: Path) -> None:
-    found = sorted(name for name in os.listdir(path) if name not in _MAY_BE_THERE)
+def _targets(settings: Settings, nodes: Sequence[str]) -> list[Settings]:
+    machines = (replace(settings, node=replace(settings.node, id=node)) for node in nodes)
+    return [process for machine in machines for process in process_settings(machine)]
+
+
+def check_targets(settings: Settings, nodes: Sequence[str]) -> list[Settings]:
+    """Return the settings of all processes of `nodes`. Raise `StoreError` if a data directory is not empty, without changing any."""
+    targets = _targets(settings, nodes)
+    for path in map(data_dir, targets):
+        if path.is_dir() and not (path / ASIDE_NAME).is_dir():
+            _check_empty(path, "")
+    return targets
+
+
+def groups_needed(old_count: int, targets: Sequence[Settings]) -> list[int]:
+    """Return the groups of a backup with `old_count` groups from which the processes `targets` get their data."""
+    new_count, held = targets[0].cluster.group_count, {group for target in targets for group in _held_groups(target)}
+    return [group for group in (*range(old_count), META_GROUP) if not held.isdisjoint(groups_from(group, old_count, new_count))]
+
+
+def _held_groups(settings: Settings) -> list[int]:
+    groups = [*range(settings.cluster.group_count), META_GROUP]
+    if not settings.cluster.nodes:
+        return groups
+    founding = InitialCluster.of(settings)
+    return [group for group in groups if raft_id_of(settings.node.id) in founding.configuration(group).members()]
+
+
+def _check_empty(path: Path, mark: str) -> None:
+    """Raise `StoreError` unless the directory is empty, apart from what an interrupted restore has left."""
+    allowed = set(_MAY_BE_THERE)
+    if (marker := path / ASIDE_NAME / _MARK_NAME).exists():
+        allowed |= {_BLOBS_NAME, DB_NAME} if marker.read_text() == mark else {_BLOBS_NAME}
+    found = sorted(name for name in os.listdir(path) if name not in allowed)
     if found:
         raise StoreError(
             f"data directory {path} is not empty: it contains {', '.join(found[:3])}; move it away, or choose another node.data_dir to "
@@ -119,10 +162,33 @@ def _check_empty(path: Path) -> None:
         )
 
 
-def _restore_node(folder: Path, manifest: BackupManifest, settings: Settings, hold: bool, on_rows: Callable[[int], None]) -> RestoredNode:
+def _install(path: Path) -> None:
+    """Move what was staged into place, unless an interrupted restore has done so. The database goes last, because a node starts on it."""
+    for name in (_BLOBS_NAME, DB_NAME):
+        if (path / ASIDE_NAME / name).exists():
+            (path / ASIDE_NAME / name).rename(path / name)
+            sync_directory(path)
+
+
+def _copy_durably(source: Path, target: Path) -> None:
+    shutil.copytree(source, target)
+    for path in (*target.rglob("*"), target):
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _stage_node(
+    folder: Path, manifest: BackupManifest, settings: Settings, hold: bool, on_rows: Callable[[int], None], mark: str, blobs: Path | None
+) -> RestoredNode:
     node, path = settings.node.id, data_dir(settings)
     staging = path / ASIDE_NAME
-    shutil.rmtree(staging, ignore_errors=True)  # left by an interrupted restore
+    if (path / DB_NAME).exists():  # the same restore was interrupted after it had installed this one
+        return RestoredNode(node, path, len(_held_groups(settings)) - 1, 0)
+    for left_over in (path / _BLOBS_NAME, staging):
+        shutil.rmtree(left_over, ignore_errors=True)
     cluster = settings.cluster
     identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=node)
     store = RocksStore(staging, settings.store, identity=identity, fatal=_fail)
@@ -137,10 +203,14 @@ def _restore_node(folder: Path, manifest: BackupManifest, settings: Settings, ho
         restored = fill_node(store, folder, manifest, settings, hold=hold, on_rows=count_rows)
     finally:
         store.close()
-    sync_directory(staging / DB_NAME)
-    (staging / DB_NAME).rename(path / DB_NAME)
-    sync_directory(path)
-    shutil.rmtree(staging)
+    if blobs is not None:
+        _copy_durably(blobs, staging / _BLOBS_NAME)
+    with (staging / _MARK_NAME).open("w") as file:
+        file.write(mark)
+        file.flush()
+        os.fsync(file.fileno())
+    for written in (staging / DB_NAME, staging, path):
+        sync_directory(written)
     return RestoredNode(node, path, len(restored) - 1, row_count)
 
 
@@ -156,16 +226,15 @@ def fill_node(
     """Write the groups that belong on `settings.node.id` into a new store, without syncing it. Return their numbers."""
     marker = bytes.fromhex(manifest.id) if hold else b""
     old_count, new_count = manifest.group_count, settings.cluster.group_count
-    held = [*range(new_count), META_GROUP]
+    held = _held_groups(settings)
+    deleted_tenants = manifest.deleted_tenants if isinstance(manifest, RebuiltManifest) else None
     if settings.cluster.nodes:
         identity = LocalIdentityStore.open(store, settings, random.SystemRandom())
-        founding = InitialCluster.of(settings, origin=origin_of(manifest, hold=hold))
-        held = [group for group in held if identity.raft_id in founding.configuration(group).members()]
-        identity.restore(founding)
+        identity.restore(InitialCluster.of(settings, origin=origin_of(manifest, hold=hold)))
     for entry in manifest.groups:
         if wanted := [group for group in groups_from(entry.group, old_count, new_count) if group in held]:
             splitter = None if new_count == old_count else BackupGroupSplitter(entry.group, old_count, new_count, wanted)
-            fill_group(store, folder, entry, hold=marker, on_rows=on_rows, splitter=splitter)
+            fill_group(store, folder, entry, hold=marker, on_rows=on_rows, splitter=splitter, deleted_tenants=deleted_tenants)
     puts: Puts = {}
     add_directory_format(store, puts, manifest.format)
     store.write(puts)

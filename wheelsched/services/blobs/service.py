@@ -35,6 +35,7 @@ LOOK_UP_S: Final = 5.0
 SWEEP_EVERY_MS: Final = 86_400_000
 SWEEP_RETRY_MS: Final = 600_000
 CHECK_INTERVAL_S: Final = 10.0
+_UNUSED: Final = ".unused"
 
 REFERENCED: Final[Rpc[set[str]]] = Rpc("blobs_named", tuple[list[int], list[str]], set[str], is_safe=True)
 
@@ -72,7 +73,11 @@ class BlobService:
         self._is_held = is_held
         self._folder = data_dir(settings).absolute() if settings.store.kind == "rocksdb" else None
         url = settings.blobs.url
-        if not url and not settings.cluster.nodes:
+        self.is_local = not url and not settings.cluster.nodes
+        # A restore from a continuous backup needs the blobs of its time. The backup has its own copies of local ones.
+        self._keep_ms = settings.backups.keep_s * 1_000 if settings.backups.url and not self.is_local else 0
+        self.upload_count = 0
+        if self.is_local:
             url = MEMORY_URL if self._folder is None else (self._folder / "blobs").as_uri()
         self.objects = ObjectStore(url, "blobs.url", is_patient=False) if url else None
         self._uploading: list[str] = []  # the tenant of each upload in progress
@@ -106,6 +111,7 @@ class BlobService:
             now_ms = self._clock.wall_ms()
             ref = make_ref(now_ms, tail)
             await objects.put(f"{_day(now_ms)}/{tenant}/{ref}", file)
+            self.upload_count += 1
         except OSError as error:
             raise Unavailable(f"the blob cannot be received: {error.strerror}; nothing was accepted", retry_after_s=1) from error
         finally:
@@ -151,17 +157,23 @@ class BlobService:
 
         Return False if the sweep did not finish, for example because the object store or a group did not respond.
         """
+        return self.objects is None or await self.sweep_store(self.objects, tenant, before_ms, self._keep_ms)
+
+    async def sweep_store(self, objects: ObjectStore, tenant: str, before_ms: int, keep_ms: int) -> bool:
+        """Like `sweep`, for any store of this cluster's blobs. A blob is deleted `keep_ms` after a sweep first finds it unreferenced."""
         with LogAndSuppressErrors("blob sweep"):
-            return self.objects is None or await self._sweep(self.objects, tenant, before_ms)
+            return await self._sweep(objects, tenant, before_ms, keep_ms)
         return False
 
-    async def _sweep(self, objects: ObjectStore, tenant: str, before_ms: int) -> bool:
+    async def _sweep(self, objects: ObjectStore, tenant: str, before_ms: int, keep_ms: int) -> bool:
         count = 0
         try:
             for day in await objects.folders():
                 if day <= _day(max(before_ms, 0)):
                     async for names in objects.names(f"{day}/{tenant}"):
                         unreferenced = await self._unreferenced(names, before_ms)
+                        if keep_ms:
+                            unreferenced = await self._past_keeping(objects, names, set(unreferenced), keep_ms)
                         await objects.delete(unreferenced)
                         count += len(unreferenced)
         except WheelschedError as error:
@@ -170,6 +182,22 @@ class BlobService:
         if count:
             log.info("blobs_swept", deleted=count)
         return True
+
+    async def _past_keeping(self, objects: ObjectStore, names: list[str], unreferenced: set[str], keep_ms: int) -> list[str]:
+        """Return what can be deleted of `names`. A marker beside each unreferenced blob records when it was first found to be so."""
+        now_ms = self._clock.wall_ms()
+        expired = []
+        for name in names:
+            if name.endswith(_UNUSED):
+                if name not in unreferenced:  # a restore has brought its job back
+                    expired.append(name)
+            elif name in unreferenced:
+                since = await objects.get(name + _UNUSED) or b""
+                if not since.isdigit():
+                    await objects.put(name + _UNUSED, io.BytesIO(b"%d" % now_ms))
+                elif int(since) + keep_ms <= now_ms:
+                    expired += (name, name + _UNUSED)
+        return expired
 
     async def _unreferenced(self, names: list[str], before_ms: int) -> list[str]:
         # Include partial files left by a crash, and ignore objects that are not blobs.

@@ -80,6 +80,11 @@ auth:
   admin_token_file: /etc/wheelsched/secrets/admin-token
 logging:
   format: json
+{{- with .Values.backups }}
+{{- if .url }}
+backups: {url: {{ toJson .url }}, lag_max_s: {{ int .lagMaxSeconds }}, keep_s: {{ int .keepSeconds }}}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "wheelsched.settings" -}}

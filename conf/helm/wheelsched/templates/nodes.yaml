@@ -78,6 +78,10 @@ spec:
             {{- range .Values.env }}
             - {{ toJson . }}
             {{- end }}
+          {{- with (.Values.backups | default dict).credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ toJson . }}}
+          {{- end }}
           ports:
             - {name: api, containerPort: 8080}
             - {name: peer, containerPort: 7080}

@@ -496,6 +496,25 @@ export interface CompletionResults {
 }
 
 /**
+ * The cluster's continuous backup. `lagS` is how many seconds of changes a restore would lose in the group that is furthest behind.
+ * `state` is `starting` until the first base copies are complete, and `held` while a restored cluster is on hold.
+ */
+export interface ContinuousBackupInfo {
+  state: "behind" | "current" | "held" | "off" | "starting";
+  url: string | null;
+  timeline: string | null;
+  lagS: number | null;
+  lagMaxS: number;
+  keepS: number;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  restorableFrom: string | null;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  restorableUntil: string | null;
+  error: string | null;
+  groups: Array<GroupBackupInfo>;
+}
+
+/**
  * Dead letters with a similar error. `error` has numbers and ids replaced by #, and is null if the caller may not see it. `jobId` is
  * the job that died last.
  */
@@ -696,6 +715,25 @@ export interface Forecast {
   /** An RFC 3339 timestamp with an offset or Z. */
   to: string;
   minutes: Array<MinuteDue>;
+}
+
+/**
+ * One group's continuous backup. `group` is null for the meta group, and `node` is null if no node is backing the group up.
+ * `baseCopyProgress` runs from 0 to 1 while a base copy is being written.
+ */
+export interface GroupBackupInfo {
+  group: number | null;
+  node: string | null;
+  lagS: number;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  restorableFrom: string | null;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  restorableUntil: string | null;
+  /** An RFC 3339 timestamp with an offset or Z. */
+  baseCopyAt: string | null;
+  baseCopyProgress: number | null;
+  baseCopyRemainingS: number | null;
+  error: string | null;
 }
 
 /** A membership change in progress. `fault` says what is blocking it. */

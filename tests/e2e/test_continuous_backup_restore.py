@@ -1,0 +1,127 @@
+"""Restores of a continuous backup into real nodes: one node at a time, into more groups, and killed at every step."""
+
+import multiprocessing
+import os
+import shutil
+import signal
+import sys
+from itertools import count
+
+import pytest
+import yaml
+from http_calls import Http, wait_until
+
+from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.process import NodeProcess, start_fork_server
+from tests.harness.restore_crashes import restore_until
+from wheelsched.client import Client
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model import keys
+from wheelsched.store import StoreError
+from wheelsched.store.rocks import RocksStore
+
+BLOB = bytes(range(256)) * 1_000
+
+
+@pytest.fixture(scope="module")
+def backup(tmp_path_factory):
+    """A directory with the backup of a single node that was stopped right after its last write, the ids of its jobs, and its blob."""
+    folder = tmp_path_factory.mktemp("continuous")
+    settings = {"backups.url": (folder / "backup").as_uri(), "cluster.group_count": 2}
+    node = NodeProcess(folder / "data", settings=settings, command=("serve", "-c", str(config(folder, 2))))
+    try:
+        with Http(node.start()) as http, Client(node.url) as client:
+            wait_until(lambda: http.get("/v1/backups/continuous")["state"] == "current", timeout_s=90)
+            job_ids = {http.create(queue="q", payload=number, delay_s=3_600)["job_id"] for number in range(40)}
+            blob_job = client.jobs.create("blobs", payload_ref=client.put_blob(BLOB)).job_id
+        assert node.terminate()[0] == 0
+    finally:
+        node.kill()
+    assert node.log_faults() == []
+    shutil.rmtree(folder / "data")
+    return folder / "backup", job_ids, blob_job
+
+
+def config(folder, group_count, **cluster):
+    document = {"cluster": {"group_count": group_count, **cluster}, "node": {"data_dir": str(folder / "data")}, "http": {"port": 0}}
+    (folder / "node.yaml").write_text(yaml.safe_dump(document))
+    return folder / "node.yaml"
+
+
+def listed(http):
+    return {job["job_id"] for job in http.get("/v1/jobs?queue=q&limit=100")["jobs"]}
+
+
+def test_nodes_are_restored_separately_into_more_groups_and_start_their_own_timeline(backup, tmp_path, call):
+    source, job_ids, blob_job = backup
+    url = shutil.copytree(source, tmp_path / "backup").as_uri()
+    cluster = ClusterProcesses(tmp_path / "new", group_count=4, settings={"backups.url": url, "backups.lag_max_s": 1})
+    cluster.replication_factor = 1
+    cluster.write_file()
+    code, _, error = call("restore", url, "-c", cluster.file, "--node", "n1")
+    assert code == 2 and "blobs.url" in error and not (tmp_path / "new/n1").exists()
+    cluster.write_file({"blobs": {"url": (tmp_path / "blobs").as_uri()}})
+    for name in cluster.names:
+        assert call("restore", url, "-c", cluster.file, "--node", name, "--hold")[0] == 0
+    try:
+        for node in cluster.nodes.values():
+            node.spawn()
+        cluster.wait("all groups are led", lambda: len(cluster.leaders()) == 4)
+        address = cluster.nodes["n2"].url
+        assert "cluster release" in call("backups", "status", "--url", address)[1]
+        assert len(list((tmp_path / "backup").iterdir())) == 1
+        assert call("cluster", "release", "--url", address)[0] == 0
+        cluster.wait_ready()
+        with Http(address) as http, Client(address) as client:
+            assert listed(http) == job_ids
+            assert client.request("GET", f"/v1/jobs/{blob_job}/payload") == BLOB
+        cluster.wait("the backup is current", lambda: ": current" in call("backups", "status", "--url", address)[1], pause_s=0.2)
+    finally:
+        cluster.kill()
+    code, _, error = call("restore", url, "-c", config(tmp_path, 4))
+    assert code == 1 and "--timeline" in error and error.count("can be restored from") == 2
+
+
+def stored_jobs(data_dir):
+    store = RocksStore(data_dir, StoreSettings(), identity=None)
+    try:
+        return store.scan(keys.STATE, b"", b"", 1_000)
+    finally:
+        store.close()
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_restore_that_is_killed_at_any_step_installs_all_or_nothing_and_can_be_run_again(backup, tmp_path, call, processes):
+    if processes > 1 and sys.platform != "linux":
+        pytest.skip("needs Linux")
+    file = config(tmp_path, 2 * processes, processes=processes)
+    file.write_text(file.read_text().replace("port: 0", "port: 8080"))
+    data_dir = tmp_path / "data"
+    arguments = ["restore", str(backup[0]), "-c", str(file), *(["--without-blobs"] if processes > 1 else [])]
+    code, _, error = call(*arguments)
+    assert code == 0, error
+    expected = {db.parent: stored_jobs(db.parent) for db in data_dir.rglob("db")}
+    blobs = sorted(data_dir.glob("blobs/*/*/*"))
+    assert len(expected) == processes and len(blobs) == (processes == 1)
+    start_fork_server()
+    for step in count():
+        shutil.rmtree(data_dir)
+        process = multiprocessing.get_context("forkserver").Process(target=restore_until, args=(arguments, step, str(tmp_path)))
+        process.start()
+        process.join()
+        if process.exitcode == 0:
+            break
+        assert process.exitcode == -signal.SIGKILL
+        is_installed = {path: (path / "db").exists() for path in expected}
+        for path, rows in expected.items():
+            if is_installed[path]:
+                assert stored_jobs(path) == rows and all(blob.read_bytes() == BLOB for blob in blobs)
+            elif any(is_installed.values()) or (path.exists() and {"restoring", "blobs"} & set(os.listdir(path))):
+                with pytest.raises(StoreError, match="no wheelsched database"):
+                    stored_jobs(path)
+        if not all(is_installed.values()):
+            code, _, error = call(*arguments)
+            assert code == 0, error
+            assert {path: stored_jobs(path) for path in expected} == expected and sorted(data_dir.glob("blobs/*/*/*")) == blobs
+    assert step >= 7
+    print(f"\nkilled at {step} steps")

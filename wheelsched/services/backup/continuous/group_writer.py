@@ -1,0 +1,350 @@
+"""Keeps one group's backup current, for as long as this node leads the group in one Raft term.
+
+An upload confirms the leadership with a majority, writes the entries applied since the last upload, and then writes a new head. An idle
+group gets only the head, whose time shows that nothing is missing. A crash before the head leaves files that nothing refers to.
+
+A successor continues from the highest head. So this writer deletes a file only after it has written a head that no longer needs the file,
+and has then confirmed that it still leads: every successor starts from that head or a later one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+import structlog
+
+from wheelsched import __version__
+from wheelsched.cluster.replication import MultiRaft
+from wheelsched.core.clock import Clock, Rng
+from wheelsched.core.errors import NotLeader
+from wheelsched.core.ids import PARTITION_COUNT
+from wheelsched.core.settings import Settings
+from wheelsched.model.commands import decode_entry
+from wheelsched.raft import Entry, EntryKind
+from wheelsched.services.backup.continuous import layout
+from wheelsched.services.backup.continuous.blob_mirror import BlobMirror
+from wheelsched.services.backup.continuous.layout import BaseCopy, GroupHead, LogChain, LogSegment
+from wheelsched.services.backup.format import BackupUnusable, group_name
+from wheelsched.store.object_store import ObjectStore
+
+# A new base copy is due once the log since the last one has half that copy's size, and at least this much.
+BASE_AFTER_BYTES_MIN = 32 * 1024 * 1024
+# Fetching a segment delays a restore about as much as replaying this many bytes.
+_SEGMENT_COST_BYTES: Final = 16 * 1024
+# The most base copies within `backups.keep_s`. That is one an hour by default.
+_BASES_KEPT_MAX: Final = 168
+# Reading this much of the log blocks the event loop for about a millisecond.
+READ_BYTES: Final = 256 * 1024
+# Leaders' clocks are never this far apart, so a larger step back means that a clock was corrected.
+_CLOCK_STEP_MS: Final = 5_000
+
+log = structlog.get_logger()
+
+
+class ForeignHistory(BackupUnusable):
+    """The backup was continued by a cluster that shares this one's past, because one of them started from a copied data directory."""
+
+    def __init__(self, head: str) -> None:
+        super().__init__(
+            f"{head} has changes that this cluster never made; if its data directory was copied or rolled back, give it a new backups.url"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BackupContext:
+    """What all writers of one timeline on a node share.
+
+    Args:
+        fetch_entries: Given a group and an index, returns applied entries from that index on from another node, or none if no node has any.
+        blobs: Copies the node's blobs, or None if they are not part of the backup.
+        on_stored: Called with the size of each file that was written.
+        on_change: Called when a base copy may have become due.
+    """
+
+    settings: Settings
+    timeline: str
+    objects: ObjectStore
+    replicas: MultiRaft
+    clock: Clock
+    rng: Rng
+    fetch_entries: Callable[[int, int], Awaitable[list[Entry]]]
+    blobs: BlobMirror | None
+    on_stored: Callable[[int], None]
+    on_change: Callable[[], None]
+
+    def new_tag(self) -> str:
+        return f"{self.rng.getrandbits(48):012x}"
+
+    async def put(self, name: str, data: bytes) -> None:
+        await self.objects.put(name, io.BytesIO(data))
+        self.on_stored(len(data))
+
+
+class GroupBackupWriter:
+    """Uploads one group's log, records its base copies and prunes both. Call `load` first.
+
+    Its methods raise `Unavailable` if the object store fails, `NotLeader` if the term is over, and `BackupUnusable` if the backup cannot be
+    continued.
+    """
+
+    def __init__(self, context: BackupContext, group: int) -> None:
+        self._context = context
+        self._replicas = context.replicas
+        self.group = group
+        self.term = context.replicas.term_of(group)
+        self.published: GroupHead | None = None  # the newest head that is known to be in the backup
+        self.base_in_progress = ""  # the id of a base copy that is being written, or that no head lists yet
+        self.wake = asyncio.Event()  # set when an upload should not wait for its interval
+        self._id = context.new_tag()
+        self._tag = context.new_tag()
+        self._head_name = ""
+        self._head_count = 0
+        self._chains: list[LogChain] = []  # may be ahead of `published`
+        self._new_base: tuple[LogChain, BaseCopy] | None = None
+        self._has_garbage = True
+        self._uploading = asyncio.Lock()
+
+    async def load(self) -> None:
+        """Read where the group's backup ends, and check that this node's log continues it."""
+        # A directory that changes during a listing may show neither the old head nor the new one.
+        names = await self._list_heads() or await self._list_heads()
+        if not names:
+            return
+        name = names[-1]
+        head = layout.decode_file(name, await self._context.objects.get(name), GroupHead)
+        await self.confirm_leadership()
+        chain = head.chains[-1]
+        own = self._replicas.read_applied(self.group, chain.index, 1)
+        is_ahead = self._rank(name)[0] >= self.term or chain.index > self._replicas.applied_index(self.group)
+        if is_ahead or (own and chain.crc and own[0].crc != chain.crc):
+            raise ForeignHistory(name)
+        self._head_name, self.published, self._chains = name, head, _copy(head).chains
+
+    async def confirm_leadership(self) -> None:
+        """Return once a majority has confirmed this term, and every acknowledged write has been applied here."""
+        await self._replicas.read_barrier(self.group)
+        if self._replicas.term_of(self.group) != self.term:
+            raise NotLeader(f"group {self.group} has had an election")
+
+    async def upload(self) -> None:
+        """Bring the backup up to the present, and delete what has expired."""
+        async with self._uploading:
+            heads = await self._list_heads()
+            until_ms = self._context.clock.wall_ms()
+            await self.confirm_leadership()
+            state = self._replicas.group_state(self.group)
+            index, counters, now_ms = state.applied_index, layout.counters_of(state), self._context.clock.wall_ms()
+            self._check_heads(heads)
+            if self._context.blobs is not None:
+                await self._context.blobs.copy_new()
+            chain = await self._upload_log(index, counters, now_ms)
+            if until_ms < chain.until_ms - _CLOCK_STEP_MS:  # a replay by time cannot pass entries that are stamped in the future
+                chain.until_ms = until_ms
+                chain = self._start_chain(index)
+            chain.until_ms = max(until_ms, chain.until_ms)
+            self._add_new_base(chain)
+            self._drop_expired(until_ms - self._context.settings.backups.keep_s * 1_000)
+            await self._write_head()
+            self._context.on_change()
+            await self.confirm_leadership()
+            await self._context.objects.delete(heads)
+            if self._has_garbage:
+                await self._delete_garbage()
+
+    # Heads.
+
+    async def _list_heads(self) -> list[str]:
+        folder = layout.folder_of(self._context.timeline, "heads", self.group)
+        return sorted([name async for names in self._context.objects.names(folder) for name in names if layout.parse_head_name(name)])
+
+    @staticmethod
+    def _rank(name: str) -> tuple[int, str]:
+        parsed = layout.parse_head_name(name)
+        assert parsed is not None
+        return parsed[1:]
+
+    def _check_heads(self, names: list[str]) -> None:
+        """Check a listing that was made while this node was the leader, so that no successor can appear in it."""
+        for name in names:
+            term, writer = self._rank(name)
+            if term >= self.term and writer != self._id:
+                raise ForeignHistory(name)
+        if self._head_name and not names:
+            log.warning("backup_vanished", group=group_name(self.group), advice="check who deletes files in backups.url")
+            self._head_name, self.published, self._chains, self._tag = "", None, [], self._context.new_tag()
+            if self._context.blobs is not None:
+                self._context.blobs.reset()
+
+    async def _write_head(self) -> None:
+        context, cluster = self._context, self._context.settings.cluster
+        head = GroupHead(
+            release=__version__,
+            cluster=cluster.name,
+            group_count=cluster.group_count,
+            partition_count=PARTITION_COUNT,
+            format=self._replicas.group_state(self.group).format,
+            has_blobs=context.blobs is not None,
+            chains=self._chains,
+        )
+        self._head_count += 1
+        name = layout.head_name(context.timeline, self.group, self.term, self._head_count, self._id)
+        await context.put(name, layout.encode_file(name, head))
+        self._head_name, self.published = name, _copy(head)
+
+    # The log.
+
+    async def _upload_log(self, index: int, counters: list[int], now_ms: int) -> LogChain:
+        """Upload the entries up to `index`, all of which were applied by `now_ms`. Return the chain that ends there."""
+        while self._chains and (chain := self._chains[-1]).index < index:
+            entries, size = await self._read_log(chain.index + 1, index)
+            if not entries:
+                log.warning("backup_gap", group=group_name(self.group), first_index=chain.index + 1, last_index=index)
+                break
+            is_last = entries[-1].index == index
+            time_ms = now_ms if is_last else min(last_stamp_ms(entries) or chain.until_ms, now_ms)
+            segment = LogSegment(after_ms=chain.until_ms, time_ms=time_ms, entries=entries, counters=counters if is_last else [])
+            await self._write_segment(chain, segment)
+            chain.index, chain.crc = entries[-1].index, entries[-1].crc
+            chain.log_bytes += size
+        return self._chains[-1] if self._chains and self._chains[-1].index == index else self._start_chain(index)
+
+    def _start_chain(self, index: int) -> LogChain:
+        number = self._chains[-1].next_segment if self._chains else 0
+        self._chains = [*(chain for chain in self._chains if chain.bases), LogChain(first_segment=number, next_segment=number, index=index)]
+        return self._chains[-1]
+
+    async def _read_log(self, first: int, last: int) -> tuple[list[Entry], int]:
+        """Return a segment's worth of entries from `first` on, and their size. There are none if no node has that entry any more."""
+        entries: list[Entry] = []
+        size = 0
+        while first <= last and size < layout.FILE_BYTES - READ_BYTES:
+            # A leader that has just received the group as a snapshot lacks the entries before it.
+            found = self._replicas.read_applied(self.group, first, READ_BYTES) or await self._context.fetch_entries(self.group, first)
+            if not found:
+                break
+            found = found[: last + 1 - first]
+            entries += found
+            size += entry_bytes(found)
+            first += len(found)
+            await asyncio.sleep(0)
+        return entries, size
+
+    async def _write_segment(self, chain: LogChain, segment: LogSegment) -> None:
+        # A write that failed may still arrive, so the next try, which has other contents, must get another name.
+        tag, self._tag = self._tag, self._context.new_tag()
+        name = layout.segment_name(self._context.timeline, self.group, chain.next_segment, tag)
+        await self._context.put(name, await asyncio.to_thread(layout.encode_file, name, segment))
+        self._tag = tag
+        if not chain.tags or chain.tags[-1][1] != tag:
+            chain.tags.append((chain.next_segment, tag))
+        chain.next_segment += 1
+
+    # Base copies.
+
+    @property
+    def needs_base(self) -> bool:
+        """Whether a new base copy is due: there is none, replaying the log takes too long, or the last one holds back pruning."""
+        if self.published is None or not self._chains or self.base_in_progress:
+            return False
+        chain = self._chains[-1]
+        if not chain.bases:
+            return True
+        base, keep_ms = chain.bases[-1], self._context.settings.backups.keep_s * 1_000
+        age_ms = chain.until_ms - base.time_ms
+        work = chain.log_bytes - base.log_bytes + (chain.next_segment - base.segment) * _SEGMENT_COST_BYTES
+        is_long = work >= max(base.bytes // 2, BASE_AFTER_BYTES_MIN) and age_ms >= keep_ms // _BASES_KEPT_MAX
+        return chain.index > base.index and (is_long or age_ms >= keep_ms)
+
+    def begin_base(self) -> tuple[LogChain, BaseCopy]:
+        """Describe a base copy of the group as it is now, without its size. Call `end_base` afterwards, whatever happens."""
+        chain, now_ms = self._chains[-1], self._context.clock.wall_ms()
+        state = self._replicas.group_state(self.group)
+        self.base_in_progress = f"{self.term:012}-{self._context.new_tag()}"
+        # The previous leader's clock may have been a little ahead.
+        time_ms = min(max(now_ms, state.time_ms, chain.until_ms), now_ms + _CLOCK_STEP_MS) + 1
+        return chain, BaseCopy(
+            id=self.base_in_progress,
+            index=state.applied_index,
+            time_ms=time_ms,
+            segment=chain.next_segment,
+            log_bytes=chain.log_bytes,
+            parts=0,
+            rows=0,
+            bytes=0,
+        )
+
+    def end_base(self, done: tuple[LogChain, BaseCopy] | None) -> None:
+        """Have the next head list a complete base copy, or with None have the next upload delete what was written."""
+        if done is None:
+            self.base_in_progress, self._has_garbage = "", True
+        else:
+            self._new_base = done
+            self.wake.set()
+
+    def _add_new_base(self, chain: LogChain) -> None:
+        if self._new_base is None:
+            return
+        wanted, base = self._new_base
+        if wanted is chain:
+            if chain.index < base.index:  # this upload began before the copy did
+                return
+            chain.bases.append(base)
+        self._new_base, self.base_in_progress, self._has_garbage = None, "", True
+
+    # Pruning.
+
+    def _drop_expired(self, before_ms: int) -> None:
+        """Forget what only a restore to a time before `before_ms` would need. The newest restorable state is always kept."""
+        while sum(bool(chain.bases) for chain in self._chains) > 1 and self._chains[0].until_ms < before_ms:
+            del self._chains[0]
+            self._has_garbage = True
+        for chain in self._chains:
+            while len(chain.bases) > 1 and chain.bases[1].time_ms <= before_ms:
+                del chain.bases[0]
+                self._has_garbage = True
+            if chain.bases:
+                chain.first_segment = chain.bases[0].segment
+            while len(chain.tags) > 1 and chain.tags[1][0] <= chain.first_segment:
+                del chain.tags[0]
+
+    async def _delete_garbage(self) -> None:
+        """Delete the segments that have expired, and the base copies that have expired or were never finished."""
+        objects, timeline = self._context.objects, self._context.timeline
+        self._has_garbage = False
+        try:
+            first_kept = layout.segment_name(timeline, self.group, self._chains[0].first_segment, "")
+            async for names in objects.names(layout.folder_of(timeline, "log", self.group)):
+                await objects.delete([name for name in names if name < first_kept])
+            folder = layout.folder_of(timeline, "heads", self.group)
+            async for names in objects.names(folder):  # a crash leaves partial files in a directory
+                await objects.delete([name for name in names if name < f"{folder}/{self.term:012}"])
+            folder = layout.folder_of(timeline, "bases", self.group)
+            successors = f"{folder}/{self.term + 1:012}"
+            async for names in objects.names(folder):
+                kept = {self.base_in_progress, *(base.id for chain in self._chains for base in chain.bases)}
+                await objects.delete([name for name in names if name < successors and name.split("/")[3] not in kept])
+        except BaseException:
+            self._has_garbage = True
+            raise
+
+
+def entry_bytes(entries: list[Entry]) -> int:
+    """Return about how much space entries take in a segment, before compression."""
+    return sum([len(entry.payload) + 16 for entry in entries])
+
+
+def last_stamp_ms(entries: list[Entry]) -> int:
+    """Return the timestamp of the last entry that has commands, or 0 if none has."""
+    with suppress(StopIteration):
+        return decode_entry(next(entry for entry in reversed(entries) if entry.kind == EntryKind.COMMANDS).payload).stamp_ms
+    return 0
+
+
+def _copy(head: GroupHead) -> GroupHead:
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(head), type=GroupHead)

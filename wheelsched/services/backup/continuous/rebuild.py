@@ -1,0 +1,322 @@
+"""Replays a continuous backup into the group files of an ordinary backup, and verifies one. This blocks, so it is only for commands.
+
+A replay starts in the data format of its base copy, and changes format where the log does, exactly as the replicas did. The golden logs
+guarantee that this release writes the same rows as the one that ran the log, and the leader's counters in each segment check that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import io
+import tempfile
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+
+from wheelsched.cluster.replication.apply import AppliedGroupState, LogEntryApplier, UnappliedEntry
+from wheelsched.cluster.replication.snapshots import SnapshotView
+from wheelsched.core.instants import format_instant
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model import keys, tenants
+from wheelsched.model.blobs import REF, naming_key
+from wheelsched.model.commands import EntryPayload, decode_entry
+from wheelsched.model.formats import NEWEST_FORMAT, OLDEST_SERVED
+from wheelsched.model.rows import GroupState, decode_group
+from wheelsched.raft import Configuration, Entry, EntryKind, InstallSnapshot
+from wheelsched.services.backup.capture import SLICE_BYTES
+from wheelsched.services.backup.continuous import layout
+from wheelsched.services.backup.continuous.blob_mirror import is_blob
+from wheelsched.services.backup.continuous.group_writer import entry_bytes
+from wheelsched.services.backup.continuous.layout import BaseCopy, BasePart, DamagedFile, LogChain, LogSegment
+from wheelsched.services.backup.continuous.timelines import Timeline, summarize
+from wheelsched.services.backup.format import BackupGroupWriter, BackupUnusable, ManifestGroupEntry, RebuiltManifest
+from wheelsched.store import Store, StoreError
+from wheelsched.store.memory import MemoryStore
+from wheelsched.store.object_store import ObjectStore
+from wheelsched.store.raftlog import Puts, RaftLog
+from wheelsched.store.rocks import RocksStore
+from wheelsched.store.scanning import scan_rows
+from wheelsched.store.sorted_loader import SortedLoader
+
+# A group with fewer bytes than this is replayed in memory, which saves creating a database.
+IN_MEMORY_BYTES_MAX = 8 * 1024 * 1024
+_READ_AHEAD: Final = 8
+# The clock skew to allow for, because each group's times come from its own leader's clock.
+_CLOCKS_APART_MS: Final = 1_000
+
+
+class _NoLog(RaftLog):
+    """Stands in for the Raft log during a replay, which keeps the group's state in memory."""
+
+    def add_group_state(self, puts: Puts, group: int, group_state: GroupState) -> None:
+        pass
+
+
+@dataclass(slots=True)
+class _ReplayedGroup:
+    """A group during and after its replay. `earlier_tenants` has the meta group's tenants as of the time that all groups have reached."""
+
+    store: Store
+    replica: AppliedGroupState
+    earlier_tenants: dict[str, int] | None = None
+
+
+@dataclass(slots=True)
+class TimelineReader:
+    """Reads one timeline's files. `on_bytes` is called with the uncompressed size of each, which `bytes_to_replay` predicts."""
+
+    objects: ObjectStore
+    timeline: Timeline
+    on_bytes: Callable[[int], None] = lambda _: None
+    blob_refs: set[str] = field(default_factory=set)  # those that the replayed groups refer to
+    _intact: set[str] = field(default_factory=set)
+
+    # Restoring.
+
+    def bytes_to_replay(self, groups: Iterable[int], at_ms: int | None) -> int:
+        """Return how many bytes `rebuild` reads at most."""
+        total = 0
+        for group in groups:
+            chain, base = self.timeline.start_of(group, at_ms)
+            end = next((later.log_bytes for later in chain.bases if later.index > base.index), chain.log_bytes)
+            total += base.bytes + end - base.log_bytes
+        return total
+
+    async def rebuild(self, groups: Collection[int], at_ms: int | None, folder: Path) -> RebuiltManifest:
+        """Write the files of `groups`, which include the meta group, as they were at `at_ms`, or each as late as possible.
+
+        Raise `BackupUnusable` if a file is missing or damaged.
+        """
+        timeline, about = self.timeline, self.timeline.about
+        first_ms, last_ms = timeline.ends_ms if at_ms is None else (at_ms, at_ms)
+        entries, formats = [], []
+        deleted: list[str] = []
+        for group in sorted(groups):
+            with self._scratch_store(group, at_ms, folder) as store:
+                replayed = await self._replay(store, group, at_ms, first_ms - _CLOCKS_APART_MS)
+                if group == keys.META_GROUP:
+                    deleted = _deleted_tenants(replayed)
+                entries.append(await _write_group_file(replayed, folder))
+                formats.append(replayed.replica.state.format)
+        # Nodes are restored separately, and form a cluster only if this id shows that they have the same data.
+        point = at_ms or [head.restorable[-1].index for _, head in sorted(timeline.heads.items())]
+        return RebuiltManifest(
+            format=max(formats),
+            id=hashlib.blake2b(msgspec.json.encode([timeline.id, point, deleted]), digest_size=16).hexdigest(),
+            release=about.release,
+            cluster=about.cluster,
+            cluster_id="",
+            node="",
+            began_at=format_instant(first_ms),
+            ended_at=format_instant(last_ms),
+            group_count=about.group_count,
+            partition_count=about.partition_count,
+            groups=tuple(entries),
+            deleted_tenants=tuple(deleted),
+        )
+
+    @contextmanager
+    def _scratch_store(self, group: int, at_ms: int | None, parent: Path | None) -> Iterator[Store]:
+        if self.bytes_to_replay([group], at_ms) < IN_MEMORY_BYTES_MAX:
+            yield MemoryStore()
+            return
+        with tempfile.TemporaryDirectory(prefix="wheelsched-replay-", dir=parent) as folder:
+            store = RocksStore(folder, StoreSettings(), fatal=_fail)
+            try:
+                yield store
+            finally:
+                store.close()
+
+    async def _replay(self, store: Store, group: int, at_ms: int | None, common_ms: int) -> _ReplayedGroup:
+        chain, base = self.timeline.start_of(group, at_ms)
+        if group == keys.META_GROUP:  # it is small, and an earlier start shows which tenants were deleted since `common_ms`
+            base = next((one for one in reversed(chain.bases) if one.time_ms <= min(common_ms, base.time_ms)), chain.bases[0])
+        replayed = _ReplayedGroup(store, AppliedGroupState(group, await self._load_base(store, group, base)))
+        state = replayed.replica.state
+        applier = LogEntryApplier(store, _NoLog(store, ()), on_effects=lambda _group, _effects: None)
+        async with aclosing(self._files(self._segment_names(group, chain, base.segment))) as files:
+            async for name, data in files:
+                segment = layout.decode_file(name, data, LogSegment)
+                if at_ms is not None and segment.after_ms >= at_ms:
+                    break
+                entries = [(entry, _decode(name, entry)) for entry in segment.entries if entry.index > state.applied_index]
+                count = len(entries) if at_ms is None or segment.time_ms <= at_ms else _count_until(entries, at_ms)
+                for entry, payload in entries[:count]:
+                    if entry.index != state.applied_index + 1:
+                        raise DamagedFile(f"{name} does not continue the log after entry {state.applied_index}")
+                    if group == keys.META_GROUP and replayed.earlier_tenants is None and payload and payload.stamp_ms > common_ms:
+                        replayed.earlier_tenants = _tenants(store)
+                    applier.apply(UnappliedEntry(replayed.replica, entry.index, entry.term, payload))
+                if state.applied_index == segment.entries[-1].index and segment.counters not in ([], layout.counters_of(state)):
+                    raise DamagedFile(f"{name} gives another result than it did on its leader; use the release that wrote it")
+                self._note_intact(name, entry_bytes(segment.entries))
+                if count < len(entries):
+                    break
+        store.flush(group)
+        rows = scan_rows(store, keys.META, naming_key(group, "blob_"), size=1_000)
+        self.blob_refs.update(found[0] for key, _ in rows if (found := REF.match(key[3:].decode("latin-1"))))
+        return replayed
+
+    async def _load_base(self, store: Store, group: int, base: BaseCopy) -> GroupState:
+        loader = SortedLoader(store)
+        async with aclosing(self._files(self._part_names(group, base))) as files:
+            async for name, data in files:
+                part = layout.decode_file(name, data, BasePart)
+                state = decode_group(part.state)
+                _check_format(name, state.format)
+                for family, rows in part.rows.items():
+                    loader.add(family, rows)
+                self._note_intact(name, base.bytes // base.parts)
+        loader.finish()
+        return state
+
+    async def check_blobs(self) -> list[str]:
+        """Return the names of the copies of `blob_refs`. Raise `BackupUnusable` if one is missing."""
+        names = [name for name in await self._blob_names() if name.rpartition("/")[2] in self.blob_refs]
+        if missing := sorted(self.blob_refs.difference(name.rpartition("/")[2] for name in names)):
+            raise BackupUnusable(summarize([f"{ref} is missing from {layout.blobs_folder(self.timeline.id)}" for ref in missing]))
+        return names
+
+    async def copy_blob(self, name: str, target: ObjectStore) -> None:
+        await target.put(name, io.BytesIO(await self._read_blob(name)))
+
+    async def _blob_names(self) -> list[str]:
+        folder = layout.blobs_folder(self.timeline.id)
+        return [name.removeprefix(f"{folder}/") async for names in self.objects.names(folder) for name in names if is_blob(name)]
+
+    async def _read_blob(self, name: str) -> bytes:
+        folder = layout.blobs_folder(self.timeline.id)
+        try:
+            return layout.unseal(name, await self.objects.get(f"{folder}/{name}"))
+        except DamagedFile as error:
+            raise DamagedFile(f"{folder}/{error}") from error
+
+    # Verifying.
+
+    def bytes_to_verify(self) -> int:
+        chains = [chain for head in self.timeline.heads.values() for chain in head.restorable]
+        return sum(sum(base.bytes for base in chain.bases) + chain.log_bytes - chain.bases[0].log_bytes for chain in chains)
+
+    async def verify(self) -> list[str]:
+        """Replay each group to its end, and check every other file's checksum. Return a line for each problem."""
+        faults = dict.fromkeys(self.timeline.faults)
+
+        @contextmanager
+        def noting_faults() -> Iterator[None]:
+            try:
+                yield
+            except BackupUnusable as error:
+                faults[str(error)] = None
+
+        for group, head in sorted(self.timeline.heads.items()):
+            if head.restorable:
+                with noting_faults(), self._scratch_store(group, None, None) as store:
+                    await self._replay(store, group, None, head.restorable[-1].until_ms)
+            for chain in head.restorable:
+                parts = (name for base in chain.bases for name in self._part_names(group, base))
+                names = (*parts, *self._segment_names(group, chain, chain.first_segment))
+                async for name, data in self._files(name for name in names if name not in self._intact):
+                    with noting_faults():
+                        self.on_bytes(len(layout.unseal(name, data)))
+            self._intact.clear()
+        if self.timeline.heads and self.timeline.about.has_blobs:
+            with noting_faults():
+                await self.check_blobs()
+            for name in await self._blob_names():
+                with noting_faults():
+                    await self._read_blob(name)
+        return list(faults)
+
+    # Files.
+
+    def _note_intact(self, name: str, size: int) -> None:
+        self._intact.add(name)
+        self.on_bytes(size)
+
+    def _part_names(self, group: int, base: BaseCopy) -> Iterator[str]:
+        return (layout.part_name(self.timeline.id, group, base.id, number) for number in range(base.parts))
+
+    def _segment_names(self, group: int, chain: LogChain, first: int) -> Iterator[str]:
+        return (layout.segment_name(self.timeline.id, group, number, chain.tag_of(number)) for number in range(first, chain.next_segment))
+
+    async def _files(self, names: Iterator[str]) -> AsyncGenerator[tuple[str, bytes | None]]:
+        """Yield each name with its file's bytes, or None if it is missing. The next few are downloaded meanwhile."""
+        ahead: deque[tuple[str, asyncio.Task[bytes | None]]] = deque()
+        try:
+            while True:
+                ahead.extend((name, asyncio.create_task(self.objects.get(name))) for name in islice(names, _READ_AHEAD - len(ahead)))
+                if not ahead:
+                    return
+                await asyncio.sleep(0)  # starts the new downloads, which would otherwise wait until the caller has used this file
+                name, task = ahead.popleft()
+                yield name, await task
+        finally:
+            for _, task in ahead:
+                task.cancel()
+            await asyncio.gather(*(task for _, task in ahead), return_exceptions=True)
+
+
+def _count_until(entries: list[tuple[Entry, EntryPayload | None]], at_ms: int) -> int:
+    """Return how many entries belong to the time `at_ms`. Stamps can step back at an election, so the search starts at the end."""
+    count = len(entries)
+    for position, (_, payload) in reversed(list(enumerate(entries))):
+        if payload is not None:
+            if payload.stamp_ms <= at_ms:
+                break
+            count = position
+    return count
+
+
+def _decode(name: str, entry: Entry) -> EntryPayload | None:
+    """Return an entry's commands. Other entries, such as membership changes, change no rows."""
+    if entry.kind != EntryKind.COMMANDS:
+        return None
+    try:
+        payload = decode_entry(entry.payload)
+    except msgspec.MsgspecError as error:
+        raise DamagedFile(f"{name} has an entry that this release cannot read: {error}; use the release that wrote it") from error
+    _check_format(name, payload.version)
+    return payload
+
+
+def _check_format(name: str, found: int) -> None:
+    if not OLDEST_SERVED <= found <= NEWEST_FORMAT:
+        raise DamagedFile(
+            f"{name} has data format {found}, but this release replays formats {OLDEST_SERVED} to {NEWEST_FORMAT}; use the release that "
+            "wrote it"
+        )
+
+
+def _tenants(store: Store) -> dict[str, int]:
+    """Return the creation time of each tenant in the meta group, by name."""
+    rows = scan_rows(store, keys.META, tenants.TENANTS_PREFIX, size=1_000)
+    return {tenants.parse_tenant_key(key): tenants.decode_tenant(row).created_at_ms for key, row in rows}
+
+
+def _deleted_tenants(meta: _ReplayedGroup) -> list[str]:
+    """Return the tenants that the meta group has forgotten, but whose rows may remain in a group that ends earlier."""
+    now = _tenants(meta.store)
+    return sorted(name for name, created_at_ms in (meta.earlier_tenants or {}).items() if now.get(name) != created_at_ms)
+
+
+async def _write_group_file(replayed: _ReplayedGroup, folder: Path) -> ManifestGroupEntry:
+    group, state = replayed.replica.group, replayed.replica.state
+    message = InstallSnapshot(group, 0, 0, 0, state.applied_index, state.applied_term, Configuration())
+    writer = BackupGroupWriter(folder, group)
+    try:
+        async for chunk in SnapshotView(replayed.store, message, state).chunks(SLICE_BYTES):
+            await asyncio.to_thread(writer.add, [chunk])
+        return await asyncio.to_thread(writer.finish)
+    finally:
+        writer.close()
+
+
+def _fail(message: str) -> NoReturn:
+    raise StoreError(message)
