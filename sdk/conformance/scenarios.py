@@ -298,6 +298,19 @@ async def blob(trial: Trial) -> None:
 
 
 @scenario()
+async def fan_out(trial: Trial) -> None:
+    await trial.connect()
+    await trial.start_worker()
+    parent = await trial.enqueue({"action": "echo", "value": "parent"}, wait_for_children=True)
+    succeeding = await trial.enqueue({"action": "echo", "value": "child"}, parent=parent)
+    failing = await trial.enqueue({"action": "fatal", "message": "no file"}, parent=parent)
+    await trial.client.jobs.close(parent)
+    await trial.wait_result(Rule.REPORT_SUCCESS, succeeding, "child")
+    await trial.wait_final(Rule.REPORT_FAILURE, failing, "DEAD")
+    await trial.wait_result(Rule.REPORT_SUCCESS, parent, "parent")
+
+
+@scenario()
 async def large_integers(trial: Trial) -> None:
     await trial.connect()
     await trial.start_worker()

@@ -19,6 +19,7 @@ import pytest
 from sdk.conformance import check_worker
 from tests.harness.certificates import Authority
 from tests.harness.cluster_process import ClusterProcesses
+from tests.harness.fan_out_kills import check_fan_out_with_kills
 from tests.harness.pages import ROOT, blocks_of
 from tests.harness.process import MakeNode, NodeProcess
 from tests.harness.releases import RELEASES, release_tree
@@ -226,6 +227,10 @@ def test_debounces_key_rates_pauses_and_retry_periods_from_both_sdks_outlast_a_k
         assert paused.started_at >= began + period - timedelta(milliseconds=1)
         assert debounced.created_at < debounced.fire_at <= debounced.created_at + period
         assert retried.status == "DEAD" and retried.finished_at - retried.started_at >= period
+
+
+def test_a_fan_out_ends_once_although_nodes_and_workers_are_killed(project: Path, tmp_path: Path) -> None:
+    check_fan_out_with_kills(["node", "fan-out.js"], project, tmp_path)
 
 
 def test_a_worker_without_its_thread_file_warns_and_still_sends_heartbeats(project: Path, url: str, tmp_path: Path) -> None:

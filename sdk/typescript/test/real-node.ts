@@ -119,6 +119,29 @@ test("a flow passes results on, and a failed task can be rerun", async (t) => {
   assert.equal(await client.jobs.taskResult(flow, "load"), "loaded 100000");
 });
 
+test("a parent waits for children whose creation was not awaited", async () => {
+  const parent = await client.jobs.fanOut("parents", null, (block) => {
+    for (const number of [1, 2]) void block.add("children", number);
+  });
+  assert.deepEqual([parent.status, parent.closeBy, parent.children?.unfinished], ["SCHEDULED", undefined, 2]);
+  assert.equal((await client.jobs.list({ parent: parent.jobId })).jobs.length, 2);
+});
+
+test("an error or a rejected child cancels the parent and its children", async () => {
+  const failures = [() => Promise.reject(new Error("no files")), (block: sdk.FanOut) => void block.add("children", 2, { jobKey: "k" })];
+  for (const fail of failures) {
+    let parent = "";
+    const fanningOut = client.jobs.fanOut("parents", null, async (block) => {
+      parent = block.jobId;
+      await block.add("children", 1);
+      await fail(block);
+    });
+    await assert.rejects(fanningOut, /no files|cannot have a job_key/);
+    const { status, children } = await client.jobs.get(parent);
+    assert.deepEqual([status, children?.total, children?.cancelled], ["CANCELLED", 1, 1]);
+  }
+});
+
 test("a blob that is not JSON reaches the handler as bytes", async (t) => {
   start(t, {
     bytes: (job) => {

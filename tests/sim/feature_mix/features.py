@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Any, Final
 
 from tests.harness.calling import Answer, Calling
@@ -136,7 +137,7 @@ class Cancels(Feature):
                 each.cancelled_in = story.step
 
     def on_change(self, job: Job) -> None:
-        if job["status"] == "CANCELLED" and not job["flow_run"] and not job["schedule"]:
+        if job["status"] == "CANCELLED" and not job["flow_run"] and not job["schedule"] and not job["parent"]:
             detail = f"{job.name} was requested in step {job.requested_in}, after its cancellation in step {job.cancelled_in}"
             self.story.expect("an accepted request runs unless someone cancels it", job.cancelled_in >= job.requested_in, detail)
 
@@ -375,6 +376,88 @@ class Flows(Feature):
             self.story.expect("a flow that was repaired succeeds", set(statuses.values()) != {"SUCCEEDED"}, f"{flow.name} is DEAD")
 
 
+class FanOut(Feature):
+    """Parents whose children are plain jobs, flows and other parents, in a queue with a short retention."""
+
+    async def set_up(self) -> None:
+        await add_queue(self.story, "parents", {})
+        await add_queue(self.story, "children", SHORT_RETENTION)
+        self.is_available = self.story.cluster.up()[0].face_now.upgrade.format >= 3
+        self.released: set[str] = set()  # the parents that have been closed with no child unfinished, since they were last DEAD
+
+    def _parent_body(self) -> dict[str, Any]:
+        return self.story.new_body("parents", wait_for_children=True, close_within_s=delay_s(self.rng.choice((10, 80))))
+
+    def _waiting(self) -> list[Job]:
+        return self.story.select(lambda job: job["children"] and job["status"] == "SCHEDULED" and job.name not in self.released)
+
+    @action(1.5)
+    async def create(self) -> None:
+        if self.is_available:
+            await self.story.create(self._parent_body())
+
+    @action(4)
+    async def add_child(self) -> None:
+        if not (waiting := self._waiting()):
+            return
+        kind = self.rng.choices(("job", "flow", "parent"), (6, 1, 1))[0]
+        body = self._parent_body() if kind == "parent" else self.story.new_body("children")
+        if kind == "flow":
+            body = {"queue": "children", "payload": body["payload"], "tasks": {"only": {"queue": "last", "retry": RETRY}}}
+        parent = self.rng.choice(waiting)
+        response = await self.story.call("POST", "/v1/jobs", body | {"parent": parent["job_id"]}, may_fail=(409, 429))
+        self.story.note(f"add {body} to {parent.name}: {response.get('error', 'created')}")
+        self.story.expect("a waiting parent accepts children", response.get("error") != 409, parent.name)
+        if "error" not in response:
+            self.story.see(response)
+
+    @action(1.5)
+    async def close(self) -> None:
+        if parent := self.story.pick(lambda job: job["close_by"] and job["children"]["total"]):
+            await self.story.act_on(parent, "POST", ":close")
+
+    def on_change(self, job: Job) -> None:
+        story = self.story
+        if job["parent"] and job["status"] == "CANCELLED" and not any(task["flow_run"] == job["job_id"] for task in story.jobs.values()):
+            line = [job]
+            while line[-1]["parent"]:
+                line.append(story.jobs[line[-1]["parent"]])
+            story.expect("a child is cancelled only by a request", any(each.cancelled_in >= 0 for each in line), job.name)
+
+    async def on_step(self) -> None:
+        story = self.story
+        for parent in story.select(lambda job: job["children"]):
+            children = [job for job in story.jobs.values() if job["parent"] == parent["job_id"]]
+            unfinished = [job for job in children if not job.is_finished]
+            if parent["status"] == "DEAD":
+                self.released.discard(parent.name)
+            elif not parent["close_by"] and not unfinished:
+                self.released.add(parent.name)
+            if parent["status"] in ("QUEUED", "RUNNING", "SUCCEEDED"):
+                story.expect("a parent is due only after its children", parent.name in self.released, parent.name)
+            elif parent["status"] == "SCHEDULED" and (parent["close_by"] or not unfinished):
+                story.expect("a parent waits only for its children or a time", parent.ms("fire_at") > story.now_ms, parent.name)
+            if parent.cancelled_in == story.step - 1:
+                left = [job.name for job in unfinished if job["status"] != "CANCEL_REQUESTED"]
+                story.expect("cancelling a parent cancels its children", not left, f"{parent.name} left {left}")
+            if not parent.is_finished or parent["status"] == "DEAD":
+                counts = Counter(job["status"].lower() if job.is_finished else "unfinished" for job in children)
+                is_same = counts + Counter(total=len(children)) == Counter(parent["children"])
+                story.expect("a parent counts its children", is_same, f"{parent.name} has {parent['children']}, not {counts}")
+                story.expect("children are kept for their parent", not any(job.is_gone for job in children), parent.name)
+
+    async def on_claim(self, job: Job, claimed: dict[str, Any]) -> None:
+        if job["children"]:
+            self.story.expect("a parent's claim has its counts", claimed["children"] == job["children"], job.name)
+            listed = (await self.story.call("GET", f"/v1/jobs?parent={job['job_id']}"))["jobs"]
+            wanted = {child["job_id"] for child in self.story.select(lambda child: child["parent"] == job["job_id"])}
+            self.story.expect("a parent lists its children", {child["job_id"] for child in listed} == wanted, job.name)
+
+    async def drain(self) -> None:
+        for parent in self.story.select(lambda job: job["close_by"]):
+            await self.story.act_on(parent, "POST", ":close")
+
+
 class Schedules(Feature):
     """A schedule for each overlap policy that keeps runs apart, with pauses and bulk cancels."""
 
@@ -548,6 +631,7 @@ FEATURES: Final = (
     KeyRates,
     RetryPeriods,
     Flows,
+    FanOut,
     Schedules,
     Callbacks,
     Limits,
