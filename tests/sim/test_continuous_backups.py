@@ -320,11 +320,19 @@ async def test_pruning_keeps_the_whole_retention_and_deletes_everything_else(ope
         needed = set()
         for group, head in reader.timeline.heads.items():
             (chain,) = head.chains
-            needed.update(
-                reader._segment_names(group, chain, chain.first_segment), *(reader._part_names(group, one) for one in chain.bases)
-            )
+            needed.update(reader._names_in(group, chain))
             assert group == META_GROUP or chain.first_segment > 0
         assert {name for name in reader.objects.files if "/heads/" not in name} == needed
+
+
+async def test_verify_does_not_report_what_the_cluster_prunes_meanwhile(open_scene):
+    async with open_scene(keep_s=4) as scene:
+        await scene.wait_current()
+        reader = await scene.bucket.frozen()
+        await asyncio.sleep(15)
+        assert any("/bases/" in name and name not in scene.bucket.files for name in reader.objects.files)
+        reader.objects.files = dict(scene.bucket.files)
+        assert await reader.verify() == []
 
 
 async def test_a_log_is_replayed_in_the_formats_in_which_it_was_written(open_scene, monkeypatch):

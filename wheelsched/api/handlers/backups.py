@@ -45,7 +45,7 @@ async def get_continuous(node: Node, request: Request) -> Response:
         ContinuousBackupInfo(
             state=service.state_of(reports),
             url=settings.url or None,
-            timeline=service.timeline or None,
+            timeline=next((report.timeline for report in reports if report.timeline), None),
             lag_s=max((group.lag_s for group in groups), default=None),
             lag_max_s=settings.lag_max_s,
             keep_s=settings.keep_s,

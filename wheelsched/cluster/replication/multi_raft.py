@@ -273,8 +273,10 @@ class MultiRaft:
         size, last = 0, self.applied_index(group)
         while self._log.first_index(group) <= first <= last and size < bytes_min:
             found = self._log.read(group, first, min(first + min(len(entries), 16), last))  # an entry may be large, so start with one
-            entries += found
-            size += sum([len(entry.payload) + 512 for entry in found])  # reading an entry costs as much as copying that many bytes
+            for entry in found:
+                if size < bytes_min:
+                    entries.append(entry)
+                    size += len(entry.payload) + 512  # reading an entry costs as much as copying that many bytes
             first += len(found)
         return entries
 

@@ -34,6 +34,7 @@ from wheelsched.services.backup.group_splitting import BackupGroupSplitter, grou
 from wheelsched.services.backup.restore import check_splittable
 from wheelsched.store import Store, StoreError
 from wheelsched.store.data_directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
+from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.format import add_directory_format
 from wheelsched.store.raftlog import Puts
 from wheelsched.store.rocks import RocksStore
@@ -153,7 +154,7 @@ def _check_empty(path: Path, mark: str) -> None:
     """Raise `StoreError` unless the directory is empty, apart from what an interrupted restore has left."""
     allowed = set(_MAY_BE_THERE)
     if (marker := path / ASIDE_NAME / _MARK_NAME).exists():
-        allowed |= {_BLOBS_NAME, DB_NAME} if marker.read_text() == mark else {_BLOBS_NAME}
+        allowed |= {_BLOBS_NAME, DB_NAME, BALLAST_NAME} if marker.read_text() == mark else {_BLOBS_NAME}
     found = sorted(name for name in os.listdir(path) if name not in allowed)
     if found:
         raise StoreError(

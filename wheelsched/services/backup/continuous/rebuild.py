@@ -35,7 +35,7 @@ from wheelsched.services.backup.continuous import layout
 from wheelsched.services.backup.continuous.blob_mirror import is_blob
 from wheelsched.services.backup.continuous.group_writer import entry_bytes
 from wheelsched.services.backup.continuous.layout import BaseCopy, BasePart, DamagedFile, LogChain, LogSegment
-from wheelsched.services.backup.continuous.timelines import Timeline, summarize
+from wheelsched.services.backup.continuous.timelines import Timeline, read_timelines, summarize
 from wheelsched.services.backup.format import BackupGroupWriter, BackupUnusable, ManifestGroupEntry, RebuiltManifest
 from wheelsched.store import Store, StoreError
 from wheelsched.store.memory import MemoryStore
@@ -220,9 +220,7 @@ class TimelineReader:
                 with noting_faults(), self._scratch_store(group, None, None) as store:
                     await self._replay(store, group, None, head.restorable[-1].until_ms)
             for chain in head.restorable:
-                parts = (name for base in chain.bases for name in self._part_names(group, base))
-                names = (*parts, *self._segment_names(group, chain, chain.first_segment))
-                async for name, data in self._files(name for name in names if name not in self._intact):
+                async for name, data in self._files(name for name in self._names_in(group, chain) if name not in self._intact):
                     with noting_faults():
                         self.on_bytes(len(layout.unseal(name, data)))
             self._intact.clear()
@@ -232,13 +230,31 @@ class TimelineReader:
             for name in await self._blob_names():
                 with noting_faults():
                     await self._read_blob(name)
-        return list(faults)
+        pruned = await self._pruned_since() if faults else set()
+        return [fault for fault in faults if fault.removesuffix(" is missing") not in pruned]
+
+    async def _pruned_since(self) -> set[str]:
+        """Return the files that a running cluster has given up since the heads were read."""
+        (now,) = await read_timelines(self.objects, self.timeline.id)
+        pruned: set[str] = set()
+        for group in self.timeline.heads.keys() & now.heads.keys():
+            before, after = (
+                {name for chain in one.heads[group].restorable for name in self._names_in(group, chain)} for one in (self.timeline, now)
+            )
+            if after:  # otherwise the backup was deleted, and has begun again
+                pruned |= before - after
+        return pruned
 
     # Files.
 
     def _note_intact(self, name: str, size: int) -> None:
         self._intact.add(name)
         self.on_bytes(size)
+
+    def _names_in(self, group: int, chain: LogChain) -> Iterator[str]:
+        for base in chain.bases:
+            yield from self._part_names(group, base)
+        yield from self._segment_names(group, chain, chain.first_segment)
 
     def _part_names(self, group: int, base: BaseCopy) -> Iterator[str]:
         return (layout.part_name(self.timeline.id, group, base.id, number) for number in range(base.parts))

@@ -54,6 +54,7 @@ class GroupBackupReport(msgspec.Struct, frozen=True, kw_only=True):
 
     group: int
     node: str = ""  # empty if no node has reported on the group in the last poll
+    timeline: str = ""
     index: int = 0  # the last entry in the backup
     from_ms: int = 0  # the group can be restored to any time from this one to `until_ms`
     until_ms: int = 0
@@ -286,7 +287,7 @@ class ContinuousBackupService:
         report = replace(self._reports[group], node=self._settings.node.id, error=error, base_progress=None, base_remaining_s=None)
         if group not in self._writers or (head := (writer := self._writers[group][0]).published) is None:
             return report
-        report = replace(report, index=head.chains[-1].index, from_ms=0, until_ms=0, base_ms=0)
+        report = replace(report, timeline=self.timeline, index=head.chains[-1].index, from_ms=0, until_ms=0, base_ms=0)
         if head.restorable:
             chain = head.restorable[-1]
             report = replace(report, from_ms=chain.bases[0].time_ms, until_ms=chain.until_ms, base_ms=chain.bases[-1].time_ms)
