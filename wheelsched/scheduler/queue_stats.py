@@ -99,6 +99,12 @@ class QueueActivityTimeSeries:
         self.started = self.failed = self.dead = 0
         self._rows = array("I")  # for each stored step, oldest first: the step, and then a value for each of `SERIES`
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether no job was ready or running at the last sample, and none has started, failed or died since."""
+        rows = self._rows
+        return not (self.started or self.failed or self.dead or (rows and (rows[1 - self._WIDTH] or rows[2 - self._WIDTH])))
+
     def sample(self, step: int, ready: int, running: int) -> None:
         """Record the queue's activity for one ten-second step.
 

@@ -36,6 +36,7 @@ HELD: Final = (
 )
 # Check the cluster even without requests, so that the overview can say since when a node has been down.
 _WATCH_S: Final = 10.0
+_IDLE_QUEUES_AT_ONCE: Final = 500
 _RISK_CODES: Final[dict[FailureDomain, TroubleCode]] = {FailureDomain.ZONE: "zone-risk", FailureDomain.MACHINE: "machine-risk"}
 
 
@@ -188,10 +189,16 @@ class OverviewService:
         while True:
             step, within_ms = divmod(clock.wall_ms(), STEP_MS)
             await clock.sleep_until(clock.mono_ms() + STEP_MS - within_ms)
-            for tenant in list(self._dispatcher.queues.hours):
-                await self._dispatcher.budget.wait_out_burst()
-                await self._record_totals(tenant, step)
-                await asyncio.sleep(0)
+            queues, looked_at = self._dispatcher.queues, 0
+            for tenant in list(queues.hours):
+                of_tenant = queues.of_tenant(tenant)
+                looked_at += len(of_tenant)
+                # A step without a sample reads as zero, so idle tenants need none.
+                if looked_at > _IDLE_QUEUES_AT_ONCE or not all(map(_is_idle, of_tenant)):
+                    looked_at = 0
+                    await self._dispatcher.budget.wait_out_burst()
+                    await self._record_totals(tenant, step)
+                    await asyncio.sleep(0)
 
     async def _record_totals(self, tenant: str, from_step: int) -> list[int]:
         """Return a tenant's numbers of scheduled, queued, running, retrying and dead jobs.
@@ -256,6 +263,10 @@ class OverviewService:
         if behind := [lag_ms for condition in conditions.values() for lag_ms in condition.standby_lags_ms if lag_ms >= BEHIND_MS]:
             detail = f"the standby copies of {len(behind)} groups are up to {max(behind) // 1_000} s behind; a forced promotion loses that"
             yield "standby-behind", 0, len(behind), detail
+
+
+def _is_idle(queue: QueueState) -> bool:
+    return queue.activity.history.is_quiet and not (any(queue.queued) or queue.running or queue.flows)
 
 
 def _sample(queue: QueueState, step: int) -> tuple[int, int, int, int, int]:
