@@ -6,15 +6,20 @@ import asyncio
 import io
 import math
 import socket
+import ssl
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import aiohttp
+from aiohttp.http import SERVER_SOFTWARE
+from multidict import CIMultiDict
 from yarl import URL
 
+from wheelsched.client import plain_requests
+from wheelsched.client.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.client.transport import (
     PROBE,
     QUIET_S,
@@ -45,6 +50,7 @@ class PooledTransport(Transport):
         self._connections_max = connections_max
         self._loop: asyncio.AbstractEventLoop | None = None
         self._session: aiohttp.ClientSession | None = None
+        self._plain: PlainRequests | None = None  # sends small POSTs over the connections of `_session`
         # Long polls have no limit, or enough of them would leave no connection for anything else.
         self._poll_session: aiohttp.ClientSession | None = None
         # There are as many lines as there have been claims at once.
@@ -62,7 +68,7 @@ class PooledTransport(Transport):
         for session in (self._session, self._poll_session, self._probe_session):
             if session is not None:
                 await session.close()
-        self._session = self._poll_session = self._probe_session = None
+        self._session = self._poll_session = self._probe_session = self._plain = None
         while self._idle_lines:
             await self._idle_lines.pop().close()
 
@@ -108,7 +114,9 @@ class PooledTransport(Transport):
         if not request.is_claim:
             if self._session is None:
                 self._session = aiohttp.ClientSession(connector=self._connector(), response_class=_SendOnceResponse)
-            return await self._exchange(self._session, address, request)
+                self._plain = PlainRequests(self._session) if plain_requests.IS_SUPPORTED else None
+            is_plain = request.method == "POST" and len(request.body or b"") <= PLAIN_BODY_BYTES_MAX
+            return await self._exchange(self._session, address, request, self._plain if is_plain else None)
         line = self._idle_lines.pop() if self._idle_lines else _ClaimLine()
         self._busy_lines.add(line)
         try:
@@ -122,7 +130,9 @@ class PooledTransport(Transport):
             else:
                 self._idle_lines.append(line)
 
-    async def _exchange(self, session: aiohttp.ClientSession, address: NodeEndpoint, request: Request) -> Exchanged:
+    async def _exchange(
+        self, session: aiohttp.ClientSession, address: NodeEndpoint, request: Request, plain: PlainRequests | None = None
+    ) -> Exchanged:
         url, body, headers = address.url + request.target, request.body, dict(request.headers)
         if address.authorization is not None:
             headers["Authorization"] = address.authorization
@@ -131,15 +141,13 @@ class PooledTransport(Transport):
         connect_s, pool_s = self._connect_s(request), _CONNECT_SHARE * request.timeout_s
         # aiohttp would otherwise round long timeouts up to whole seconds, so that they could all expire together.
         timeout = aiohttp.ClientTimeout(total=request.timeout_s, connect=pool_s, sock_connect=connect_s, ceil_threshold=math.inf)
+        tls = self._access.tls if address.url.startswith("https:") else True
         try:
+            if plain is not None and not session.cookie_jar:  # a load balancer may have set a cookie, which only the session sends
+                async with asyncio.timeout(request.timeout_s):
+                    return await _post_plain(plain, session, _url_of(url), headers, body, tls, timeout)
             async with session.request(
-                request.method,
-                URL(url, encoded=True),
-                data=data,
-                headers=headers,
-                timeout=timeout,
-                allow_redirects=False,
-                ssl=self._access.tls if address.url.startswith("https:") else True,
+                request.method, URL(url, encoded=True), data=data, headers=headers, timeout=timeout, allow_redirects=False, ssl=tls
             ) as response:
                 content = await response.read()
         except aiohttp.ConnectionTimeoutError as error:
@@ -159,6 +167,39 @@ class PooledTransport(Transport):
 
     def _is_closed(self) -> bool:
         return self._closed
+
+
+@lru_cache(maxsize=256)
+def _url_of(text: str) -> tuple[URL, URL]:
+    """Return the parsed URL and its origin."""
+    try:
+        url = URL(text, encoded=True)
+        return url, url.origin()
+    except ValueError as error:
+        raise aiohttp.InvalidURL(text) from error
+
+
+async def _post_plain(
+    plain: PlainRequests,
+    session: aiohttp.ClientSession,
+    urls: tuple[URL, URL],
+    headers: dict[str, str],
+    body: bytes | None,
+    tls: ssl.SSLContext | bool,
+    limits: aiohttp.ClientTimeout,
+) -> Exchanged:
+    url, origin = urls
+    sent = CIMultiDict(headers)
+    sent.setdefault("User-Agent", SERVER_SOFTWARE)
+    connection, is_complete = await plain.connect(origin, tls, limits), False
+    try:
+        head, reader = await plain.send(connection, "POST", url, sent, body)
+        content, is_complete = reader.read_nowait() if reader.is_eof() else await reader.read(), True
+    finally:
+        plain.finish(connection, is_complete=is_complete)
+    if "Set-Cookie" in head.headers:
+        session.cookie_jar.update_cookies_from_headers(head.headers.getall("Set-Cookie"), url)
+    return head.code, head.headers, content
 
 
 class _Watchdog:

@@ -21,6 +21,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
 from wheelsched import tracing
+from wheelsched.client.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.core.instants import format_instant, to_ms
 from wheelsched.core.schemas.callbacks import METHODS_WITHOUT_BODY, OutgoingWebhookRequest, origin_of
 from wheelsched.core.schemas.executor import ClaimedCallback
@@ -31,7 +32,6 @@ from wheelsched.executor.connection_limits import HEADER_BYTES_MAX, ConnectionLi
 from wheelsched.executor.dns import DnsResolver
 from wheelsched.executor.host_secrets import CallbackHostCredentials, CallbackHostSecretCache, CallbackSecretError, system_tls
 from wheelsched.executor.outcomes import BODY_BYTES_MAX, CallbackHttpResponse, CallbackTransportFailure, Trouble
-from wheelsched.executor.plain_requests import PLAIN_BODY_BYTES_MAX, PlainRequests
 from wheelsched.webhooks import Signer
 
 log = structlog.get_logger("wheelsched.executor")
@@ -97,7 +97,7 @@ class CallbackSender:
 
     async def __aenter__(self) -> Self:
         self._kept = self._session()
-        self._plain = PlainRequests(self._kept)
+        self._plain = PlainRequests(self._kept, header_bytes_max=HEADER_BYTES_MAX, decompress=False)
         # Used to retry after a keep-alive connection turns out to be closed, because the next pooled one may be just as stale.
         self._fresh = self._session(force_close=True)
         return self

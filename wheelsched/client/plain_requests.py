@@ -1,8 +1,9 @@
 """Sends a request with a small body straight over a pooled aiohttp connection, which takes less CPU time than its session.
 
 aiohttp's session builds request and response objects, and starts a task to write the body. None of that is needed for a request that
-fits in one write. Everything that guards a callback stays aiohttp's: the connector resolves names, checks addresses and verifies TLS, and
-its own code writes the head and parses the response. The session is the specification, and the sender's tests run with both.
+fits in one write. Everything that guards a request stays aiohttp's: the connector resolves names, checks addresses and verifies TLS, and
+its own code writes the head and parses the response. The SDK's transport and the callback executor use this. The session is the
+specification, and their tests run with both.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from functools import lru_cache
 from typing import Final
 
 import aiohttp
+from aiohttp import http_writer
 from aiohttp.connector import Connection
 from aiohttp.http import HttpProcessingError, RawResponseMessage
-from aiohttp.http_writer import _serialize_headers
 from multidict import CIMultiDict
 from yarl import URL
 
-from wheelsched.executor.connection_limits import HEADER_BYTES_MAX
-
+# This module uses private names of aiohttp, and is tested with the series that the server requires. The light SDK allows others too.
+IS_SUPPORTED: Final = aiohttp.__version__.startswith("3.14.")
 # A larger body goes through the session, which waits for the receiver to read it.
 PLAIN_BODY_BYTES_MAX: Final = 16 * 1024
 _ORIGINS_CACHED_MAX: Final = 4_096
@@ -29,21 +30,21 @@ _ORIGINS_CACHED_MAX: Final = 4_096
 class PlainRequests:
     """Sends requests over the connections of `session`. It raises the same errors as the session, and never retries or uses a proxy."""
 
-    def __init__(self, session: aiohttp.ClientSession) -> None:
+    def __init__(self, session: aiohttp.ClientSession, *, header_bytes_max: int = 8_190, decompress: bool = True) -> None:
         assert session.connector is not None
         self._connector, self._timeout = session.connector, session.timeout
+        self._header_bytes_max, self._decompress = header_bytes_max, decompress
         self._origin_request = lru_cache(_ORIGINS_CACHED_MAX)(_origin_request)
 
-    async def connect(self, origin: URL, tls: ssl.SSLContext | bool) -> Connection:
+    async def connect(self, origin: URL, tls: ssl.SSLContext | bool, limits: aiohttp.ClientTimeout | None = None) -> Connection:
         """Return an idle or new connection. The caller must pass it to `finish`."""
         try:
-            return await self._connector.connect(self._origin_request(origin, tls), [], self._timeout)
+            return await self._connector.connect(self._origin_request(origin, tls), [], limits or self._timeout)
         except TimeoutError as error:
             raise aiohttp.ConnectionTimeoutError from error
 
-    @staticmethod
     async def send(
-        connection: Connection, method: str, url: URL, headers: CIMultiDict[str], body: bytes | None
+        self, connection: Connection, method: str, url: URL, headers: CIMultiDict[str], body: bytes | None
     ) -> tuple[RawResponseMessage, aiohttp.StreamReader]:
         """Send the request, and return the head of the final response and a reader of its body."""
         protocol, transport = connection.protocol, connection.transport
@@ -53,9 +54,12 @@ class PlainRequests:
         sent.extend(headers)
         if method != "GET":
             sent["Content-Length"] = str(len(body or b""))
-        head = _serialize_headers(f"{method} {url.raw_path_qs} HTTP/1.1", sent)  # rejects control characters
+        head = http_writer._serialize_headers(f"{method} {url.raw_path_qs} HTTP/1.1", sent)  # rejects control characters
         protocol.set_response_params(
-            read_until_eof=True, auto_decompress=False, max_line_size=HEADER_BYTES_MAX, max_field_size=HEADER_BYTES_MAX
+            read_until_eof=True,
+            auto_decompress=self._decompress,
+            max_line_size=self._header_bytes_max,
+            max_field_size=self._header_bytes_max,
         )
         transport.write(head + body if body else head)
         try:
