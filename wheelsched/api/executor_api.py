@@ -25,7 +25,7 @@ from wheelsched.api.routes import ROUTES, find
 from wheelsched.core import ids
 from wheelsched.core.errors import InvalidRequest, NotFound, WheelschedError
 from wheelsched.core.schemas import problem
-from wheelsched.core.schemas.attempts import CompletionResults, HeartbeatResults
+from wheelsched.core.schemas.attempts import HeartbeatResults
 from wheelsched.core.schemas.base import ms_of
 from wheelsched.core.schemas.callbacks import decode_target, origin_of
 from wheelsched.core.schemas.executor import (
@@ -164,7 +164,7 @@ class ExecutorRequestHandler:
     async def _complete(self, _name: str, raw: bytes) -> Response:
         ends = _decoded(raw, CallbackCompletionBatchRequest).completions
         replies = await self._service.complete_many([_end(end) for end in ends])
-        return ok(CompletionResults(results=[attempts.end_result(reply, "") for reply in replies]))
+        return Response(200, attempts.ended_json(replies, ""))
 
     async def _release(self, name: str, _raw: bytes) -> Response:
         return attempts.released(await self._service.release(*_token(name)))

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import lru_cache
 from random import Random
 from typing import Final
 
@@ -36,6 +37,8 @@ _EMPTY_POLL_S_MIN: Final = 0.1
 # share evenly and not by weight. The second claim keeps a job from waiting for the round trip of one that became due just before it.
 _CLAIMED_MAX: Final = (250, 10)
 _REPORTED_S: Final = 5.0
+# The jobs of one claim have few different expiry times.
+_parse_expiry: Final = lru_cache(64)(parse_instant)
 
 
 @dataclass(slots=True, eq=False)
@@ -133,7 +136,7 @@ class Executor:
         The expiry time comes from the node's clock, which may be virtual and far from this process's clock. The result is therefore clamped
         between `LEASE_S_MIN` and the default lease length.
         """
-        left_s = parse_instant(job.lease_expires_at) / 1000 - time.time()
+        left_s = _parse_expiry(job.lease_expires_at) / 1000 - time.time()
         return min(max(left_s, LEASE_S_MIN), LEASE_MS_DEFAULT / 1000)
 
     async def _work_on(self, call: _InFlightCallback) -> None:
