@@ -47,6 +47,7 @@ class GaugeCollector:
         yield "ready", (), node.readiness().ready
         yield "loop_lag_seconds", (), node.lag.lag_ms / 1000
         yield "store_writable", (), store.writable
+        yield "store_congested", (), node.store.is_congested
         yield "store_damaged", (), bool(node.checker.damage)
         yield "store_bytes", (), store.disk_bytes
         yield "disk_free_bytes", (), store.disk_free_bytes

@@ -30,6 +30,7 @@ from wheelsched.model.commands import AnyCommand, Reply, ResumeDispatchAfterRest
 from wheelsched.node.components import NodeComponents
 from wheelsched.node.damage_check import DamageChecker
 from wheelsched.node.health_checks import release_workers, watch_disk, watch_leader_health
+from wheelsched.scheduler.due_row_reader import DueRowReader
 from wheelsched.services.diagnostics.overview import HELD
 from wheelsched.services.result_types import Readiness
 
@@ -74,6 +75,9 @@ class Node(NodeComponents):
         self.started_at_s = time.time()
         self.background_tasks["disk"] = partial(watch_disk, self, self.stop)
         self.background_tasks |= {"damage check": self.checker.run, "rebuild": self.checker.delete_damaged_database}
+        if self.settings.store.kind == "rocksdb":
+            reader = DueRowReader(self.store, self.clock, self._held_groups, horizon_ms=round(self.settings.scheduler.horizon_s * 1_000))
+            self.background_tasks["read ahead"] = reader.run
         if self.network is not None:
             self.background_tasks |= {
                 "fitness": partial(watch_leader_health, self),
@@ -229,10 +233,13 @@ class Node(NodeComponents):
             return ()
         return (self._places.header_after(job_count),)
 
-    def check_admission(self, *, new_jobs: bool = True) -> None:
-        """Raise `Unavailable` if the node is draining, its event loop is lagging, or its disk is low.
+    def _held_groups(self) -> list[int]:
+        return [group for group in range(self.group_count) if self.replicas.applied_index(group)]
 
-        Lag and a low disk reject only requests that create jobs (`new_jobs`). Claiming and finishing jobs is what ends an overload and
+    def check_admission(self, *, new_jobs: bool = True) -> None:
+        """Raise `Unavailable` if the node is draining, its event loop is lagging, or its disk is low or congested.
+
+        Lag and the disk reject only requests that create jobs (`new_jobs`). Claiming and finishing jobs is what ends an overload and
         frees space, and a rejected long poll would only come back and cost as much again.
         """
         if self._draining:
@@ -242,6 +249,8 @@ class Node(NodeComponents):
                 "the disk is nearly full, so new jobs are rejected while existing jobs continue; free space in the data directory",
                 retry_after_s=10,
             )
+        if new_jobs and self.store.is_congested:
+            raise Unavailable("the disk cannot keep up with the writes, so new jobs are rejected for now; retry shortly", retry_after_s=1)
         if new_jobs and self.lag.lag_ms > self.settings.scheduler.loop_lag_max_ms:
             raise Unavailable("the node is overloaded; retry shortly", retry_after_s=1)
 

@@ -108,6 +108,7 @@ SECTIONS: Final = {
         MetricFamily("counter", "audit_repairs_total", "Jobs found on disk but missing from memory; any value above 0 is a bug."),
         MetricFamily("histogram", "fsync_seconds", "Duration of write-ahead log fsyncs."),
         MetricFamily("gauge", "store_writable", "1 while new jobs are accepted, 0 while the disk is too full."),
+        MetricFamily("gauge", "store_congested", "1 while new jobs are rejected because the disk cannot keep up with the writes."),
         MetricFamily("gauge", "store_damaged", "1 if the background check has found damage in this node's stored data."),
         MetricFamily("gauge", "store_bytes", "Size of the data on disk."),
         MetricFamily("gauge", "disk_free_bytes", "Free space on the disk that holds the data directory."),

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from wheelsched.cluster.routing.paging import in_slices
-from wheelsched.core.ids import group_of, key_digest
+from wheelsched.core.ids import ID_BYTES, group_of, key_digest
 from wheelsched.model import job_keys, keys
 from wheelsched.model.rows import decode_counts, is_job_of, label_bytes
 from wheelsched.model.states import FINAL, Status, TimingLane
@@ -27,6 +27,7 @@ from wheelsched.scheduler.queues import QueueState
 from wheelsched.services.result_types import JobFilter
 from wheelsched.store import Rows, Store
 from wheelsched.store.first_live_key_cache import FirstLiveKeyCache
+from wheelsched.store.read_ahead import keys_beyond
 
 _BATCH_ROWS_MIN, _BATCH_ROWS_MAX = 8, 256
 # Batches are also limited by size, because rows contain payloads and results.
@@ -35,6 +36,9 @@ _BATCH_BYTES: Final = 512 * 1024
 _SEEK_ROWS: Final = 8
 _ROWS_AT_ONCE: Final = 400
 _QUEUES_AT_ONCE: Final = 250
+# A smaller database is almost certainly cached, so reading ahead would only delay the listing.
+READ_AHEAD_FROM_BYTES: Final = 256 * 1024 * 1024
+_RANGES_AHEAD: Final = 64
 _UNFINISHED: Final = frozenset(Status) - FINAL - {Status.DISCARDED}
 _UNFINISHED_CELLS: Final = slice(0, 3 * Status.SUCCEEDED)
 
@@ -124,14 +128,34 @@ class JobScanner:
             sources.insert(0, self._unfinished(wanted, groups, span, fired=reads_fired, unfired=Status.SCHEDULED in unfinished))
         cost = 0
         for source in sources:
-            async for where in source:
+            async for where in self._prepared(source, span) if self._may_be_cold() else source:
                 for rows in self._scan_batches(where, span, wanted.descending):
                     if rows:
                         yield self._candidates(wanted, where[0], rows, one_in)
+                    if len(rows) >= _BATCH_ROWS_MAX // 2 and self._may_be_cold():
+                        await self._store.read_ahead(where[0], keys_beyond(rows, _BATCH_ROWS_MAX))
                     cost += _SEEK_ROWS + len(rows) + sum([len(row) for _, row in rows]) // 2_048
                     if cost >= _ROWS_AT_ONCE:
                         cost = 0
                         await asyncio.sleep(0)
+
+    async def read_jobs_ahead(self, sort_keys: Sequence[bytes]) -> None:
+        """Bring the state rows and job rows of these jobs into the caches, without blocking the event loop."""
+        if sort_keys and self._may_be_cold():
+            jobs = [(group_of(sort_key[-ID_BYTES:], self._group_count), *keys.parse_place(sort_key)) for sort_key in sort_keys]
+            await self._store.read_ahead(keys.STATE, [keys.state_key(job[0], job[-1]) for job in jobs])
+            await self._store.read_ahead(keys.JOBS, [keys.job_key(job[0], lane, *job[1:]) for job in jobs for lane in TimingLane])
+
+    def _may_be_cold(self) -> bool:
+        return self._store.statistics().disk_bytes >= READ_AHEAD_FROM_BYTES
+
+    async def _prepared(self, ranges: AsyncIterator[_Range], span: SortKeyRange) -> AsyncIterator[_Range]:
+        """Yield `ranges`, which lie in one column family, after reading both ends of each ahead. Most need nothing else."""
+        while batch := await _take(ranges, _RANGES_AHEAD):
+            ends = [prefix + end for _, prefix, low, high in batch for end in (max(low, span.start), min(high, span.end))]
+            await self._store.read_ahead(batch[0][0], ends)
+            for where in batch:
+                yield where
 
     def _first_of_key(self, wanted: JobFilter, groups: Sequence[int], span: SortKeyRange, count: int) -> list[bytes]:
         sort_keys: list[bytes] = []
@@ -250,3 +274,10 @@ class JobScanner:
 
 async def _count_unfinished(queues: Sequence[QueueState]) -> int:
     return sum([sum(queue.cells[_UNFINISHED_CELLS]) async for some in in_slices(queues, 2_000) for queue in some])
+
+
+async def _take(ranges: AsyncIterator[_Range], count: int) -> list[_Range]:
+    taken: list[_Range] = []
+    while len(taken) < count and (where := await anext(ranges, None)) is not None:
+        taken.append(where)
+    return taken

@@ -311,6 +311,7 @@ class JobService:
                 # and so would its replacement.
                 if index % _JOBS_AT_ONCE == 0 and (index or not wanted.job_key):
                     await asyncio.sleep(0)
+                    await self.listing.read_jobs_ahead(sort_keys[index : index + _JOBS_AT_ONCE])
                 if len(jobs) == limit:
                     return JobPage(jobs, cursor)
                 if (record := self.matching(wanted, place, None)) is not None:
@@ -329,6 +330,7 @@ class JobService:
         """
         index = 0
         async for rows in self.listing.walk(wanted, groups, span):
+            await self.listing.read_jobs_ahead([place for place, row in rows if row is None])
             for place, row in rows:
                 if (index := index + 1) % _JOBS_AT_ONCE == 0:
                     await asyncio.sleep(0)

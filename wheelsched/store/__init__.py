@@ -84,6 +84,10 @@ class Store(Protocol):
         """Return a cursor over a snapshot of the family."""
         ...
 
+    async def read_ahead(self, family: str, keys: Sequence[bytes]) -> None:
+        """Load whatever a lookup of these keys, or a scan from them, would read from disk, without blocking the event loop."""
+        ...
+
     def write(self, puts: Mapping[str, Mapping[bytes, bytes | None]], ranges: Sequence[tuple[str, bytes, bytes]] = ()) -> None:
         """Apply a batch atomically. It is visible at once, and durable after the next `sync`.
 
@@ -130,6 +134,11 @@ class Store(Protocol):
     @property
     def writable(self) -> bool:
         """True if the disk has enough space for new jobs and for the writes that they will cause."""
+        ...
+
+    @property
+    def is_congested(self) -> bool:
+        """True if flushes or compactions are so far behind that more new jobs would soon make every write block."""
         ...
 
     @property

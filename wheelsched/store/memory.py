@@ -26,7 +26,7 @@ _Batch = tuple[dict[str, dict[bytes, bytes | None]], tuple[tuple[str, bytes, byt
 
 
 class MemoryStore(WriteBufferedStore):
-    """A `Store` in memory. Tests may set `disk_free_bytes`, `writable` and `must_stop`, which `check_disk` does not change."""
+    """A `Store` in memory. Tests may set `disk_free_bytes`, `writable`, `is_congested` and `must_stop`."""
 
     def __init__(self, *, fatal: Callable[[str], NoReturn] = exit_now, faults: FaultHooks | None = None) -> None:
         super().__init__()
@@ -41,6 +41,7 @@ class MemoryStore(WriteBufferedStore):
         self.files = MemoryFileArea(self._adopt, self.check_open)
         self.disk_free_bytes = 1 << 40
         self.writable = True
+        self.is_congested = False
         self.must_stop = False
 
     # ---- reads
@@ -63,6 +64,9 @@ class MemoryStore(WriteBufferedStore):
 
     def _cursor(self, family: str) -> MemoryCursor:
         return MemoryCursor(self, self._rows(family).snapshot())
+
+    async def read_ahead(self, family: str, keys: Sequence[bytes]) -> None:
+        pass
 
     # ---- writes
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -29,9 +30,10 @@ from typing import Any, NoReturn
 
 import msgspec
 import rocksdict
+import structlog
 
 from wheelsched.core.settings import StoreSettings
-from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, RAFT_META
+from wheelsched.model.keys import ATTEMPTS, DONE, FAMILIES, RAFT_LOG, RAFT_META
 from wheelsched.store import Rows, StoreStatistics, wal_check
 from wheelsched.store.damage import REMEDY, check_not_damaged, is_corruption, record_damage
 from wheelsched.store.data_directory import DB_NAME, IDENTITY_KEY, DataDirectory, DirectoryIdentity
@@ -39,13 +41,16 @@ from wheelsched.store.disk_space import DiskSpaceMonitor, measure_disk
 from wheelsched.store.errors import DataDirectoryUnusable, StoreCorrupt, StoreError, StoreFailed
 from wheelsched.store.fail_stop import DiskErrorHandler, FaultHooks, NoFaultHooks, exit_now
 from wheelsched.store.group_commit import GroupCommitSyncer
+from wheelsched.store.read_ahead import ReadAheadPool
 from wheelsched.store.rocks_files import RocksFileArea
-from wheelsched.store.rocks_options import MIB, below, database_options, family_options
+from wheelsched.store.rocks_options import MIB, below, database_options, family_options, is_near_throttling
 from wheelsched.store.rocks_views import RocksView
 from wheelsched.store.scratch import ScratchSpace
 from wheelsched.store.tombstones import HISTORY_FAMILIES, RANGE_ROWS_MIN, RANGES_PER_MEMTABLE, DeletedKeyRanges, attempt_keys_in
 from wheelsched.store.wal_sync_marker import WalSyncMarker
 from wheelsched.store.write_buffer import WriteBufferedStore
+
+log = structlog.get_logger()
 
 # RocksDB has no open-ended ranges, so this key stands for the end. It sorts after every key that we write.
 BEYOND_ALL_KEYS = b"\xff" * 64
@@ -90,8 +95,11 @@ class RocksStore(WriteBufferedStore):
         self._columns: dict[str, Any] = _ClosedColumnFamilies()
         self._handles: dict[str, Any] = _ClosedColumnFamilies()
         self._views: set[RocksView] = set()
+        self._read_ahead = ReadAheadPool()
+        self.is_congested = False
         self._closed = False
         self._has_purged, self._purged_checks = False, 0
+        self._has_dropped_entries = False
         self._empty_spans = {family: DeletedKeyRanges() for family in HISTORY_FAMILIES}
         self._range_counts = dict.fromkeys(FAMILIES, 0)  # range deletions since each family was last flushed for them
         self._directory = DataDirectory(Path(data_dir))
@@ -228,6 +236,10 @@ class RocksStore(WriteBufferedStore):
         self._cursors.add(cursor)
         return cursor
 
+    async def read_ahead(self, family: str, keys: Sequence[bytes]) -> None:
+        """Look the keys up on other threads, and drop the results. This takes about 0.1 ms even if they are cached."""
+        await self._read_ahead.look_up(self._columns[family], keys)
+
     def check_rows(self, family: str, start: bytes, end: bytes, *, budget_s: float) -> bytes | None:
         """Read rows from `start` towards `end` for about `budget_s`, so that RocksDB verifies the checksums of their blocks.
 
@@ -278,6 +290,7 @@ class RocksStore(WriteBufferedStore):
             if start < end:
                 self._add_range(batch, family, start, end)
                 self._has_purged |= family == DONE
+                self._has_dropped_entries |= family == RAFT_LOG
         for family, rows in puts.items():
             batch.set_default_column_family(self._handles[family])
             if rows and (spans := self._empty_spans.get(family)):
@@ -375,8 +388,16 @@ class RocksStore(WriteBufferedStore):
         return self._disk.must_stop
 
     def check_disk(self) -> None:
-        """Measure the free space, and on every tenth call the size of the database. The node calls this four times a second."""
+        """Measure the free space and the backlog of compactions, and on every tenth call the size of the database.
+
+        The node calls this four times a second.
+        """
         self._disk.check()
+        self._check_congestion()
+        if self._has_dropped_entries and not self._disk.writable and not self.files.compaction_count:
+            # Dropped log entries occupy their blob files until a compaction sees the deletion, and only more writes would cause one.
+            self._has_dropped_entries = False
+            threading.Thread(target=self._compact_log, name="store log compaction", daemon=True).start()
         self._purged_checks += self._has_purged
         if self._purged_checks >= _FLUSH_AFTER_CHECKS and not self._disk.writable:
             # Purged jobs occupy space until their deletions reach a table file, and without new jobs no memtable fills up. So flush it
@@ -386,6 +407,16 @@ class RocksStore(WriteBufferedStore):
                 self._columns[DONE].flush(wait=False)
             except Exception as error:
                 raise self._failure.fail("flush of the store failed", error) from error
+
+    def _compact_log(self) -> None:
+        with suppress(StoreFailed):  # the store was closed meanwhile
+            self.files.compact(RAFT_LOG, b"", BEYOND_ALL_KEYS)
+
+    def _check_congestion(self) -> None:
+        behind = [family for family, column in self._columns.items() if is_near_throttling(column, was_near=self.is_congested)]
+        if bool(behind) != self.is_congested:
+            self.is_congested = bool(behind)
+            log.warning("store_congested" if behind else "store_caught_up", families=behind)
 
     def statistics(self) -> StoreStatistics:
         """Return the current statistics, without reading from disk."""
@@ -410,6 +441,7 @@ class RocksStore(WriteBufferedStore):
         for view in list(self._views):
             view.close()
         self._scratch.close()
+        self._read_ahead.close()
         self._syncer.stop()
         try:
             if not self._failure.message:

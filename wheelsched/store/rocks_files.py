@@ -128,7 +128,7 @@ class RocksFileArea:
             if self._try_ingest(path, family):
                 self._on_ingested(family)
                 return
-            yield pause if attempt % _TRIES_PER_COMPACTION else partial(self._compact, family, first, last)
+            yield pause if attempt % _TRIES_PER_COMPACTION else partial(self.compact, family, first, last)
 
     def _try_ingest(self, path: Path, family: str) -> bool:
         self._failure.check()
@@ -144,7 +144,8 @@ class RocksFileArea:
             raise self._failure.fail(f"ingestion of {path} failed", error) from error
         return True
 
-    def _compact(self, family: str, first: bytes, last: bytes) -> None:
+    def compact(self, family: str, first: bytes, last: bytes) -> None:
+        """Rewrite an inclusive key range without its deleted rows. This blocks, but releases the GIL."""
         options = rocksdict.CompactOptions()
         options.set_exclusive_manual_compaction(False)
         options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force_optimized())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import rocksdict
 
@@ -13,7 +13,31 @@ if TYPE_CHECKING:
 
 MIB: Final = 1024 * 1024
 # With this many files in a family's level 0, work that can wait adds no more.
-LEVEL_0_FILES_BUSY: Final = 16
+LEVEL_0_FILES_BUSY: Final = 18
+# A write that RocksDB throttles holds the GIL while it waits, and so stops the whole node. For each property that it watches, this has
+# the value at which new jobs are rejected instead, and the value below which they are accepted again. It throttles at 5, 40 and 64 GiB.
+_CONGESTION_LIMITS: Final = {
+    "rocksdb.num-immutable-mem-table": (4, 3),
+    "rocksdb.num-files-at-level0": (28, 22),
+    "rocksdb.estimate-pending-compaction-bytes": (48 * 1024 * MIB, 40 * 1024 * MIB),
+}
+
+
+class _LevelShape(NamedTuple):
+    level_0_files: int
+    base_divisor: int
+
+
+# New jobs are spread over the whole key range of these families, so each compaction rewrites the rows that it merges them into. It
+# writes least if level 0 is merged in large batches, into a level of about a batch's size, and if the levels below grow slowly. Each
+# file in level 0 adds to every seek, though, so the index, in which listings seek most, keeps fewer.
+_LEVEL_SHAPES: Final = {
+    JOBS: _LevelShape(12, 1),
+    STATE: _LevelShape(12, 2),
+    INDEX: _LevelShape(8, 4),
+    META: _LevelShape(12, 4),
+    RAFT_LOG: _LevelShape(8, 1),
+}
 
 
 def below(end: bytes) -> Any:
@@ -78,7 +102,7 @@ def table_options(family: str, cache: Any) -> Any:
         table.set_data_block_index_type(rocksdict.DataBlockIndexType.binary_and_hash())
         table.set_data_block_hash_ratio(0.75)
     options.set_block_based_table_factory(table)
-    compressed = family in (JOBS, DONE, ATTEMPTS, META, RAFT_LOG)
+    compressed = family in (JOBS, STATE, DONE, ATTEMPTS, INDEX, META, RAFT_LOG)
     options.set_compression_type(rocksdict.DBCompressionType.lz4() if compressed else rocksdict.DBCompressionType.none())
     return options
 
@@ -92,9 +116,35 @@ def family_options(family: str, settings: StoreSettings, cache: Any) -> Any:
     # Each memtable gets a quarter of the budget, so jobs, state, raft_log and one more family can fill up before the buffer manager flushes
     # the largest.
     options.set_write_buffer_size(max(settings.write_buffer_mib // 4, 1) * MIB)
-    options.set_max_bytes_for_level_base(min(2 * settings.write_buffer_mib, 256) * MIB)  # RocksDB's default, or less on a small node
-    # A write that RocksDB throttles holds the GIL while it waits, so these limits put off throttling.
+    base_bytes = min(2 * settings.write_buffer_mib, 256) * MIB  # RocksDB's default, or less on a small node
+    options.set_max_bytes_for_level_base(base_bytes)
+    if (shape := _LEVEL_SHAPES.get(family)) is not None:
+        options.set_level_zero_file_num_compaction_trigger(shape.level_0_files)
+        options.set_max_bytes_for_level_base(base_bytes // shape.base_divisor)
+        options.set_max_bytes_for_level_multiplier(4)
+    if family == RAFT_LOG:
+        _keep_values_in_blob_files(options)
+    # These limits put off throttling until well after `_CONGESTION_LIMITS`.
     options.set_max_write_buffer_number(6)
     options.set_level_zero_slowdown_writes_trigger(40)
     options.set_level_zero_stop_writes_trigger(64)
     return options
+
+
+def _keep_values_in_blob_files(options: Any) -> None:
+    """Store a family's values apart from its keys, in files that compactions do not rewrite.
+
+    This suits the Raft log, whose entries are rarely read and are deleted in about the order of writing. It does not suit payloads: the
+    jobs that are due together would be scattered, and an iterator reads each of them from disk while it holds the GIL.
+    """
+    options.set_enable_blob_files(True)
+    options.set_min_blob_size(256)
+    options.set_blob_compression_type(rocksdict.DBCompressionType.lz4())
+    # The entries of a quiet group live long, so compactions move them out of the oldest files, which can then be deleted.
+    options.set_enable_blob_gc(True)
+    options.set_blob_gc_age_cutoff(0.05)
+
+
+def is_near_throttling(column: Any, *, was_near: bool) -> bool:
+    """Return whether RocksDB will soon throttle writes because of this column family. The limits are lower once `was_near` is set."""
+    return any(column.property_int_value(name) >= limits[was_near] for name, limits in _CONGESTION_LIMITS.items())

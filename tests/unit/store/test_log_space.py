@@ -1,0 +1,52 @@
+"""The Raft log's entries lie in blob files, whose space must come back when the entries are dropped."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+
+from wheelsched.core.settings import StoreSettings
+from wheelsched.model.keys import RAFT_LOG, log_key
+from wheelsched.store.rocks import RocksStore
+
+pytestmark = pytest.mark.slow
+
+
+def blob_bytes(store):
+    return store._columns[RAFT_LOG].property_int_value("rocksdb.live-blob-file-size")
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def test_dropped_entries_free_their_space_without_further_writes_if_the_disk_is_low(tmp_path):
+    free_bytes = [1 << 40]
+    store = RocksStore(tmp_path, StoreSettings(), disk=lambda _: (free_bytes[0], 1 << 20))
+    store.write({RAFT_LOG: {log_key(0, index): os.urandom(10_000) for index in range(100)}})
+    store._columns[RAFT_LOG].flush()
+    assert blob_bytes(store) > 1_000_000
+
+    store.write({}, [(RAFT_LOG, log_key(0, 0), log_key(0, 100))])
+    free_bytes[0] = 0
+    store.check_disk()
+    wait_until(lambda: blob_bytes(store) == 0)
+    store.close()
+
+
+def test_the_entries_of_a_quiet_group_do_not_keep_those_of_a_busy_one_on_disk(tmp_path):
+    store, flushes, entry_bytes = RocksStore(tmp_path, StoreSettings()), 320, 20_000
+    column = store._columns[RAFT_LOG]
+    for index in range(1, flushes + 1):
+        entries = {log_key(0, index): os.urandom(entry_bytes), log_key(1, index): os.urandom(300)}
+        store.write({RAFT_LOG: entries}, [(RAFT_LOG, log_key(0, index - 1), log_key(0, index))])
+        column.flush()
+        wait_until(lambda: column.property_int_value("rocksdb.num-files-at-level0") < 8)
+    assert blob_bytes(store) < 0.6 * flushes * entry_bytes
+    assert len(store.scan(RAFT_LOG, log_key(1, 0), b"", 1_000)) == flushes
+    store.close()
