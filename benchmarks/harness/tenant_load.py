@@ -90,10 +90,10 @@ class TenantLoad:
         self.rejected[f"create {status}"] += status != 201
         return status == 201
 
-    async def must(self, method: str, path: str, tenant: int | None, body: Any) -> None:
+    async def must(self, method: str, path: str, tenant: int | None, body: Any, *, headers: str = "") -> None:
         """Send a request until it succeeds for every item."""
         for _ in range(100):
-            status, response = await self._send(_request(method, path, tenant, body))
+            status, response = await self._send(_request(method, path, tenant, body, headers))
             if 200 <= status < 300 and all(item["status"] < 300 for item in json.loads(response).get("results", ())):
                 return
             await asyncio.sleep(0.3)
