@@ -122,8 +122,8 @@ class GroupReplica(msgspec.Struct, kw_only=True):
     state: str
     up: bool
     lag: int | None
-    copy_percent: Annotated[int | None, Meta(description="Roughly how much of a large group has been copied to it; otherwise null.")]
-    copy_remaining_s: Annotated[int | None, Meta(description="Roughly how long that copy still needs; null if it is not moving.")]
+    copy_percent: Annotated[int | None, Meta(description="Roughly how much of a large group has been copied to it; otherwise null.")] = None
+    copy_remaining_s: Annotated[int | None, Meta(description="Roughly how long that copy still needs; null if it is not moving.")] = None
 
 
 class GroupChange(msgspec.Struct, kw_only=True):

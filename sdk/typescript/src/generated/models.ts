@@ -751,9 +751,9 @@ export interface GroupReplica {
   up: boolean;
   lag: number | null;
   /** Roughly how much of a large group has been copied to it; otherwise null. */
-  copyPercent: number | null;
+  copyPercent?: number | null;
   /** Roughly how long that copy still needs; null if it is not moving. */
-  copyRemainingS: number | null;
+  copyRemainingS?: number | null;
 }
 
 export interface GroupTransfer {
