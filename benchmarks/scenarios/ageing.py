@@ -101,7 +101,7 @@ def copy_as_crashed(db_path: Path, copy: Path) -> None:
         copy.mkdir(parents=True)
         for file in db_path.iterdir():
             with suppress(FileNotFoundError):
-                (os.link if file.suffix == ".sst" else shutil.copy)(file, copy / file.name)
+                (os.link if file.suffix in (".sst", ".blob") else shutil.copy)(file, copy / file.name)
         if manifest.stat().st_size == size:
             return
 

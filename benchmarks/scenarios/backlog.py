@@ -161,9 +161,6 @@ def copy(setup: Setup) -> list[Figure]:
         load.add_worker(0)
         await asyncio.sleep(5)  # lets the compactions after the restart finish
         alone_ms, alone_cpu_s, alone_s = await probe_until(load, asyncio.ensure_future(asyncio.sleep(PROBE_ALONE_S)))
-        second = cluster.add("n2")
-        second.release = setup.tree
-        addresses = {"http": f"127.0.0.1:{cluster.http_ports['n2']}", "peer": f"127.0.0.1:{cluster.peer_ports['n2']}"}
         await load.must("POST", "/v1/cluster/nodes", None, {"id": "n2", **addresses})
         await asyncio.to_thread(second.start)
         copying = asyncio.to_thread(cluster.wait, "all groups are copied", is_copied, 600 + setup.jobs / 1_000, pause_s=0.5)
@@ -182,9 +179,14 @@ def copy(setup: Setup) -> list[Figure]:
     with setup.node(copies=2) as cluster:
         create_us = with_load(cluster, create)
         cluster.nodes["n1"].terminate(120)
-        cluster.replication_factor = 2
-        cluster.write_file()
-        cluster.start()
+        cluster.replication_factor = 3
+        cluster.add("n3")  # the configuration needs a third node, which never joins
+        second = cluster.add("n2")
+        second.release = setup.tree
+        addresses = {"http": f"127.0.0.1:{cluster.http_ports['n2']}", "peer": f"127.0.0.1:{cluster.peer_ports['n2']}"}
+        cluster.http_ports = {"n1": cluster.http_ports["n1"]}  # the load goes only to the source
+        cluster.nodes["n1"].start()
+        cluster.wait_ready(["n1"])
         figures: list[Figure] = with_load(cluster, measure)
         return figures
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import signal
+import subprocess
+import sys
+import zlib
 from contextlib import closing
 
 import pytest
@@ -14,6 +19,7 @@ from wheelsched.core.settings import StoreSettings
 from wheelsched.model import keys
 from wheelsched.model.formats import NEWEST_FORMAT
 from wheelsched.store.rocks import RocksStore
+from wheelsched.store.sorted_loader import SortedLoader
 
 # Short logs and small files. `KILL_AT=method:n` kills the node just before the nth call of that method.
 SITE = """
@@ -130,3 +136,31 @@ def test_groups_are_copied_between_releases(cluster, old_nodes):
     wait_caught_up(cluster, "n1")
     assert "snapshot_installed" in cluster.nodes["n3"].log()
     assert_same_jobs(cluster, 1_200)
+
+
+READ_ALL = """
+import sys, zlib
+from wheelsched.core.settings import StoreSettings
+from wheelsched.store.rocks import RocksStore
+store = RocksStore(sys.argv[1], StoreSettings())
+store._columns["raft_log"].compact_range(None, None)
+print(zlib.crc32(repr([store.scan(family, b"", b"", 1 << 30) for family in ("raft_log", "state", "index")]).encode()))
+store.close()
+"""
+
+
+def test_the_previous_release_reads_blob_files_and_ingested_tables(tmp_path):
+    rows = {keys.log_key(0, number): b"%d" % number * 400 for number in range(1_000)}
+    with closing(RocksStore(tmp_path, StoreSettings())) as store:
+        loader = SortedLoader(store)
+        loader.add(keys.STATE, rows.items())
+        loader.finish()
+        store.write({keys.RAFT_LOG: rows, keys.INDEX: rows})
+        asyncio.run(store.prepare_view())
+        store.write({}, [(keys.RAFT_LOG, b"", keys.log_key(0, 500))])
+    assert list(tmp_path.glob("db/*.blob"))
+
+    environment = os.environ | {"PYTHONPATH": str(release_tree("489d8e74"))}
+    printed = subprocess.check_output([sys.executable, "-P", "-c", READ_ALL, tmp_path], env=environment)
+    expected = list(rows.items())
+    assert int(printed) == zlib.crc32(repr([expected[500:], expected, expected]).encode())

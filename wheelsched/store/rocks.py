@@ -61,8 +61,8 @@ _NEAR_BYTES = 10
 _FLUSH_AFTER_CHECKS = 12
 DEFAULT_IDENTITY = DirectoryIdentity()
 _CHECK_ROWS_PER_CLOCK_READ = 16
-# Each flush before a checkpoint only has to write what arrived during the previous one.
-_VIEW_FLUSHES = 3
+# Each flush before a checkpoint only has to write what arrived during the previous one. They end once little is left.
+_VIEW_FLUSHES, _VIEW_UNFLUSHED_BYTES = 4, 2 * MIB
 
 
 class RocksStore(WriteBufferedStore):
@@ -351,6 +351,9 @@ class RocksStore(WriteBufferedStore):
         for _ in range(_VIEW_FLUSHES):
             self.flush()
             await asyncio.to_thread(self._flush_memtables)
+            sizes = [self._columns[family].property_int_value("rocksdb.cur-size-all-mem-tables") for family in FAMILIES]
+            if sum(sizes) < _VIEW_UNFLUSHED_BYTES:
+                return
 
     def _flush_memtables(self) -> None:
         for family in FAMILIES:

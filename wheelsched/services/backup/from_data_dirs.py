@@ -127,7 +127,7 @@ def _open_copy(data_dir: Path) -> Iterator[_StoppedNode]:
 
 
 def _link_or_copy(source: str, target: str) -> None:
-    if source.endswith(".sst"):
+    if source.endswith((".sst", ".blob")):
         os.link(source, target)
     else:
         shutil.copyfile(source, target)

@@ -4,7 +4,7 @@ A restored node is not yet a member of a cluster. Like any new node, it forms on
 cluster description includes the backup's id, so nodes restored from different backups, or not restored at all, reject each other.
 
 Each database is built in a staging directory, and they are renamed into place once all are durable and closed. An interrupted restore
-therefore leaves nothing incomplete that a node would start from, and can be run again.
+therefore leaves nothing incomplete that a node would start from, and can be run again. It then keeps the groups that it had finished.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import os
 import random
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 
 from wheelsched.cluster.membership.identity import LocalIdentityStore
 from wheelsched.cluster.membership.initial_placement import InitialCluster
+from wheelsched.cluster.replication.snapshots import state_ranges
 from wheelsched.core.node_process_layout import PROCESSES_NAME
 from wheelsched.core.settings import Settings, raft_id_of
 from wheelsched.engine.restore_fencing_tokens import FENCING_GAP
@@ -36,13 +38,15 @@ from wheelsched.store import Store, StoreError
 from wheelsched.store.data_directory import DB_NAME, PID_NAME, DataDirectory, DirectoryIdentity, sync_directory
 from wheelsched.store.disk_space import BALLAST_NAME
 from wheelsched.store.format import add_directory_format
-from wheelsched.store.raftlog import Puts
+from wheelsched.store.raftlog import Puts, stored_groups
 from wheelsched.store.rocks import RocksStore
 
 # The staging directory is deliberately not hidden. A node that finds it without a database refuses to start, instead of starting empty.
 ASIDE_NAME: Final = "restoring"
 # This file in the staging directory says that it is complete, and what it was restored from.
 _MARK_NAME: Final = "restored-from"
+# This one says what the staging directory is being filled with. It is hidden, because a new database needs an empty directory.
+_PLAN_NAME: Final = ".plan"
 _BLOBS_NAME: Final = "blobs"
 _MAY_BE_THERE: Final = frozenset((PID_NAME, ASIDE_NAME, PROCESSES_NAME, "lost+found"))
 
@@ -188,11 +192,9 @@ def _stage_node(
     staging = path / ASIDE_NAME
     if (path / DB_NAME).exists():  # the same restore was interrupted after it had installed this one
         return RestoredNode(node, path, len(_held_groups(settings)) - 1, 0)
-    for left_over in (path / _BLOBS_NAME, staging):
+    for left_over in (path / _BLOBS_NAME, staging / _BLOBS_NAME):
         shutil.rmtree(left_over, ignore_errors=True)
-    cluster = settings.cluster
-    identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=node)
-    store = RocksStore(staging, settings.store, identity=identity, fatal=_fail)
+    store = _open_staging(staging, settings, plan=f"{mark}{node} {settings.cluster!r} {manifest.groups!r}\n")
     row_count = 0
 
     def count_rows(count: int) -> None:
@@ -215,6 +217,21 @@ def _stage_node(
     return RestoredNode(node, path, len(restored) - 1, row_count)
 
 
+def _open_staging(staging: Path, settings: Settings, *, plan: str) -> RocksStore:
+    """Open the store that an interrupted restore with the same `plan` has left in the staging directory, or else a new one."""
+    cluster = settings.cluster
+    identity = DirectoryIdentity(cluster_name=cluster.name, group_count=cluster.group_count, node_id=settings.node.id)
+    with suppress(OSError, StoreError):
+        if (staging / _PLAN_NAME).read_bytes() == plan.encode():
+            return RocksStore(staging, settings.store, identity=identity, fatal=_fail)
+    (staging / _PLAN_NAME).unlink(missing_ok=True)  # first, so that a partly deleted store is never reused
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir(exist_ok=True)
+    store = RocksStore(staging, settings.store, identity=identity, fatal=_fail)
+    (staging / _PLAN_NAME).write_bytes(plan.encode())
+    return store
+
+
 def fill_node(
     store: Store,
     folder: Path,
@@ -224,7 +241,11 @@ def fill_node(
     hold: bool = False,
     on_rows: Callable[[int], None] = lambda _: None,
 ) -> list[int]:
-    """Write the groups that belong on `settings.node.id` into a new store, without syncing it. Return their numbers."""
+    """Write the groups that belong on `settings.node.id` into a store, without syncing it. Return their numbers.
+
+    The store must be new, or come from an interrupted call with the same arguments. A group's state is written last, so it shows that
+    the group is complete.
+    """
     marker = bytes.fromhex(manifest.id) if hold else b""
     old_count, new_count = manifest.group_count, settings.cluster.group_count
     held = _held_groups(settings)
@@ -232,8 +253,13 @@ def fill_node(
     if settings.cluster.nodes:
         identity = LocalIdentityStore.open(store, settings, random.SystemRandom())
         identity.restore(InitialCluster.of(settings, origin=origin_of(manifest, hold=hold)))
+    complete = stored_groups(store)
     for entry in manifest.groups:
-        if wanted := [group for group in groups_from(entry.group, old_count, new_count) if group in held]:
+        wanted = [group for group in groups_from(entry.group, old_count, new_count) if group in held]
+        if wanted and wanted[0] in complete:
+            on_rows(entry.rows * len(wanted) // len(groups_from(entry.group, old_count, new_count)))
+        elif wanted:
+            store.write({}, [each for group in wanted for each in state_ranges(group) if store.scan(*each, 1)])
             splitter = None if new_count == old_count else BackupGroupSplitter(entry.group, old_count, new_count, wanted)
             fill_group(store, folder, entry, hold=marker, on_rows=on_rows, splitter=splitter, deleted_tenants=deleted_tenants)
     puts: Puts = {}
