@@ -200,7 +200,7 @@ def evict_from_page_cache(folder: Path) -> None:
 
 def cold(setup: Setup) -> list[Figure]:
     # Each burst has its own day, to which the node's clock is moved. It falls due after the loader's horizon, as any old job does.
-    horizon_s, lead_ms, rounds = 10, 35_000, 20
+    horizon_s, lead_ms, rounds = 10, 25_000, 5
     bursts = {now_ms() + 2 * DAY_MS: BURST_JOBS, now_ms() + 3 * DAY_MS: PRECISE_JOBS}
 
     async def create(load: TenantLoad) -> None:
@@ -212,21 +212,18 @@ def cold(setup: Setup) -> list[Figure]:
                         await load.must("POST", "/v1/jobs:batch", tenant, {"jobs": jobs})
             await create_waiting(load, setup.jobs // rounds)
 
-    def restart_cold(before_ms: float) -> int:
-        """Restart the node with empty caches, `lead_ms` before the given time. Return its clock's offset."""
+    def with_cold_node(measure: Callable[[TenantLoad], Coroutine[Any, Any, tuple[float, float]]]) -> Any:
         cluster.nodes["n1"].terminate(120)
         evict_from_page_cache(cluster.nodes["n1"].data_dir)
-        offset_ms = round(before_ms - lead_ms - now_ms())
-        cluster.clock_file("n1").write_text(str(offset_ms))
         cluster.start()
-        return offset_ms
+        return with_load(cluster, measure)
 
-    async def run_burst(load: TenantLoad, *, due_ms: float, count: int, offset_ms: int) -> tuple[float, float]:
+    async def run_burst(load: TenantLoad, *, due_ms: float, count: int) -> tuple[float, float]:
         """Return precise p99, and the KiB that the loop read from disk."""
         for tenant in range(TENANTS):
             load.add_worker(tenant)
-        if now_ms() + offset_ms > due_ms - horizon_s * 1_000:
-            raise BenchmarkFailed("the restart took too long; use an idle machine")
+        offset_ms = round(due_ms - lead_ms - now_ms())
+        cluster.clock_file("n1").write_text(str(offset_ms))
         before = disk_io_bytes(cluster, "read_bytes", of_loop=True)
         await load.wait_started(count)
         return percentile(load.late_ms[PRECISE], 0.99) + offset_ms, (disk_io_bytes(cluster, "read_bytes", of_loop=True) - before) / 1024
@@ -238,12 +235,8 @@ def cold(setup: Setup) -> list[Figure]:
 
     with setup.node(settings={"scheduler.horizon_s": horizon_s}) as cluster:
         with_load(cluster, create)
-        (with_ms, burst_kib), (alone_ms, _) = (
-            with_load(cluster, partial(run_burst, due_ms=due_ms, count=count, offset_ms=restart_cold(due_ms)))
-            for due_ms, count in bursts.items()
-        )
-        restart_cold(max(bursts) + DAY_MS)
-        page_ms, page_kib = with_load(cluster, list_jobs)
+        (with_ms, burst_kib), (alone_ms, _) = (with_cold_node(partial(run_burst, due_ms=at_ms, count=n)) for at_ms, n in bursts.items())
+        page_ms, page_kib = with_cold_node(list_jobs)
     return [
         Figure("precise p99", with_ms, "ms", 1_000),
         Figure("the same without the flexible jobs", alone_ms, "ms"),

@@ -79,7 +79,7 @@ class CheckpointReader:
         return SortedFile(family, first, last, size, crc, row_bytes)
 
     def _seek(self, family: str, start: bytes, end: bytes) -> Any:
-        options = below(end) or rocksdict.ReadOptions()
+        options: Any = below(end) or rocksdict.ReadOptions()
         options.fill_cache(False)
         iterator = self._db.get_column_family(family).iter(options)
         iterator.seek(start)
