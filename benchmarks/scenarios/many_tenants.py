@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Final, TypeVar
 
 from benchmarks.harness.client import instant, now_ms, run_loop
@@ -87,7 +88,7 @@ async def create_steadily(load: TenantLoad, rate: float, seconds: float, create:
     return sum(await asyncio.gather(*sent))
 
 
-def burst(setup: Setup, kinds: list[str]) -> list[Figure]:
+def burst(setup: Setup, kinds: list[str], rounds: int) -> list[Figure]:
     precise_count, tenants = setup.scaled(PRECISE_JOBS), setup.scaled(1_000)
 
     async def measure(cluster: ClusterProcesses, load: TenantLoad, *, tenants: int, jobs: int, is_callback: bool) -> tuple[float, float]:
@@ -115,14 +116,16 @@ def burst(setup: Setup, kinds: list[str]) -> list[Figure]:
 
     figures, cpu_of_one = [], {}
     for kind in kinds:
-        (alone_ms, _), (many_ms, many_us), (one_ms, cpu_of_one[kind]) = (
+        *taken, (one_ms, cpu_of_one[kind]) = (
             setup.run(count, partial(measure, tenants=count, jobs=jobs, is_callback=kind == "callbacks"))
-            for count, jobs in ((tenants, precise_count), (tenants, setup.scaled(BURST_JOBS)), (1, setup.scaled(BURST_JOBS)))
+            for count, jobs in (*((tenants, precise_count), (tenants, setup.scaled(BURST_JOBS))) * rounds, (1, setup.scaled(BURST_JOBS)))
         )
+        alone, many = [p99_ms for p99_ms, _ in taken[::2]], [p99_ms for p99_ms, _ in taken[1::2]]
+        alone_ms, many_ms, many_us = median(alone), median(many), median(cpu_us for _, cpu_us in taken[1::2])
         figures += [
             Figure(f"{kind}: precise p99, one tenant", one_ms, "ms"),
-            Figure(f"{kind}: precise p99, {tenants:,} tenants", many_ms, "ms"),
-            Figure(f"{kind}: the same without the flexible jobs", alone_ms, "ms"),
+            Figure(f"{kind}: precise p99, {tenants:,} tenants", many_ms, "ms", note=" ".join(f"{ms:.0f}" for ms in many)),
+            Figure(f"{kind}: the same without the flexible jobs", alone_ms, "ms", note=" ".join(f"{ms:.0f}" for ms in alone)),
             Figure(f"{kind}: precise p99 with them, to that without", many_ms / alone_ms, "x", 1.25),
             Figure(f"{kind}: CPU per job, one tenant", cpu_of_one[kind], "us"),
             Figure(f"{kind}: CPU per job, {tenants:,} tenants", many_us, "us"),
@@ -264,12 +267,14 @@ def main() -> int:
     parser.add_argument("part", choices=("burst", "idle", "overload", "target"))
     parser.add_argument("--nodes", type=int, nargs="+", default=[1], help="the sizes of cluster to measure")
     parser.add_argument("--kinds", nargs="+", choices=("workers", "callbacks"), default=["workers", "callbacks"], help="for burst")
+    parser.add_argument("--rounds", type=int, default=3, help="for burst: report the median of this many runs with many tenants")
     parser.add_argument("--commit", help="run the nodes of this commit instead of the working tree")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the numbers of tenants, queues, schedules and jobs")
     parser.add_argument("--check", action="store_true", help="exit with 1 if a goal is missed")
     arguments = parser.parse_args()
     tree = built_tree(arguments.commit) if arguments.commit else ROOT
-    part = {"burst": partial(burst, kinds=arguments.kinds), "idle": idle, "overload": overload, "target": target}[arguments.part]
+    bursts = partial(burst, kinds=arguments.kinds, rounds=arguments.rounds)
+    part = {"burst": bursts, "idle": idle, "overload": overload, "target": target}[arguments.part]
     setups = [Setup(nodes, tree, arguments.scale) for nodes in arguments.nodes]
     return max(report(f"{arguments.part}, {setup.nodes} node(s)", part(setup), check=arguments.check) for setup in setups)
 
