@@ -239,10 +239,11 @@ async def test_a_node_that_is_cut_off_answers_503_and_leads_nothing() -> None:
         cluster.isolate(lonely)
         others = [node_id for node_id in cluster.nodes if node_id != lonely]
         await create(cluster.face(others[0]), 20)
-        assert cluster.face(lonely).dispatcher.led == []
+        assert not cluster.face(lonely).replicas.leads(0)
         # 503, or 504 for what it had in its log when it was cut off; never an answer that looks like the caller's fault.
         with pytest.raises((Unavailable, OutcomeUnknown)):
             await cluster.face(lonely).propose(a_create(cluster.face(lonely)))
+        assert cluster.face(lonely).dispatcher.led == []
         cluster.heal()
         await cluster.wait_led()
         await create(cluster.face(lonely), 20)

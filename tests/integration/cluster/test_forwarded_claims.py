@@ -149,6 +149,24 @@ async def test_jobs_are_released_if_the_worker_hangs_up_while_the_response_is_on
         assert {job["attempt"] for job in (await worker.claim(7))["jobs"]} == {1}
 
 
+@pytest.mark.parametrize("is_forwarded", [False, True])
+async def test_jobs_are_released_if_an_overloaded_peers_response_arrives_late(is_forwarded):
+    async with busy_worker() as (worker, held):
+
+        async def respond_late(node, method, body, timeout_ms):
+            response = await worker.send(node, method, body, timeout_ms)
+            if method != PROPOSE.name:
+                await asyncio.sleep(min(timeout_ms / 1000, 5))
+                if timeout_ms < 5_000:
+                    raise OutcomeUnknown("the response came after the timeout")
+            return response
+
+        worker.intercept = respond_late
+        assert (await worker.claim(3, held if is_forwarded else ()))["jobs"] == []
+        await asyncio.sleep(6)
+        assert await worker.depth() == {"SUCCEEDED" if is_forwarded else "RUNNING": 3, "QUEUED": 7}
+
+
 async def test_jobs_of_a_response_that_was_not_delivered_can_be_released():
     async with busy_worker() as (worker, held):
         body = Body(json.dumps(claim_body(3, held)).encode())

@@ -53,8 +53,11 @@ from wheelsched.scheduler.remote.offers import (
 TICK_MS: Final = 250
 # How often a burst of precise jobs is announced. It must be well below `flexible_budget.LINGER_S`.
 BURST_MS: Final = 90
-# The timeout of a claim on another node. Such a claim waits only for that node's log, never for jobs to become ready.
+# How long a worker waits for a claim on another node. Such a claim waits only for that node's log, never for jobs to become ready.
 CLAIM_MS: Final = 2_000
+# The request itself stays open for this long, so that the jobs in a late response can be released. If it timed out instead, a response
+# that was already on its way would be dropped, and its jobs would wait for their leases to expire.
+LATE_CLAIM_MS: Final = 30_000
 # A peer's jobs take precedence only if they are older by this much, because claiming them costs a round trip.
 AHEAD_MS: Final = 250
 # A claim that has jobs to return waits for `FILL_MS` plus this many round trips.
@@ -373,11 +376,16 @@ class RemoteClaims:
         if asking is None:
             raise Unavailable("the node is not running")
         try:
-            await asyncio.wait((asking,))
+            await asyncio.wait((asking,), timeout=CLAIM_MS / 1000)
         except asyncio.CancelledError:
             asking.add_done_callback(self._release_forwarded)
             raise
-        response: ForwardedClaimResponse | Exception = OutcomeUnknown("the node stopped") if asking.cancelled() else asking.result()
+        response: ForwardedClaimResponse | Exception
+        if asking.done():
+            response = OutcomeUnknown("the node stopped") if asking.cancelled() else asking.result()
+        else:
+            asking.add_done_callback(self._release_forwarded)
+            response = OutcomeUnknown("another node did not respond to a claim in time")
         if isinstance(response, Exception):
             if source is not None:
                 source.ready += wanted.jobs_max
@@ -405,7 +413,7 @@ class RemoteClaims:
         """Send the RPC and return its response. An error is returned too, because raising it would end this component's task group."""
         rpc = COMPLETE_AND_CLAIM
         try:
-            response = rpc.decode_result(await send(node, rpc.name, rpc.encode((wanted,)), CLAIM_MS))
+            response = rpc.decode_result(await send(node, rpc.name, rpc.encode((wanted,)), LATE_CLAIM_MS))
         except RPC_ERRORS as error:
             return error
         for name, hint in zip(wanted.queues, response.hints, strict=False):
@@ -454,11 +462,11 @@ class RemoteClaims:
         asking = [task for task in spawned if task is not None]
         try:
             # The tasks are not awaited themselves: they are cancelled when this node stops, and the caller is not.
-            pending = set(asking)
-            while pending and not has_jobs:
-                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            pending, until_ms = set(asking), self._clock.mono_ms() + CLAIM_MS
+            while pending and not has_jobs and (left_ms := until_ms - self._clock.mono_ms()) > 0:
+                done, pending = await asyncio.wait(pending, timeout=left_ms / 1000, return_when=asyncio.FIRST_COMPLETED)
                 has_jobs = any(not task.cancelled() and task.result() for task in done)
-            if pending:
+            if pending and has_jobs:
                 await asyncio.wait(pending, timeout=self._wait_budget_ms(FILL_MS, FILL_ROUND_TRIPS) / 1000)
             parts = [task.result() for task in asking if task.done() and not task.cancelled()]
             asking = [task for task in asking if not task.done()]
@@ -483,7 +491,7 @@ class RemoteClaims:
             if node == _LOCAL:
                 return await self._claim_local(wanted, count, 0)
             body = CLAIM_NOW.encode((wanted.tenant, wanted.queues, count, wanted.lease_ms, wanted.worker))
-            jobs = CLAIM_NOW.decode_result(await self._request(node, CLAIM_NOW.name, body, CLAIM_MS))
+            jobs = CLAIM_NOW.decode_result(await self._request(node, CLAIM_NOW.name, body, LATE_CLAIM_MS))
         except RPC_ERRORS:
             jobs = []  # if the peer did claim jobs, it releases them when it finds that the caller has gone
         if not jobs:
