@@ -155,7 +155,7 @@ class _Filter(TypedDict, total=False):
         status: Only jobs with this status, or one of these statuses.
         labels: Only jobs that have all these labels.
         schedule: Only runs of this schedule.
-        job_key: Only unfinished jobs with this key. Needs `queue`.
+        job_key: Only unfinished jobs with this key. Needs `queue`, except to cancel.
         parent: Only the children of the job with this id. They are listed in order of creation.
         from_at: Only jobs whose `fire_at` is at or after this time.
         to_at: Only jobs whose `fire_at` is before this time.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from wheelsched.cluster.routing.paging import in_slices
@@ -81,10 +81,10 @@ class JobScanner:
     async def first(self, wanted: JobFilter, groups: Sequence[int], cursor: bytes | None, count: int) -> list[bytes]:
         """Return the sort keys of the first `count` jobs after `cursor` that may match the filter, in the filter's sort order.
 
-        For a filter with a job key, this reads the key's index without yielding to the event loop.
+        For a filter with a job key and a queue, this reads the key's index without yielding to the event loop.
         """
         span = SortKeyRange.of(wanted, cursor)
-        if wanted.job_key:
+        if wanted.job_key and wanted.queue:
             return self._first_of_key(wanted, groups, span, count)
         best: list[bytes] = []
         known: set[bytes] = set()
@@ -112,9 +112,12 @@ class JobScanner:
         limit the scan by counting items: otherwise a rare label could cause any number of rows to be read between two items.
         """
         if wanted.job_key:
-            for rows in self._of_key(wanted, groups, span):
-                yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
-                await asyncio.sleep(0)
+            names = [wanted.queue] if wanted.queue else [queue.name for queue in await self._holding(wanted, [_UNFINISHED_CELLS])]
+            async for some in in_slices(names, _QUEUES_AT_ONCE):
+                for name in some:
+                    for rows in self._of_key(replace(wanted, queue=name), groups, span):
+                        yield [(key[-keys.PLACE_BYTES :], None) for key, _ in rows]
+                        await asyncio.sleep(0)
             return
         statuses = wanted.statuses or frozenset(Status)
         unfinished = statuses & _UNFINISHED

@@ -85,7 +85,7 @@ async def test_keys_are_rejected_where_they_do_not_apply(api):
         ("PATCH", path, {"job_key": "other"}, "/job_key"),
         ("GET", "/v1/jobs?job_key=k", None, "?job_key"),
         ("GET", "/v1/jobs?queue=q&job_key=", None, "?job_key"),
-        ("POST", "/v1/jobs:cancel", {"filter": {"job_key": "k"}}, "/filter/job_key"),
+        ("POST", "/v1/jobs:run", {"filter": {"job_key": "k"}}, "/filter/job_key"),
         ("POST", "/v1/jobs:redrive", {"filter": JOB}, "/filter/job_key"),
     ]:
         assert await api.refused(method, url, body) == (400, "invalid-request", [pointer])
@@ -230,6 +230,21 @@ async def test_cancel_by_key_needs_produce_and_any_other_bulk_cancel_needs_opera
             assert (await callers.call("POST", "/v1/jobs:cancel", body, token=token)).status == 403, body
         for token, job_key, count in ((other_tenant, "k", 0), (produce, "k", 2), (produce, "k", 0), (operate, "k2", 1)):
             assert (await callers.ok("POST", "/v1/jobs:cancel", {"filter": JOB | {"job_key": job_key}}, token=token))["changed"] == count
+
+
+async def test_cancel_by_key_without_a_queue_covers_every_queue_that_the_token_may_use(tmp_path):
+    async with open_callers(tmp_path) as callers:
+        produce, only_a = await callers.token("produce"), await callers.token("produce", queues=["a"])
+        other_tenant = await callers.token("produce", tenant="bolt")
+        for queue, job_key, delay_s in (("a", "k", 0), ("a", "k", 9), ("b", "k", 0), ("c", "k", 9), ("c", "other", 0)):
+            await callers.ok("POST", "/v1/jobs", {"queue": queue, "job_key": job_key, "delay_s": delay_s}, token=produce)
+        body = {"filter": {"job_key": "k"}}
+        assert (await callers.ok("POST", "/v1/jobs:cancel", body | {"dry_run": True}, token=produce))["matched"] == 4
+        assert (await callers.call("POST", "/v1/jobs:cancel", body | {"dry_run": True}, token=only_a)).status == 403
+        assert (await callers.call("POST", "/v1/jobs:cancel", {"filter": {"job_key": ""}}, token=produce)).status == 400
+        for token, count in ((other_tenant, 0), (only_a, 2), (only_a, 0), (produce, 2), (produce, 0)):
+            result = await callers.ok("POST", "/v1/jobs:cancel", body, token=token)
+            assert (result["matched"], result["changed"]) == (count, count)
 
 
 async def test_deleting_a_tenant_deletes_its_keys(tmp_path):

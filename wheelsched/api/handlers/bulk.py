@@ -73,16 +73,12 @@ async def cancel_many(node: Node, request: Request) -> Response:
 
 
 def _selects_one_key(model: BulkRequest) -> bool:
-    """Return whether the request selects jobs by `queue` and `job_key` and by nothing else.
+    """Return whether the request selects jobs by `job_key`, in one `queue` or in all, and by nothing else.
 
     Cancelling such a selection needs only the `produce` scope, instead of `operate`, and so is not written to the audit log.
     """
     chosen = given(model.filter, BulkFilter())
-    return (
-        model.job_ids is UNSET
-        and UNSET not in (chosen.queue, chosen.job_key)
-        and replace(chosen, queue=UNSET, job_key=UNSET) == BulkFilter()
-    )
+    return model.job_ids is UNSET and chosen.job_key is not UNSET and replace(chosen, queue=UNSET, job_key=UNSET) == BulkFilter()
 
 
 async def run_many(node: Node, request: Request) -> Response:
@@ -204,10 +200,16 @@ async def _select_by_filter(node: Node, request: Request, action: _BulkAction, m
     marks, after = _position(codec, model, tuple[list[Mark], bytes]) or (await node.selections.marks(), None)
     if len(marks) != node.settings.cluster.group_count:
         raise _invalid_cursor()
+    is_restricted = not wanted.queue and request.caller.queues is not None
     if model.dry_run is True:
+        if is_restricted:
+            raise Forbidden("the token is restricted to some queues, so a dry run needs filter.queue")
         count, is_exact = await node.selections.count(wanted, marks, after)
         return [], BulkResult(matched=count, is_exact=is_exact, changed=0, refused={}, next_cursor=None)
     job_ids, after = await node.selections.choose(wanted, marks, after, given(model.limit, BATCH_ITEMS_MAX))
+    if is_restricted:
+        known = await node.selections.look_up(request.tenant, job_ids)
+        job_ids = [job_id for job_id, (queue, _) in known.items() if request.may_name(queue)]
     next_cursor = codec.cursor(None if after is None else msgspec.msgpack.encode((marks, after)))
     return job_ids, BulkResult(matched=len(job_ids), is_exact=True, changed=0, refused={}, next_cursor=next_cursor)
 
@@ -229,9 +231,12 @@ def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter
     for field, name in (("queue", model.queue), ("schedule", model.schedule)):
         if isinstance(name, str):
             check_name(name, f"/filter/{field}", field)
+    is_key_in_any_queue = action is _CANCEL and model.queue is UNSET and model.job_key is not UNSET
+    if is_key_in_any_queue:
+        node.upgrade.require(3, "cancelling by job key in all queues")  # An earlier release would find no jobs.
     if isinstance(model.queue, str):
         request.check_queue(model.queue)
-    elif request.caller.queues is not None:
+    elif request.caller.queues is not None and not is_key_in_any_queue:
         raise Forbidden(f"the token is restricted to some queues ({', '.join(request.caller.queues)}); select one with filter.queue")
     if model.job_key is not UNSET and action not in (_CANCEL, _RUN):
         raise invalid("/filter/job_key", f"job_key selects unfinished jobs, so it does not apply to {action.name}; use job_ids")
@@ -245,7 +250,9 @@ def _filter(node: Node, request: Request, action: _BulkAction, model: BulkFilter
         given(model.schedule, ""),
         given(model.error_group, ""),
         is_basic=True,
-        job_key=job_keys.checked_filter(node, model.job_key, given(model.queue, ""), "/filter/job_key"),
+        job_key=job_keys.checked(node, given(model.job_key, ""), "/filter/job_key")
+        if is_key_in_any_queue
+        else job_keys.checked_filter(node, model.job_key, given(model.queue, ""), "/filter/job_key"),
         parent=fan_out.checked_filter(node, model.parent, "/filter/parent"),
     )
 
