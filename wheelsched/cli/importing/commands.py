@@ -64,7 +64,7 @@ class _ImportOptions:
 
 
 def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    from wheelsched.cron.importers.plan import NAME
+    from wheelsched.core.names import NAME
 
     if value and not NAME.fullmatch(value):
         raise click.BadParameter(f"{value!r} is not a valid name; use 1 to 128 of A-Z a-z 0-9 . _ -, starting with a letter or digit")

@@ -21,6 +21,7 @@ from typing import Any, Final
 from wheelsched.core.errors import InvalidRequest
 from wheelsched.core.json_documents import load_one_json
 from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.names import NAME, valid_name
 from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron import ZoneData
 from wheelsched.cron.importers.celery_python import read_module
@@ -28,14 +29,12 @@ from wheelsched.cron.importers.celery_settings import CelerySettings, setting_na
 from wheelsched.cron.importers.cron_fields import DAY, HOUR, MINUTE, MONTH, REWRITE, WEEKDAY, CronFieldKind, spread, written
 from wheelsched.cron.importers.local_time_conversion import parse_instant
 from wheelsched.cron.importers.plan import (
-    NAME,
     ImportEntryRejected,
     ImportPlan,
     ImportPlanBuilder,
     ImportSettings,
     ScheduleToImport,
     capped_timeout,
-    valid_name,
     whole,
 )
 from wheelsched.cron.importers.python_values import ParsedLibraryCall, contents, first_unknown

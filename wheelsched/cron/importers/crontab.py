@@ -15,18 +15,12 @@ from typing import Any, Final
 
 from wheelsched import cron
 from wheelsched.core.limits import TIMEOUT_S_MAX
+from wheelsched.core.names import name_with_digest
 from wheelsched.core.text_files import check_encoding, normalise
 from wheelsched.cron.dialect_translation import extended_readings, looks_like_field, split_zone
 from wheelsched.cron.expression import MACROS
 from wheelsched.cron.importers.cron_fields import FIELDS, REWRITE, check_plain, items_of, translated
-from wheelsched.cron.importers.plan import (
-    ImportEntryRejected,
-    ImportPlan,
-    ImportPlanBuilder,
-    ImportSettings,
-    ScheduleToImport,
-    name_with_digest,
-)
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlan, ImportPlanBuilder, ImportSettings, ScheduleToImport
 from wheelsched.cron.importers.typed_fields import quoted
 
 DEFAULT_QUEUE: Final = "cron"

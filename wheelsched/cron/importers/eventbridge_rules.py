@@ -14,13 +14,14 @@ from wheelsched.core.errors import InvalidSchedule
 from wheelsched.core.instants import format_instant
 from wheelsched.core.json_documents import load_one_json, reject_repeated_keys
 from wheelsched.core.limits import TIMEOUT_S_MAX, WINDOW_S_MAX
+from wheelsched.core.names import valid_name
 from wheelsched.core.text_files import TextFileReadError
 from wheelsched.cron import TimeZoneOffsets
 from wheelsched.cron.importers.aws_unresolved_values import GAP, UnresolvedTemplateValue, check_members, require_all, require_value
 from wheelsched.cron.importers.cron_fields import REWRITE
 from wheelsched.cron.importers.eventbridge_expressions import read_expression
 from wheelsched.cron.importers.local_time_conversion import parse_instant
-from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, ScheduleToImport, capped_attempts, valid_name
+from wheelsched.cron.importers.plan import ImportEntryRejected, ImportPlanBuilder, ScheduleToImport, capped_attempts
 from wheelsched.cron.importers.typed_fields import JsonFieldReader, quoted
 
 DEFAULT_QUEUE: Final = "eventbridge"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -21,12 +20,12 @@ from wheelsched.core.limits import (
     LABEL_VALUE_LENGTH_MAX,
     LABELS_MAX,
     NAME_LENGTH_MAX,
-    NAME_PATTERN,
     PAYLOAD_BYTES_DEFAULT,
     TIMEOUT_S_MAX,
     TIMEOUT_S_MIN,
     WINDOW_S_MAX,
 )
+from wheelsched.core.names import NAME, valid_name
 from wheelsched.core.text_files import STRAY_BYTE, TextFileReadError
 from wheelsched.cron import ScheduleTiming, ZoneData, parse, warnings
 from wheelsched.cron.importers.dst_differences import DIALECTS, ImportFireTimeDifferences, divergence
@@ -34,8 +33,6 @@ from wheelsched.cron.importers.local_time_conversion import parse_instant
 
 NEXT_RUNS: Final = 5
 MARK: Final = "import"
-NAME: Final = re.compile(NAME_PATTERN)
-_DIGEST_CHARACTERS: Final = 8
 _END_OF_TIME_MS: Final = 253_402_300_800_000  # 10000-01-01T00:00:00Z
 
 
@@ -388,24 +385,6 @@ def _what_and_remedy(error: InvalidSchedule) -> tuple[str, str]:
     # The column is dropped, because it counts in our expression and not in the source.
     what, _, remedy = re.sub(r", column \d+$", "", error.detail).partition("; ")
     return what, remedy or "correct it at the source, or create the schedule manually"
-
-
-def valid_name(text: str, *, prefix: str = "") -> str:
-    """Return `prefix + text` if it is a valid name. Otherwise sanitise it and add a hash, so that different texts stay distinct."""
-    if NAME.fullmatch(prefix + text):
-        return prefix + text
-    return name_with_digest(text, text, prefix=prefix)
-
-
-def name_with_digest(text: str, identity: str, *, prefix: str = "") -> str:
-    """Return a valid schedule name that consists of `prefix`, a sanitised form of `text`, and a short hash of `identity`.
-
-    The hash keeps names distinct even if their texts are the same after sanitising.
-    """
-    digest = hashlib.blake2b(identity.encode("utf-8", "surrogatepass"), digest_size=_DIGEST_CHARACTERS // 2).hexdigest()
-    length_max = NAME_LENGTH_MAX - len(prefix) - len(digest) - 1
-    slug = re.sub(r"[^A-Za-z0-9._]+", "-", text).strip("-._")[: max(0, length_max)].rstrip("-._")
-    return f"{prefix}{slug}-{digest}" if slug else f"{prefix}{digest}"
 
 
 def capped_attempts(retries: int) -> tuple[int, tuple[str, ...]]:
